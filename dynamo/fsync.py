@@ -1,11 +1,18 @@
-"""Flushes a file to permanent storage."""
+"""File operations that survive a power failure.
+
+Every file that must be found after one is written with `write_synced`, and every such directory is
+created with `make_directory`.
+"""
 
 from __future__ import annotations
 
 import errno
 import os
+import sys
+from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 
 # Clients import this module on Windows, which has no `fcntl`.
 _fcntl = import_module("fcntl") if find_spec("fcntl") else None
@@ -33,3 +40,84 @@ def sync_data(descriptor: int) -> None:
         os.fdatasync(descriptor)
     else:
         sync_descriptor(descriptor)
+
+
+def sync(path: Path) -> None:
+    """Flush a file or a directory's entries to disk. Windows cannot open a directory."""
+    if os.name == "nt" and path.is_dir():
+        return
+    descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
+    try:
+        sync_descriptor(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def flush_drive_cache(path: Path) -> None:
+    """Complete an `fsync` that a library has made on the drive that holds `path`.
+
+    On macOS, `fsync` leaves the data in the drive's cache, and a full sync of any file empties it.
+    """
+    if sys.platform == "darwin":
+        sync(path)
+
+
+def make_directory(path: Path, mode: int = 0o700) -> None:
+    """Create a directory and its missing parents, and sync their entries."""
+    if not path.exists():
+        make_directory(path.parent, 0o777)
+        path.mkdir(mode, exist_ok=True)
+        with suppress(PermissionError):  # a directory may be writable without being readable
+            sync(path.parent)
+
+
+def write_synced(path: Path, text: str | bytes, mode: int = 0o666, replace: bool = True) -> bool:
+    """Write a file atomically, and sync both the file and its directory.
+
+    Unless `replace` is set, an existing file is kept, and the result is False. The file is then
+    published with a hard link, so that no other process can read it half written.
+    """
+    # Several processes may race to create a file, but only its owner replaces it.
+    draft = path.with_name(f"{path.name}.{'' if replace else os.urandom(4).hex() + '.'}part")
+    draft.unlink(missing_ok=True)
+    try:
+        with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            file.write(text.encode() if isinstance(text, str) else text)
+            file.flush()
+            sync_descriptor(file.fileno())
+        try:
+            (os.replace if replace else os.link)(draft, path)
+        except FileExistsError:
+            return False
+    finally:
+        with suppress(OSError):
+            draft.unlink()
+    with suppress(PermissionError):
+        sync(path.parent)
+    return True
+
+
+def update_synced(path: Path, text: str | bytes) -> None:
+    """Like `write_synced`, but leave a file alone if it has these contents."""
+    data = text.encode() if isinstance(text, str) else text
+    with suppress(FileNotFoundError):
+        if path.read_bytes() == data:
+            return
+    write_synced(path, data)
+
+
+def replace_synced(draft: Path, path: Path) -> None:
+    """Rename a finished file to `path`, so that a power failure leaves one or the other whole."""
+    sync(draft)
+    draft.replace(path)
+    sync(path.parent)
+
+
+def write_user_file(path: Path, text: str) -> None:
+    """Write a file that a user has named. An existing one keeps its type, links, owner and mode."""
+    if not os.path.lexists(path):
+        write_synced(path, text)
+        return
+    path.write_text(text, "utf-8")
+    if path.is_file():
+        sync(path)

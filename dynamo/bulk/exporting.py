@@ -29,8 +29,7 @@ from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
-from dynamo.fsync import sync_descriptor
-from dynamo.storage.synced import sync
+from dynamo.fsync import sync, sync_descriptor, write_synced
 
 CALL_S, CALL_TRIES = 5.0, 6
 STALL_S = 30.0  # how long to retry while too few replicas respond
@@ -88,7 +87,7 @@ class ExportFile:
         position = None
         if restart or not self.partial.exists():
             self.partial.unlink(missing_ok=True)
-            self._info.write_text(json.dumps(self._scope.info()) + "\n", "utf-8")
+            write_synced(self._info, json.dumps(self._scope.info()) + "\n")
         else:
             self._check()
             position = self._resume()
@@ -106,7 +105,7 @@ class ExportFile:
         if saved == wanted:
             return
         if saved == whole:
-            self._info.write_text(json.dumps(wanted) + "\n", "utf-8")
+            write_synced(self._info, json.dumps(wanted) + "\n")
             return
         if saved == whole | {"rest": True}:
             raise Refused(

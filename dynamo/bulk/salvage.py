@@ -34,6 +34,7 @@ from dynamo.core.cluster.items import KINDS, NEWEST, Properties
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
+from dynamo.fsync import make_directory
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import MissingRange, SalvageReader
@@ -117,7 +118,7 @@ def salvage_store(
         raise Refused(f"{into} already exists: choose a new directory")
     if path.resolve() in target.resolve().parents:
         raise Refused(f"{into} is inside the source directory, which must not be modified")
-    target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(target.parent)
     totals = SalvageTotals()
     with open_stores(stores, target.parent, older) as readers:
         store = readers[name]

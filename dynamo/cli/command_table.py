@@ -50,6 +50,8 @@ COMMANDS = {
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
+# Commands that run nodes or worker processes, or open data directories.
+POSIX_ONLY = ("demo", "bench", "gateway", "node", "restore", "rollback", "salvage")
 # The sections of `dynamo --help`, defined here so that help does not import the commands. They list
 # every command except hidden aliases.
 SECTIONS = {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Mapping
 from contextvars import copy_context
@@ -12,7 +13,7 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.cli.command_table import COMMANDS, COMPLETE, SECTIONS
+from dynamo.cli.command_table import COMMANDS, COMPLETE, POSIX_ONLY, SECTIONS
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import CONTEXT, CommandGroup, error_json, error_text
 from dynamo.client.formatting import escaped_lines
@@ -32,6 +33,8 @@ class LazyGroup(CommandGroup):
         target = self._table.get(cmd_name)
         if target is None:
             return None
+        if os.name == "nt" and cmd_name in POSIX_ONLY and not ctx.resilient_parsing:
+            raise click.UsageError(f"dynamo {cmd_name} requires Linux or another POSIX system")
         module, _, name = target.partition(":")
         try:
             command: click.Command = getattr(import_module(module), name)

@@ -19,6 +19,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.ring import Member
 from dynamo.embedded.layout import HOST, NodeEntry
+from dynamo.fsync import update_synced
 from dynamo.storage.engines import engine_of
 from dynamo.storage.file_identity import identity_of, is_same
 
@@ -31,11 +32,7 @@ RUNTIME_FILES = ("*/node.pid", "*/node.run", "ring.run/users*", "ring.run/now*",
 def record_location(path: Path) -> None:
     """Record the directory's path and identity."""
     text = json.dumps({"path": str(path), "born": identity_of(path)}) + "\n"
-    file = path / LOCATION_FILE
-    if not file.exists() or file.read_text("utf-8") != text:
-        draft = path / f"{LOCATION_FILE}.new"
-        draft.write_text(text, "utf-8")
-        draft.replace(file)
+    update_synced(path / LOCATION_FILE, text)
 
 
 def is_copy(path: Path) -> bool:

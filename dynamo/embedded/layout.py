@@ -3,8 +3,8 @@
 `ring.json` records the node count, replication factor and partition count, so that the ring cannot
 be reopened with values that would misplace its keys. It also records each node's name, zone and
 ports, and whether it is an initial member. Ports are reused because nodes store their peers'
-addresses; if one is taken, new ports are chosen. Sites are recorded only if they are named, so
-that earlier releases can open every other ring.
+addresses; if one is taken, new ports are chosen. Sites and authentication are recorded only if
+they are used, so that earlier releases can open every other ring.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, Config, check_site_name
 from dynamo.embedded.pidfile import namespace
+from dynamo.fsync import update_synced
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.storage.engines import AUTO, engine_of
@@ -34,6 +36,7 @@ LOCAL = {
     "background_timeout_ms": 2_000,
 }
 IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
+AUTH = "auth"  # in the options only if it is set
 IN_NODE = ("engine", "interval_ms", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
@@ -72,8 +75,10 @@ def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
     if (engine := options.get("engine", ENGINES[0])) not in ENGINES:
         raise ConfigurationError(f"engine must be one of {', '.join(ENGINES)}, not {engine!r}")
     for name in options:
-        if name not in CORE_DEFAULTS and name not in IN_NODE:
-            raise ConfigurationError(unknown_name_error("option", name, [*CORE_DEFAULTS, *IN_NODE]))
+        if name not in (known := [*CORE_DEFAULTS, *IN_NODE, AUTH]):
+            raise ConfigurationError(unknown_name_error("option", name, known))
+    if type(options.get(AUTH, False)) is not bool:
+        raise ConfigurationError(f"auth must be True or False, not {options[AUTH]!r:.40}")
     try:
         config = Config(**{k: v for k, v in with_defaults(options).items() if k in CORE_DEFAULTS})
     except ValueError as error:
@@ -120,6 +125,7 @@ def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, An
         "node": {
             "durability": durability,
             "faults": True,
+            **({"key_file": "../nodes.key"} if options.get(AUTH) else {}),
             **{name: options[name] for name in IN_NODE if name in options},
         },
         "cluster": {
@@ -164,6 +170,36 @@ def adopt_first_site(options: dict[str, Any], existing: Mapping[str, Any]) -> No
         options["first_site"] = existing["first_site"]
 
 
+def adopt_auth(path: Path, options: dict[str, Any], existing: Mapping[str, Any]) -> None:
+    """Set `auth` in `options` to that of an existing ring. Raises ConfigurationError."""
+    actual = existing.get(AUTH, False)
+    if options.pop(AUTH, actual) != actual:
+        raise ConfigurationError(
+            f"{path} holds a ring with auth={actual}, which cannot be changed",
+            hint="Omit auth, or use `dynamo export` and `dynamo import` with a new ring",
+        )
+    if actual:
+        options[AUTH] = True
+
+
+def read_saved(path: Path) -> dict[str, Any] | None:
+    """Return the contents of `ring.json`, or None if it is missing. Raises ConfigurationError."""
+    file = path / "ring.json"
+    try:
+        saved = dict(json.loads(file.read_bytes()))
+        if saved.keys() >= {"nodes", "n", "partitions"}:
+            return saved
+    except FileNotFoundError:
+        return None
+    except (ValueError, TypeError):
+        pass
+    raise ConfigurationError(
+        f"{file} is corrupt",
+        hint="Restore it from a backup. Or delete it, and open the ring with the arguments that "
+        "created it, including the number of nodes",
+    )
+
+
 def check_site_sizes(path: Path, sites: Mapping[str, list[str]], wanted: Mapping[str, int]) -> None:
     """Raise ConfigurationError unless the ring's sites have the wanted numbers of nodes."""
     actual = {site: len(names) for site, names in sites.items()}
@@ -180,14 +216,13 @@ def load_layout(
     """Return the nodes of the ring at `path`, or `new` if there is none.
 
     Raises ConfigurationError if the layout differs. The node count matters only if
-    `has_fixed_size`. `options` gets the ring's first site.
+    `has_fixed_size`. `options` gets the ring's first site and `auth`.
     """
-    file = path / "ring.json"
-    if not file.exists():
+    if (saved := read_saved(path)) is None:
         return new
-    saved = json.loads(file.read_text())
     entries = [NodeEntry(*entry) for entry in saved.pop("places", ())] or new
     adopt_first_site(options, saved)
+    adopt_auth(path, options, saved)
     shape = _dimensions(len(new) if has_fixed_size else saved["nodes"], options)
     if saved != shape:
         raise ConfigurationError(
@@ -221,6 +256,7 @@ def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, A
         entries = [NodeEntry(*entry) for entry in running["places"]]
         ports = {entry.name: entry.client_port for entry in entries}
         seeds = ",".join(f"{HOST}:{ports[name]}" for name in running["nodes"])
+        seeds += f"?key={quote(str(path / 'admin.key'))}" if actual.get(AUTH) else ""
         raise InUse(
             f"{path} is in use as a ring with {_settings_text({x: theirs[x] for x in other})}, not "
             f"{_settings_text({x: mine[x] for x in other})}: use the same settings, or call "
@@ -233,9 +269,7 @@ def save_layout(path: Path, entries: Iterable[NodeEntry], options: dict[str, Any
     """Save the layout for `load_layout`."""
     listed = list(entries)
     shape = _dimensions(len(listed), options) | {"places": [x.to_json() for x in listed]}
-    draft = path / "ring.json.new"
-    draft.write_text(json.dumps(shape) + "\n")
-    draft.replace(path / "ring.json")
+    update_synced(path / "ring.json", json.dumps(shape) + "\n")
 
 
 def _dimensions(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
@@ -243,7 +277,7 @@ def _dimensions(nodes: int, options: dict[str, Any]) -> dict[str, Any]:
         "nodes": nodes,
         "n": options.get("n", CORE_DEFAULTS["n"]),
         "partitions": options["partitions"],
-        **({"first_site": options["first_site"]} if "first_site" in options else {}),
+        **{name: options[name] for name in ("first_site", AUTH) if options.get(name)},
     }
 
 

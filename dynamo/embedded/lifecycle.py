@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import shutil
 import tempfile
 import threading
@@ -24,9 +25,11 @@ from types import TracebackType
 from typing import Any, Self
 
 from dynamo.admin.transport import AdminTransport
+from dynamo.client.drivers.sockets import read_key
+from dynamo.client.errors import ConnectionFailed
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports
-from dynamo.embedded import copies, layout
+from dynamo.embedded import access_keys, copies, data_checks, layout
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import namespace
 from dynamo.embedded.processes import (
@@ -39,7 +42,10 @@ from dynamo.embedded.processes import (
 )
 from dynamo.embedded.sharing import RingLease, members
 from dynamo.embedded.supervisor import Supervisor, log
+from dynamo.fsync import make_directory
 from dynamo.net.addresses import Address
+from dynamo.server.exit_codes import REFUSED
+from dynamo.storage.engines import engine_of
 
 # A node that has just started on a slow or full disk may take several seconds to respond.
 REQUEST_S = 30.0
@@ -55,6 +61,9 @@ NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with bloc
 
 class RingLifecycle:
     """Opens, shares and closes a ring, and tracks its node processes."""
+
+    # Whether an existing ring's settings replace the given ones, which are then for a new ring.
+    _adopts_settings = False
 
     def __init__(
         self,
@@ -171,8 +180,8 @@ class RingLifecycle:
     def _open(self) -> None:
         inherited = self._lease
         self._path = self._given_path or Path(tempfile.mkdtemp(prefix="dynamo-"))
-        self._path.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._open_transport = AdminTransport()
+        make_directory(self._path)
+        data_checks.check_is_not_a_store(self._path)
         self._lease = lease = RingLease(self._path)
         self._supervisor = Supervisor(self._path, self._restart) if self._given_path else None
         _cleanups[lease] = partial(
@@ -191,6 +200,12 @@ class RingLifecycle:
             inherited.abandon()
         self._await_ready([name for name in self._reachable() if name in self.nodes])
 
+    @property
+    def _key_file(self) -> str:
+        """The clients' access key, or "" if the ring has no authentication."""
+        file = self.path / access_keys.CLIENT_FILE
+        return str(file) if self._options.get(layout.AUTH) else ""
+
     def _join_or_create(self, lease: RingLease) -> None:
         with lease.locked():
             copied = copies.is_copy(self.path)
@@ -202,19 +217,41 @@ class RingLifecycle:
                 lease.create()
                 self._create(copied)
 
-    def _create(self, copied: bool) -> None:
+    def _stored_entries(self) -> list[NodeEntry]:
+        """Return the nodes of the stored ring, after checking its settings, or of a new one."""
         entries = layout.initial_members(self._count, self._zones, self._site_sizes)
-        if self._durability != "memory":
+        saved = None if self._durability == "memory" else layout.read_saved(self.path)
+        if saved is not None:
+            if self._adopts_settings:
+                self._adopt({name: saved[name] for name in ("n", "partitions")}, self._durability)
             entries = layout.load_layout(self.path, entries, self._options, self._has_fixed_size)
+            data_checks.check_nodes(self.path, [entry.name for entry in entries])
+        elif engine_of(self.path / entries[0].name / data_checks.DATA):  # `ring.json` is lost
+            if self._adopts_settings:
+                self._adopt({}, self._durability)
+            has_keys = (self.path / access_keys.NODES_FILE).exists()
+            layout.adopt_auth(self.path, self._options, {layout.AUTH: has_keys})
+        elif not self._key_file:
+            self._options.pop(layout.AUTH, None)
+        return entries
+
+    def _create(self, copied: bool) -> None:
+        entries = self._stored_entries()
         if copied:
             ports = iter(free_ports(2 * len(entries)))  # the original may still use its ports
             entries = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in entries]
             fixed = map(self._setting, ("partitions", "n", "first_site"))
             copies.make_independent(self.path, entries, *fixed)
+        if self._key_file:
+            access_keys.prepare(self.path, is_new=not (self.path / "ring.json").exists())
         copies.record_location(self.path)
         self._entries = {entry.name: entry for entry in entries}
         self._members = list(self._entries)
         self._launch_members()
+
+    def _adopt(self, options: Mapping[str, Any], durability: str) -> None:
+        self._options = layout.with_defaults(dict(options))
+        self._durability, self._has_fixed_size = durability, False
 
     def _setting(self, name: str) -> Any:
         return self._options.get(name, layout.CORE_DEFAULTS[name])
@@ -264,10 +301,14 @@ class RingLifecycle:
 
     def _reload_layout(self) -> None:
         """Load changes made by other users."""
-        running = self._lease.read_if_changed() if self._lease is not None else None
+        lease = self._lease
+        running = None if lease is None or lease.is_removed else lease.read_if_changed()
         if running is None:
             return
         if not self._is_open:
+            if self._adopts_settings:
+                self._adopt(running["options"], running["durability"])
+            layout.adopt_auth(self.path, self._options, running["options"])
             count = self._count if self._has_fixed_size else len(running["nodes"])
             layout.adopt_first_site(self._options, running["options"])
             mine = {"nodes": count, "durability": self._durability, **self._options}
@@ -283,15 +324,23 @@ class RingLifecycle:
         """Hold the ring's lock, with an up-to-date view of its layout."""
         self._ensure_open()
         assert self._lease is not None
+        if self._lease.is_removed:
+            raise NodeFailed(self._displacement_text())
         with self._lease.locked():
             self._reload_layout()
             yield
 
+    def _displacement_text(self) -> str:
+        return (
+            f"{self._path} was moved, replaced or deleted while the ring was open: close the ring "
+            "in every process, and open it again"
+        )
+
     # --- node processes
 
-    def _launch(self, name: str) -> None:
+    def _launch(self, name: str, cold_start: int = 0) -> None:
         """Start a node's process. Only a node that is alone supports client caches."""
-        self._processes[name].launch(self._config_of(name), is_alone=self.nodes == [name])
+        self._processes[name].launch(self._config_of(name), self.nodes == [name], cold_start)
 
     def _launch_all(self) -> None:
         self._processes.clear()
@@ -304,9 +353,10 @@ class RingLifecycle:
         # Only an initial member creates the secret file, which the other nodes need.
         has_secret = (self.path / copies.SECRET).exists()
         first = [name for name, entry in self._entries.items() if has_secret or entry.founder]
+        cold_start = random.SystemRandom().randrange(1, 1 << 31)  # no node is running
         for names in (first, [name for name in self._entries if name not in first]):
             for name in names:
-                self._launch(name)
+                self._launch(name, cold_start)
             for name in names:
                 self._processes[name].await_serving()
 
@@ -327,7 +377,7 @@ class RingLifecycle:
     def _restart(self, name: str) -> None:
         """Restart a crashed node, unless another user has dealt with it or the ring is closing."""
         lease, supervisor = self._lease, self._supervisor
-        if lease is None or supervisor is None or supervisor.stopped:
+        if lease is None or supervisor is None or supervisor.stopped or lease.is_removed:
             return
         with lease.locked():
             if supervisor.stopped:
@@ -342,7 +392,16 @@ class RingLifecycle:
                 self._apply_faults([name])
 
     def _discover(self) -> list[str]:
-        """The members' current addresses, for a client that has found a node unreachable."""
+        """The members' current addresses, for a client that has found a node unreachable.
+
+        Raises ConnectionFailed if the nodes will not return.
+        """
+        if self._lease is not None and self._lease.is_moved:
+            raise ConnectionFailed(self._displacement_text())
+        processes = list(self._processes.values())
+        if not any(process.running for process in processes):
+            for process in (x for x in processes if x.exit_code == REFUSED):
+                raise ConnectionFailed(process.tail().rpartition("\n")[2])
         if self._supervisor is not None:
             self._supervisor.start()  # a uWSGI worker has no supervisor thread until now
         path = self._path or self._given_path
@@ -454,8 +513,10 @@ class RingLifecycle:
     @property
     def _transport(self) -> AdminTransport:
         self._ensure_open()
-        if self._open_transport is None:
+        if self._path is None:
             raise RuntimeError(NOT_OPEN)
+        if self._open_transport is None:
+            self._open_transport = AdminTransport(read_key(self._key_file))
         return self._open_transport
 
     def _addresses(self, names: Iterable[str]) -> dict[str, Address]:
@@ -485,7 +546,7 @@ class RingLifecycle:
         if self._given_path is not None and self._finalizer is not None:
             self._finalizer.detach()
             _cleanups.pop(self._lease, None)
-            self._path = self._finalizer = self._supervisor = None
+            self._path = self._finalizer = self._supervisor = self._open_transport = None
             self._processes = {}
             self._is_open = self._is_entered = False
 

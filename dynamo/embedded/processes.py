@@ -25,13 +25,16 @@ from typing import IO, Any
 
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
+from dynamo.fsync import make_directory, update_synced
 from dynamo.net.addresses import Address
 from dynamo.server.cache_table import PATH_VARIABLE
+from dynamo.server.config import COLD_START_VARIABLE
 
 START_S = 60.0
 STOP_S = 20.0
 PORTS_S = 1.0  # time allowed for the kernel to release an exited process's ports
 TAIL_BYTES = 2_000
+LOG_BYTES_KEPT = 64 << 10
 # The lowest port to try: above common service ports, and below the ephemeral range.
 PORT_LOW = 10_000
 
@@ -96,14 +99,17 @@ class NodeProcess:
 
     # --- lifecycle
 
-    def launch(self, sections: Mapping[str, Mapping[str, Any]], is_alone: bool = False) -> None:
+    def launch(
+        self, sections: Mapping[str, Mapping[str, Any]], is_alone: bool = False, cold_start: int = 0
+    ) -> None:
         """Write the configuration and start the process, without waiting for it."""
         environ = _environment() | {"DYNAMO_RUN_FILE": str(self._directory / RUN_FILE)}
+        environ[COLD_START_VARIABLE] = str(cold_start)
         if is_alone:
             environ[PATH_VARIABLE] = str(self._directory / CACHE_FILE)
-        self._directory.mkdir(parents=True, exist_ok=True)
+        make_directory(self._directory, 0o777)
         file = self._directory / "node.toml"
-        file.write_text(self._toml(sections), "utf-8")
+        update_synced(file, self._toml(sections))
         self._close_pipes()
         _reap_detached()
         held = self._file.acquire()
@@ -112,6 +118,7 @@ class NodeProcess:
         self.exit_code = None
         stdin = subprocess.PIPE
         try:
+            self._shorten_log()
             stdin = self._open_stdin() if self._open_stdin is not None else subprocess.PIPE
             with open(self._log, "ab") as log:
                 self._log_began = log.tell()
@@ -131,6 +138,15 @@ class NodeProcess:
             os.close(held)
             if stdin != subprocess.PIPE:
                 os.close(stdin)
+
+    def _shorten_log(self) -> None:
+        """Keep only the end of a long log, because every run appends to it."""
+        with suppress(OSError), open(self._log, "r+b") as log:
+            if log.seek(0, os.SEEK_END) > 2 * LOG_BYTES_KEPT:
+                log.seek(-LOG_BYTES_KEPT, os.SEEK_END)
+                kept = log.read().partition(b"\n")[2]
+                log.seek(0)
+                log.truncate(log.write(kept))
 
     def _toml(self, sections: Mapping[str, Mapping[str, Any]]) -> str:
         identity = {"name": self.name, "data_dir": "data"}

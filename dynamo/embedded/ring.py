@@ -20,6 +20,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import quote
 
 from dynamo.admin.progress import wait_until
 from dynamo.admin.ring_change import RingChange
@@ -59,6 +60,7 @@ def local(
     durability: str = "fsync",
     zones: Sequence[str] = (),
     sites: Mapping[str, int] | None = None,
+    auth: bool | None = None,
     **node_options: Any,
 ) -> LocalRing:
     """Create a ring of `nodes` local processes, named n1, n2, ... It starts on first use.
@@ -70,12 +72,17 @@ def local(
     processes that open the path share the ring until the last one leaves. Without it, the ring is
     private and its data is deleted on close.
 
+    With `auth=True`, a new ring admits only clients that can read the access key in its directory.
+    Otherwise, every account on the machine can connect. An existing ring keeps its mode.
+
     `durability` is "fsync", "interval" or "memory". `zones` are assigned to the nodes in rotation.
     `node_options` accepts the core settings (n, r, w, partitions, value_bytes_max, ...) and
     engine ("rocksdb" or "sqlite"), interval_ms, requests_per_s, log and log_level.
 
     Raises ConfigurationError for invalid options, and NodeFailed if a node does not start.
     """
+    if auth is not None:
+        node_options[layout.AUTH] = auth
     return LocalRing(nodes, path, durability, node_options, zones, sites)
 
 
@@ -106,11 +113,15 @@ class LocalRing(RingLifecycle):
         """The URL of all nodes, for `dynamo.connect`."""
         self._ensure_open()
         addresses = [str(self._process(name).client) for name in self.nodes]
-        return f"dynamo://{','.join(addresses)}"
+        return self._url(",".join(addresses))
 
     def url_of(self, name: str) -> str:
         """A URL with one node as its only seed."""
-        return f"dynamo://{self._process(name).client}"
+        return self._url(str(self._process(name).client))
+
+    def _url(self, seeds: str) -> str:
+        query = f"?key={quote(file)}" if (file := self._key_file) else ""
+        return f"dynamo://{seeds}{query}"
 
     def client(self, via: str | None = None, **options: Any) -> Client:
         """A blocking client. With `via`, it uses only that node, and with `site=`, that site.
@@ -169,7 +180,7 @@ class LocalRing(RingLifecycle):
             )
 
     def _client_url(self, via: str | None, options: dict[str, Any]) -> str:
-        options.setdefault("key", "")  # ignore DYNAMO_KEY: local rings have no authentication
+        options.setdefault("key", self._key_file)  # DYNAMO_KEY is for other rings
         if via is None:
             return self.url
         options["via"] = str(self._process(via).client)
@@ -462,6 +473,15 @@ class LocalRing(RingLifecycle):
             "sites": sites,
             "lag": lag,
         }
+
+
+class BackendRing(LocalRing):
+    """The ring of a web backend: any that is in the directory, or else one authenticated node."""
+
+    _adopts_settings = True
+
+    def __init__(self, path: str) -> None:
+        super().__init__(1, path, "fsync", {layout.AUTH: True})
 
 
 Ring = LocalRing  # its name before 0.5.0

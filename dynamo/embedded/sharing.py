@@ -1,9 +1,10 @@
 """Coordinates the processes that share the ring at a path.
 
-    ring.run/lock    held briefly while a user opens, closes or changes the ring
-    ring.run/users   identifies a pipe (see `pipes`). Each user holds its write end and a shared
-                     lock. Each node has the read end as stdin, and stops at EOF
-    ring.run/now     the layout of the running ring
+    ring.run/lock        held briefly while a user opens, closes or changes the ring
+    ring.run/users       identifies a pipe (see `pipes`). Each user holds its write end. Each node
+                         has the read end as stdin, and stops at EOF
+    ring.run/users.lock  each user holds a shared lock, so an exclusive one finds the last user
+    ring.run/now         the layout of the running ring
 
 No cleanup is needed: the kernel releases locks and pipes even after kill -9, and unlocked files are
 recognized as stale. Other accounts cannot access these files.
@@ -14,6 +15,7 @@ from __future__ import annotations
 import fcntl
 import json
 import os
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
@@ -39,9 +41,11 @@ class RingLease:
         self._path = path
         self._folder = path / "ring.run"
         self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._folder_inode = self._folder.stat().st_ino
         self._thread_lock = threading.RLock()
         self._lock_depth = 0
         self._write_end = -1  # the pipe's write end
+        self._user_lock = -1
         self._holder_list = -1  # the locked holder list (see `pipes`)
         self._read_end = -1  # the read end, on a file system without named pipes
         self._exclusive_lock = -1  # the exclusive lock file, on such a file system
@@ -100,14 +104,18 @@ class RingLease:
             ) from None
         # Check the lock after opening the pipe. A user releases its lock before its write end, so
         # any user seen now was present at the open, and the nodes have not seen EOF.
-        if lock(file, fcntl.LOCK_EX):
-            for opened in (file, holder_list):
-                if opened >= 0:
-                    os.close(opened)
-            return False
-        lock(file, fcntl.LOCK_SH)
         self._write_end, self._holder_list = file, holder_list
+        self._user_lock = _open(self._folder / "users.lock")
+        if self.is_last:
+            self.leave()
+            return False
+        self._lock_as_user(fcntl.LOCK_SH)
         return True
+
+    def _lock_as_user(self, how: int) -> bool:
+        # Releases up to 0.5.0 lock only the pipe, which other systems than Linux do not support.
+        files = [self._user_lock, self._write_end] if sys.platform == "linux" else [self._user_lock]
+        return all(lock(file, how) for file in files)
 
     def create(self) -> None:
         """Become the first user, stopping any nodes left from an earlier run. Raises NodeFailed."""
@@ -118,7 +126,9 @@ class RingLease:
         try:
             os.mkfifo(self._folder / "users", 0o600)
             self._write_end = pipes.writing_end(self._folder / "users")
-            fcntl.flock(self._write_end, fcntl.LOCK_SH)
+            self._user_lock = _open(self._folder / "users.lock")
+            fcntl.flock(self._user_lock, fcntl.LOCK_SH)  # raises if the file system has no locks
+            self._lock_as_user(fcntl.LOCK_SH)
             self._holder_list = pipes.hide(self._write_end, self._folder / "users")
         except OSError:
             # On a file system without named pipes, the ring can have only one user.
@@ -146,13 +156,21 @@ class RingLease:
     def is_last(self) -> bool:
         """Return whether this is the only user. Check only when leaving: it may drop the shared
         lock."""
-        return self._write_end >= 0 and lock(self._write_end, fcntl.LOCK_EX)
+        return self._read_end >= 0 or (self._write_end >= 0 and self._lock_as_user(fcntl.LOCK_EX))
 
     @property
     def is_removed(self) -> bool:
-        """Whether the ring's directory has been removed. Another ring may be using its path."""
+        """Whether the ring's directory was removed or moved. Another ring may be at its path."""
         file = self._holder_list if self._holder_list >= 0 else self._write_end
-        return not self._folder.is_dir() or (file >= 0 and os.fstat(file).st_nlink == 0)
+        return self.is_moved or (file >= 0 and os.fstat(file).st_nlink == 0)
+
+    @property
+    def is_moved(self) -> bool:
+        """Whether the ring's path no longer leads to the directory that was opened."""
+        try:
+            return self._folder.stat().st_ino != self._folder_inode
+        except OSError:
+            return True
 
     def stop_nodes(self) -> None:
         """Stop every node of the ring and delete the state of this run."""
@@ -161,7 +179,7 @@ class RingLease:
             process.terminate()
         for process in running:
             process.await_exit(STOP_S)
-        for name in ("users", "now"):
+        for name in ("users", "users.lock", "now"):
             (self._folder / name).unlink(missing_ok=True)
 
     def leave(self) -> None:
@@ -178,15 +196,13 @@ class RingLease:
         """Close inherited descriptors without releasing the parent's locks."""
         for file in self._held():
             os.close(file)
-        self._write_end = self._holder_list = self._read_end = self._exclusive_lock = -1
+        self._write_end = self._holder_list = self._read_end = -1
+        self._user_lock = self._exclusive_lock = -1
         self._seen_version = None
 
     def _held(self) -> list[int]:
-        return [
-            file
-            for file in (self._write_end, self._holder_list, self._read_end, self._exclusive_lock)
-            if file >= 0
-        ]
+        locks = self._user_lock, self._holder_list, self._exclusive_lock
+        return [file for file in (*locks, self._write_end, self._read_end) if file >= 0]
 
     # --- the current layout
 

@@ -10,7 +10,6 @@ import asyncio
 import os
 import re
 import threading
-from asyncio.proactor_events import BaseProactorEventLoop
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import unquote, urlsplit, urlunsplit
@@ -105,7 +104,7 @@ class Location:
     async def open_async(self) -> AsyncBucket[Any] | Bucket[Any]:
         """Like `open`, but with the running loop's asyncio client, if the location can have one."""
         loop = asyncio.get_running_loop()
-        if not isinstance(self._target, str) or isinstance(loop, BaseProactorEventLoop):
+        if not isinstance(self._target, str):
             return self.open()
         key, is_new = self._key(self._target), False
         if (client := _async_clients.get(key, {}).get(loop)) is None:
@@ -182,13 +181,11 @@ def _locked() -> Any:
 
 
 def _embedded(path: str) -> Ring:
-    from dynamo.embedded.layout import resolve_path
-    from dynamo.embedded.ring import local
+    from dynamo.embedded.ring import BackendRing
 
     key = os.getpid(), path
     if (ring := _rings.get(key)) is None:
-        exists = (resolve_path(path) / "ring.json").exists()
-        ring = _rings[key] = local(nodes=None if exists else 1, path=path)
+        ring = _rings[key] = BackendRing(path)
     return ring
 
 

@@ -11,12 +11,11 @@ import os
 import re
 import shlex
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dynamo.fsync import sync_descriptor
+from dynamo.fsync import write_synced
 from dynamo.textfile import decode_text
 
 
@@ -25,35 +24,15 @@ class SecretFileError(ValueError):
 
 
 def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -> bool:
-    """Write and sync a secret file. If it exists and `replace` is false, return False instead.
-
-    The file is published with a hard link, which is atomic and fails if the name exists. With an
-    exclusive create, a second node starting at the same time could read a partial file.
-    """
-    draft = path.with_name(f".{path.name}.{os.getpid()}.{os.urandom(4).hex()}")
+    """Write and sync a secret file. If it exists and `replace` is false, return False instead."""
     try:
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(json.dumps(fields) + "\n")
-            file.flush()
-            sync_descriptor(file.fileno())
-        if replace:
-            draft.replace(path)
-            return True
-        try:
-            os.link(draft, path)
-        except FileExistsError:
-            return False
-        finally:
-            draft.unlink()
+        return write_synced(path, json.dumps(fields) + "\n", 0o600, replace)
     except OSError as error:
-        with suppress(OSError):
-            draft.unlink()
         denied = isinstance(error, PermissionError)
         advice = ". Choose a directory that this user may write" if denied else ""
         raise SecretFileError(
             f"cannot create the secret file {path}: {error.strerror}{advice}"
         ) from None
-    return True
 
 
 def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dict[str, str] | None:
@@ -92,6 +71,8 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
 def _is_private(path: Path, status: os.stat_result) -> bool:
     """Whether only the owner, the group of a file owned by root, or one pod can read the file."""
     mode = status.st_mode & 0o777
+    if os.name == "nt":
+        return True  # access control lists decide, and the mode does not reflect them
     if not mode & 0o077 or (status.st_uid, mode) == (0, 0o440):
         return True
     # Only its pod can reach a Secret volume, whatever the mode. The volume is read-only, and its

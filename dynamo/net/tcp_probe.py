@@ -8,7 +8,7 @@ paused or hung, because the kernel accepts on its behalf.
 from __future__ import annotations
 
 import errno
-import select
+import selectors
 import socket
 import time
 from collections.abc import Mapping
@@ -20,6 +20,8 @@ OPEN, REFUSED, NO_RESPONSE, UNRESOLVED = "open", "refused", "silent", "nameless"
 
 PROBES_MAX = 64  # further addresses are not tried
 LOOKUP_AGE_MS = 10_000
+# Unlike the default, these need no descriptor of their own. Windows has only the second.
+_Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
 
 def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
@@ -29,7 +31,7 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
     """
     outcomes: dict[str, str] = {}
     with ExitStack() as opened:
-        poll = select.poll()
+        selector = opened.enter_context(_Selector())
         trying: dict[int, tuple[str, socket.socket]] = {}
         for name, address in list(addresses.items())[:PROBES_MAX]:
             resolved = address
@@ -48,16 +50,16 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
                 number = connection.connect_ex((host.strip("[]"), int(port)))
             except (OSError, ValueError):  # no IPv6 here, or no descriptor left
                 continue
-            if number == errno.EINPROGRESS:
+            if number in (errno.EINPROGRESS, errno.EWOULDBLOCK):
                 trying[connection.fileno()] = name, connection
-                poll.register(connection, select.POLLOUT)
+                selector.register(connection, selectors.EVENT_WRITE)
             else:
                 outcomes[name] = _outcome(number)
         until = time.monotonic() + wait_s
         while trying and (left_s := until - time.monotonic()) > 0:
-            for descriptor, _ in poll.poll(left_s * 1000):
-                name, connection = trying.pop(descriptor)
-                poll.unregister(descriptor)
+            for key, _ in selector.select(left_s):
+                name, connection = trying.pop(key.fd)
+                selector.unregister(connection)
                 outcomes[name] = _outcome(connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
     return outcomes | {name: NO_RESPONSE for name, _ in trying.values()}
 

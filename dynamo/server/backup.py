@@ -38,10 +38,10 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
+from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
 from dynamo.storage.engines import choose_engine
-from dynamo.storage.synced import sync, write_synced
 
 log = logging.getLogger("dynamo.server")
 
@@ -143,13 +143,13 @@ def _finish(
     try:
         if target.exists():
             raise BackupError(f"{target} already exists: choose another directory, or remove it")
-        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(folder)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
         snapshot.save(draft / DATA)
         configuration, secret = _read_settings(file)
-        (draft / CONFIG_FILE).write_bytes(configuration)
-        _write_secret(secret, draft / SECRET)
+        write_synced(draft / CONFIG_FILE, configuration)
+        write_synced(draft / SECRET, secret, 0o600)
         manifest: reports.BackupNote = {
             "node": settings.name,
             "cluster": settings.label,
@@ -247,11 +247,6 @@ def _read_settings(file: Path) -> tuple[bytes, bytes]:
         raise BackupError(f"cannot read {file} or its secret file: {error}") from None
 
 
-def _write_secret(secret: bytes, target: Path) -> None:
-    with open(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        file.write(secret)
-
-
 # --- restoring ------------------------------------------------------------------------------------
 
 
@@ -344,7 +339,7 @@ def restore(
     previous: Path | None = None
     try:
         shutil.rmtree(draft, ignore_errors=True)
-        draft.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(draft.parent)
         draft.mkdir(mode=0o700)
         for file in sorted((backup / DATA).iterdir()):
             # Copy rather than link, because the store continues to write to some files.
@@ -354,8 +349,7 @@ def restore(
         if convert is not None:
             convert(draft)
         elif not secret.exists():
-            _write_secret((backup / SECRET).read_bytes(), secret)
-            sync(secret)
+            write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
         sync(draft)
         if data_dir.exists():
             previous = _free_name(data_dir)

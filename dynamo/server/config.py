@@ -74,6 +74,8 @@ _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 _HOST = re.compile(rf"(?=.{{1,253}}$)({_LABEL}\.)*(?!(\d+|0[xX][0-9a-fA-F]*)\.?$){_LABEL}\.?")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
+COLD_START_VARIABLE = "DYNAMO_COLD_START"  # set by `dynamo.local` (see `cold_start`)
+
 
 class ConfigError(Exception):
     """A setting is invalid. The message names it and says what is allowed."""
@@ -243,9 +245,9 @@ def load(
         if key is None and not insecure:
             _check_unauthenticated(node, cluster, me, ring)
         publics = {member.name: member.key for member in listed}
-        ring_keys = initial_ring_keys(publics, cluster.admin_key, node.name, key)
-        if key is not None and not ring:
-            ring_keys = shared_keys(base / node.key_file)
+        may_be_shared = key is not None and not any(publics.values())
+        ring_keys = shared_keys(base / node.key_file) if may_be_shared else {}
+        ring_keys = ring_keys or initial_ring_keys(publics, cluster.admin_key, node.name, key)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     # With authentication, the secret must be copied. Otherwise each machine would create its own.

@@ -48,7 +48,7 @@ from dynamo.core.node import Node
 from dynamo.server import backup, logs, ports, rebuild, site_seeds
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
-from dynamo.server.config import ConfigError, Settings, load
+from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
 from dynamo.server.discovery import Discovery
 from dynamo.server.exit_codes import (
     FAILED,
@@ -70,6 +70,7 @@ from dynamo.storage import (
     Store,
     StoreCorrupt,
     StoreDamaged,
+    StoreDisplaced,
     StoreError,
     StoreFailed,
     open_store,
@@ -84,6 +85,7 @@ LINGER_MS = 100
 UNFINISHED = ".tmp"
 ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
 CORRUPTION_RESTARTS_MAX = 3
+CHECK_FILES_MS = 200
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -114,11 +116,23 @@ def start(
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         tries = 1 if exit_with_stdin else ports.TRIES
         code = _serve_and_rebuild(settings, partial(_serve, path, wake, exit_with_stdin, tries))
-        if code == STOPPED and exit_with_stdin and (run_file := os.environ.get("DYNAMO_RUN_FILE")):
-            Path(run_file).unlink(missing_ok=True)  # tells `dynamo.local` that this was no crash
+        if code == STOPPED and exit_with_stdin:
+            _prevent_restart()
         return code
+    except StoreDisplaced as error:
+        log.critical(str(error))
+        if exit_with_stdin:
+            _prevent_restart()  # the restore may not have finished
+        os._exit(REFUSED)
     except Exception as error:
         return _end(error, where)
+
+
+def _prevent_restart() -> None:
+    """Tell `dynamo.local` that this exit is no crash."""
+    if run_file := os.environ.get("DYNAMO_RUN_FILE"):
+        with suppress(OSError):
+            os.unlink(run_file)
 
 
 class _Attempt:
@@ -287,8 +301,13 @@ def _loop(
 
     peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
     seeds = site_seeds.SiteSeedsRecorder(settings, node)
+    check_files_ms = 0
 
     def between_turns(now_ms: int) -> bool:
+        nonlocal check_files_ms
+        if now_ms >= check_files_ms:
+            check_files_ms = now_ms + CHECK_FILES_MS
+            store.check_files()
         seeds.poll()
         reclaimer.poll(now_ms)
         if store.engine == SQLITE:
@@ -351,6 +370,7 @@ def _make_node(settings: Settings, store: Store, table: CacheTable | None = None
         settings.seeds,
         settings.ring_keys,
         founders,
+        cold_start=int(os.environ.pop(COLD_START_VARIABLE, 0)),  # valid for the first run only
     )
     if founders != settings.founders and not node.cluster.confirmed:
         log.warning(

@@ -17,10 +17,10 @@ from pathlib import Path
 import msgspec
 
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.fsync import write_synced
 from dynamo.server.config import Settings
 from dynamo.storage import StoreDamaged
 from dynamo.storage.engines import SQLITE, engine_of
-from dynamo.storage.synced import write_synced
 
 log = logging.getLogger("dynamo.server")
 

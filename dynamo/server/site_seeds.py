@@ -16,9 +16,9 @@ import msgspec
 
 from dynamo.core.cluster.bootstrap import other_site_seeds
 from dynamo.core.node import Node
+from dynamo.fsync import write_synced
 from dynamo.server.config import Settings
 from dynamo.server.initial_keys import is_loopback
-from dynamo.storage.synced import write_synced
 
 log = logging.getLogger("dynamo.server")
 

@@ -58,6 +58,10 @@ class StoreCorrupt(StoreFailed):
     """A commit or read found corruption that the engine does not repair."""
 
 
+class StoreDisplaced(StoreFailed):
+    """The directory was replaced. The process must exit without closing the store."""
+
+
 class StoreLocked(StoreError):
     """Another process, or another store of this process, has the directory open."""
 
@@ -79,6 +83,10 @@ class Store(CoreStore, Protocol):
 
     def checkpoint(self, path: Path) -> None:
         """Copy the committed state to the new directory `path`. Raises StoreError."""
+        ...
+
+    def check_files(self) -> None:
+        """Look for changes by other programs. Call it between steps. Raises StoreFailed."""
         ...
 
 

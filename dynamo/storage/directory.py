@@ -27,6 +27,7 @@ from typing import NamedTuple
 
 from rocksdict import DBRecoveryMode, Rdict
 
+from dynamo.fsync import replace_synced
 from dynamo.storage.contract import (
     StoreDamaged,
     StoreError,
@@ -154,7 +155,7 @@ def _open_skipping_corruption(path: Path, mode: DBRecoveryMode, why: str) -> Rdi
                 draft = path / f"{log_file.name}.part"
                 shutil.copyfile(log_file, draft)
                 repair_log(draft, skip_corrupt=True)
-                draft.replace(log_file)
+                replace_synced(draft, log_file)
     except OSError as error:
         raise StoreError(
             f"cannot save a copy of the corrupt write-ahead log in {path}: {error.strerror}"

@@ -29,12 +29,14 @@ from dynamo.storage.contract import (
     PAGE_BYTES,
     Page,
     Row,
+    StoreDisplaced,
     StoreError,
     StoreFailed,
     StoreMismatch,
     check_range,
     pages,
 )
+from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.runs import StoreRun
 
@@ -62,12 +64,15 @@ _METADATA_SPACES = (spaces.META, spaces.RING)
 # Directories in which a commit or read failed. A second store there, in the same process, would
 # trust pages that are in the kernel's cache but not on disk (S3).
 _stopped: dict[str, str] = {}
+# Stores whose directory was replaced. Closing one, even by garbage collection, would write there.
+_displaced: list[DiskStore] = []
 
 
 class DiskStore(ABC):
     """A store in a data directory. A subclass provides the database."""
 
     engine: str
+    fixed_files: tuple[str, ...] = ()  # those that the engine never replaces while it is open
 
     def __init__(
         self,
@@ -106,6 +111,7 @@ class DiskStore(ABC):
             for gap in self._losses.gaps:
                 self._drop_stale(gap)
             self._begin_run(cluster, node)
+            self._displacement = DisplacementCheck(path, self.fixed_files)
             self._running = True
         except Exception as error:
             self._release()
@@ -306,6 +312,7 @@ class DiskStore(ABC):
             self._raise_closed()
         if self.durability != "fsync" or not self._is_dirty():
             return False
+        self._check_displacement(thoroughly=False)
         self._persist("a write", lambda: self._write(sync=False))
         return True
 
@@ -314,6 +321,8 @@ class DiskStore(ABC):
             self._raise_closed()
         if not (self._losses_reported or self._has_unsynced or self._is_dirty()):
             return  # a step of reads or acknowledgements
+        if self._is_dirty():
+            self._check_displacement(thoroughly=False)
         reported, self._losses_reported = self._losses_reported, False
         self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
         if reported and not self._losses_reported and not self._has_unsynced:
@@ -368,7 +377,7 @@ class DiskStore(ABC):
 
     def has_free_space(self) -> bool:
         # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
-        if not self._free:
+        if not (self._free and self._is_dirty()):
             self._free = self._has_space()
         return self._free
 
@@ -387,6 +396,27 @@ class DiskStore(ABC):
         if reserve is None:
             reserve = default_reserve(disk.total)
         return self._has_room(disk.free, reserve)
+
+    # --- Changes by other programs ---------------------------------------------------------------
+
+    def check_files(self) -> None:
+        if self._open:
+            self._check_displacement(thoroughly=True)
+
+    def _check_displacement(self, thoroughly: bool) -> None:
+        if self._displacement.is_displaced(thoroughly):
+            raise self._abandon()
+
+    def _abandon(self) -> StoreDisplaced:
+        """Stop the store without touching its path again."""
+        self._open = False
+        self._failure = (
+            f"{self._path} was replaced or restored while its node was running. The node has "
+            "stopped, to leave both versions unchanged. Start it again to use the files that are "
+            "there now."
+        )
+        _displaced.append(self)
+        return StoreDisplaced(self._failure)
 
     # --- Lost rows -------------------------------------------------------------------------------
 
@@ -413,6 +443,8 @@ class DiskStore(ABC):
 
     def close(self, clean: bool = True) -> None:
         try:
+            if self._open:
+                self._check_displacement(thoroughly=True)
             if clean and self._open:
                 self._end_run()
         finally:
@@ -431,7 +463,8 @@ class DiskStore(ABC):
 
     def _release(self) -> None:
         self._open = False
-        self._detach()
+        if self not in _displaced:
+            self._detach()
 
     def _fail(self, what: str, why: str) -> StoreFailed:
         self._open = False

@@ -10,12 +10,13 @@ every release refuses to open.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
+from shlex import quote
 
+from dynamo.fsync import update_synced
 from dynamo.storage.contract import StoreMismatch, StoreUnusable
-from dynamo.storage.synced import write_synced
 
 AUTO, ROCKSDB, SQLITE = "auto", "rocksdb", "sqlite"
 ENGINES = (AUTO, ROCKSDB, SQLITE)
@@ -57,8 +58,8 @@ def choose_engine(path: Path, wanted: str = AUTO) -> str:
         raise StoreMismatch(
             f'{path} holds a {TITLES[existing]} database, but node.engine is "{wanted}". Remove '
             "that setting to keep using it. To change the engine, start the node with an empty "
-            "directory if other replicas have its data, or convert it with `dynamo salvage "
-            f"DIRECTORY --into NEW --engine {wanted}`."
+            "directory if other replicas have its data, or convert it:\n  "
+            + conversion_commands(path, wanted)
         )
     engine = existing or wanted
     if engine == SQLITE or (engine == AUTO and not has_rocksdb()):
@@ -72,10 +73,22 @@ def choose_engine(path: Path, wanted: str = AUTO) -> str:
         raise StoreUnusable(
             f"{path} holds a RocksDB database, but rocksdict is not installed. Run pip install "
             "rocksdict on a Python version that it supports. Or move to SQLite: start the node "
-            "with an empty directory if other replicas have its data, or run `dynamo salvage "
-            "DIRECTORY --into NEW --engine sqlite` where rocksdict is installed."
+            "with an empty directory if other replicas have its data, or run this where "
+            f"rocksdict is installed:\n  {conversion_commands(path)}"
         )
     return ROCKSDB
+
+
+def conversion_commands(path: Path, engine: str = SQLITE) -> str:
+    """The shell commands that convert a data directory in place, and keep the original."""
+    store, new, old = (quote(f"{path}{suffix}") for suffix in ("", ".new", ".old"))
+    convert = f"dynamo salvage {store} --into {new} --engine {engine}"
+    return f"{convert} && mv {store} {old} && mv {new} {store}"
+
+
+def is_rocksdb_installed() -> bool:
+    """Like `has_rocksdb`, but without loading the library into this process."""
+    return find_spec("rocksdict") is not None
 
 
 def has_rocksdb() -> bool:
@@ -95,10 +108,7 @@ def record_engine(path: Path, engine: str) -> None:
     if engine == SQLITE:
         files |= {_MANIFEST: _MANIFEST_RECORD, "CURRENT": f"{_MANIFEST}\n".encode()}
     for name, content in files.items():
-        with suppress(FileNotFoundError):
-            if (path / name).read_bytes() == content:
-                continue
-        write_synced(path / name, content)
+        update_synced(path / name, content)
 
 
 def _recorded(path: Path) -> str:

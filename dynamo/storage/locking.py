@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from dynamo.fsync import make_directory
 from dynamo.storage.contract import StoreError, StoreLocked, StoreUnusable
-from dynamo.storage.synced import sync
 
 LOCK_FILE = "LOCK"
 
@@ -67,7 +67,7 @@ def _owner(path: Path) -> str:
 def prepare_directory(path: Path) -> None:
     """Create a data directory if it is missing, and check that it is usable."""
     try:
-        _create(path)
+        make_directory(path)
     except OSError as error:
         denied = isinstance(error, PermissionError)
         advice = ". Choose a path that this user may write" if denied else ""
@@ -80,12 +80,3 @@ def prepare_directory(path: Path) -> None:
         )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise StoreError(f"the data directory {path} cannot be read and written by this user")
-
-
-def _create(path: Path) -> None:
-    if path.exists():
-        return
-    _create(path.parent)
-    path.mkdir(mode=0o700, exist_ok=True)
-    # Otherwise a power failure could lose the directory after the first acknowledged write.
-    sync(path.parent)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.core.base import spaces
-from dynamo.storage.synced import write_synced
+from dynamo.fsync import write_synced
 
 LOSSES_FILE = "lost.json"
 

@@ -209,6 +209,9 @@ class MemoryStore:
     def has_free_space(self) -> bool:
         return not self.disk_full
 
+    def check_files(self) -> None:
+        """Do nothing: this store has no files."""
+
     def directory_error(self) -> str:
         return ""
 

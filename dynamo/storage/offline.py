@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from dynamo.core.base import groups, spaces
+from dynamo.fsync import sync
 from dynamo.storage.contract import StoreError
 from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, FORMAT, Changes, identity_row
 from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine
 from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.salvage import SalvageReader
-from dynamo.storage.synced import sync
 
 _CHUNK_ROWS = 256
 

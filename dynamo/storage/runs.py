@@ -14,6 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from dynamo.fsync import write_synced
 from dynamo.storage import failures
 from dynamo.storage.file_identity import identity_of, is_same
 
@@ -145,7 +146,7 @@ def _marker_file(path: Path) -> Path:
     """Return the marker file, which is never modified after its creation."""
     file = path / "place"
     if not file.exists():
-        file.write_text("Tells a copy of this directory from the original; leave it alone.\n")
+        write_synced(file, "Tells a copy of this directory from the original; leave it alone.\n")
     return file
 
 

@@ -45,12 +45,23 @@ del os.register_at_fork, os.fork, os.getuid, os.geteuid, os.sched_getaffinity, s
 del select.poll, select.epoll, selectors.PollSelector
 del time.CLOCK_BOOTTIME, time.CLOCK_MONOTONIC, time.clock_gettime_ns
 selectors.DefaultSelector = selectors.SelectSelector
+real_get, real_set = zmq.Context.get, zmq.Context.set
+zmq.Context.get = lambda x, name: 1_023 if name == zmq.SOCKET_LIMIT else real_get(x, name)
+zmq.Context.set = lambda x, name, n: real_set(x, name, -1 if n > 1_023 else n)
 import dynamo
 from dynamo.testing import FakeClient
 for kv in (FakeClient(), dynamo.connect(sys.argv[1], timeout=10)):
     kv["a"] = 1
     print(kv["a"])
-print(asyncio.run(dynamo.connect_async(sys.argv[1], timeout=10).get("a")))
+from dynamo.client.drivers import asyncio_driver
+class LoopWithoutReaders(asyncio.SelectorEventLoop):
+    add_reader = remove_reader = None
+asyncio_driver.BaseProactorEventLoop = LoopWithoutReaders
+kv, values = dynamo.connect_async(sys.argv[1], timeout=10), set()
+for loop in (LoopWithoutReaders, asyncio.SelectorEventLoop, LoopWithoutReaders):
+    with asyncio.Runner(loop_factory=loop) as runner:
+        values.add(runner.run(kv.get("a")))
+print(*values)
 try:
     dynamo.local()
 except dynamo.ConfigurationError as error:

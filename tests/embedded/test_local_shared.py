@@ -280,7 +280,7 @@ def test_runtime_files_are_private_to_their_owner(path: Path) -> None:
     with one(path):
         assert stat.S_IMODE(path.stat().st_mode) == 0o700
         shared = [*(path / "ring.run").iterdir(), path / "n1" / "node.pid"]
-        assert {x.name for x in shared} == {"lock", "now", "users", "node.pid"}
+        assert {x.name for x in shared} == {"lock", "now", "users", "users.lock", "node.pid"}
         assert {stat.S_IMODE(x.stat().st_mode) for x in shared} == {0o600}
 
 

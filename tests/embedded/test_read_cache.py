@@ -457,11 +457,10 @@ def test_the_table_of_a_ring_that_has_replaced_the_directory_is_not_used(tmp_pat
         assert is_hit(kv, "a")
         shutil.rmtree(tmp_path / "ring")
         with one_node(tmp_path / "ring") as (_, successor, _):
-            for value in 1, 2:
-                other["a"] = value  # at the first node, which is still running
-                assert (kv["a"], is_hit(kv, "a")) == (value, False)
-            other.set_properties(ttl=1000)  # that node must leave the new table alone
-            other.ping()
+            with pytest.raises(dynamo.DynamoError):
+                other.put("a", 1, timeout=0.5)  # the first node stops
+            with pytest.raises(dynamo.ConnectionFailed):
+                kv.get("a", timeout=0.5)
             assert cached(successor, "a") is None
 
 

@@ -1,12 +1,15 @@
-"""The directory of a running `dynamo.local` ring is removed."""
+"""The directory of a running `dynamo.local` ring is removed, moved or replaced."""
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 
 import dynamo
 from dynamo.cli.main import main
+from dynamo.embedded.pidfile import until
+from dynamo.embedded.processes import NodeFailed
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -25,7 +28,9 @@ def test_writes_and_health_name_the_directory_instead_of_a_full_disk(tmp_path, c
         url, kv["k"] = ring.url, 1
         shutil.rmtree(ring.path)
         with pytest.raises(dynamo.QuorumUnavailable, match="data directory is missing"):
-            [kv.put("k", 1) for _ in range(2)]  # a step may still use the previous check
+            kv.put("k", 1)
+        with pytest.raises(dynamo.QuorumUnavailable, match="data directory is missing"):
+            kv.delete("k")
         assert kv["k"] == 1
         assert main(["health", "--url", url]) != 0
         output = " ".join("".join(capsys.readouterr()).split())
@@ -40,3 +45,57 @@ def test_close_leaves_a_new_ring_at_the_same_path_running(tmp_path):
             old.close()
             kv["k"] = 1
             assert kv["k"] == 1
+
+
+def contents(path):
+    return {file: file.read_bytes() for file in path.rglob("*") if file.is_file()}
+
+
+def open_one(path):
+    return dynamo.local(nodes=1, path=path, partitions=4)
+
+
+@pytest.fixture
+def backup(tmp_path, engine):
+    """A copy of the closed ring in `tmp_path / "ring"`."""
+    with open_one(tmp_path / "ring") as ring, ring.client(timeout=30) as kv:
+        kv["invoice"] = "correct"
+    return shutil.copytree(tmp_path / "ring", tmp_path / "backup")
+
+
+def invoice(path):
+    with open_one(path) as ring, ring.client(timeout=30) as kv:
+        return kv["invoice"]
+
+
+@pytest.mark.parametrize("next_step", ["write", "close"])
+def test_a_replaced_directory_stops_the_ring_and_both_stay_whole(tmp_path, backup, next_step):
+    path = tmp_path / "ring"
+    with open_one(path) as ring, ring.client(timeout=30) as kv:
+        kv["invoice"] = "mistake"
+        before = {path / file.relative_to(backup): x for file, x in contents(backup).items()}
+        path.rename(tmp_path / "moved")
+        backup.rename(path)
+        if next_step == "write":
+            with pytest.raises(dynamo.DynamoError):
+                kv.put("invoice", "lost", timeout=0.5)
+            assert until(lambda: not ring._processes["n1"].running, 30)
+            with pytest.raises(dynamo.ConnectionFailed, match="replaced"):
+                kv.get("invoice", timeout=0.5)
+            with pytest.raises(NodeFailed, match="replaced"):
+                ring.start("n1")
+    assert contents(path) == before
+    assert (invoice(path), invoice(tmp_path / "moved")) == ("correct", "mistake")
+
+
+def test_a_backup_copied_over_a_running_ring_stops_it_without_a_restart(tmp_path, backup):
+    path = tmp_path / "ring"
+    with open_one(path) as ring, ring.client(timeout=30) as kv:
+        node = ring._processes["n1"]
+        subprocess.run(["find", path / "n1/data", "-exec", "touch", "{}", "+"], check=True)
+        kv["invoice"] = "mistake"  # new timestamps alone are no restore
+        shutil.copytree(backup / "n1/data", path / "n1/data", dirs_exist_ok=True)
+        assert until(lambda: not node.running, 30)
+        with pytest.raises(dynamo.ConnectionFailed, match="replaced or restored"):
+            kv.get("invoice", timeout=1)
+        assert not node.running

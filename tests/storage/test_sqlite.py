@@ -27,7 +27,6 @@ from dynamo.storage import (
     StoreUnusable,
     offline,
     open_store,
-    synced,
 )
 from dynamo.storage.engines import ENGINE_FILE, SQLITE_FILE, engine_of, record_engine
 from dynamo.storage.sqlite import compaction, corruption, database
@@ -198,7 +197,7 @@ def test_commit_uses_a_full_sync_where_the_platform_has_one(tmp_path, engine, mo
         macos = SimpleNamespace(F_FULLFSYNC=51, fcntl=lambda _, command: commands.append(command))
         assert fsync._fcntl is fcntl
         monkeypatch.setattr(fsync, "_fcntl", macos)
-        monkeypatch.setattr(synced, "sys", SimpleNamespace(platform="darwin"))
+        monkeypatch.setattr(fsync, "sys", SimpleNamespace(platform="darwin"))
         for write_first in (False, True):
             store.put(OBJECTS, b"a", b"1")
             if write_first:

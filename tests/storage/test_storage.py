@@ -717,8 +717,8 @@ def test_free_space_below_the_reserve_is_detected_and_recovers(
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     assert store.has_free_space()
     free = 1_023 << 20
-    assert store.has_free_space()  # looked up once per batch
     fill(store, b"a")
+    assert store.has_free_space()  # looked up once per batch
     store.commit()
     assert not store.has_free_space()
     free = 1_025 << 20

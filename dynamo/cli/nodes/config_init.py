@@ -23,6 +23,7 @@ from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
+from dynamo.fsync import make_directory, write_user_file
 from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
 from dynamo.textfile import EncodingError, read_text
 
@@ -104,7 +105,7 @@ def write(
         for member in members
     }
     _refuse_existing(list(files), force)
-    directory.mkdir(parents=True, exist_ok=True)
+    make_directory(directory, 0o777)
     keys = None
     if secure or any(not host.startswith("127.") for host in hosts):
         keys = new_ring_keys(directory, [member["name"] for member in members])
@@ -130,7 +131,7 @@ def write(
             n=COPIES,  # also where there are fewer nodes: the ring may grow
             members=listed,
         )
-        file.write_text(text, "utf-8")
+        write_user_file(file, text)
     _check(directory, [*files], keys.new_files if keys else [])
     _print_result(shell, directory, files, keys is not None)
     _warn_of_ports(shell, members)
@@ -197,7 +198,7 @@ def write_joiners(
     files = {directory / f"{member['name']}.toml": member for member in members}
     _refuse_existing(list(files), force)
     others = [*_joiners_beside(join, known), *(member["peer"] for member in members)]
-    directory.mkdir(parents=True, exist_ok=True)
+    make_directory(directory, 0o777)
     key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
     for file, member in files.items():
         text = (_HEAD + _JOINER).format(
@@ -211,7 +212,7 @@ def write_joiners(
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
         )
-        file.write_text(text, "utf-8")
+        write_user_file(file, text)
     _check(directory, [*files], key_files)
     is_local = is_loopback(known.me.host)
     if is_local and known.members and known.key is None and not known.data_dir.exists():

@@ -7,6 +7,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo.fsync import make_directory
 from dynamo.net.key_files import SecretFileError, write_secret
 from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.keyring import (
@@ -52,7 +53,7 @@ def shared_secrets(directory: Path) -> list[Path]:
                 f"{later} depends on {earlier}, which is missing: restore it, or choose an empty "
                 "directory for a new ring"
             )
-    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+    make_directory(directory)
     keys, pair = new_ring_keys(directory, []), new_pair()
     fields = {"name": ALL_NODES, "public": pair.public, "secret": pair.secret, "admin": keys.admin}
     if not files[-1].exists() and write_secret(files[-1], fields):

@@ -10,7 +10,13 @@ from typing import Any
 import click
 
 from dynamo.bulk.records import key_field, key_label
-from dynamo.bulk.salvage import SalvageTotals, UnreadableData, salvage_keys, salvage_store
+from dynamo.bulk.salvage import (
+    SalvageTotals,
+    UnreadableData,
+    find_stores,
+    salvage_keys,
+    salvage_store,
+)
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import key_json, key_text, plural, size_text
@@ -91,6 +97,8 @@ def salvage(
         print(summary, file=sys.stdout if into else sys.stderr, flush=True)
     else:
         _print_summary(shell, totals, missing, into)
+        if into is not None:
+            _print_next_step(shell, directory)
     return exits.UNHEALTHY if missing.any or totals.corrupt_keys else exits.OK
 
 
@@ -149,10 +157,15 @@ def _print_summary(
         )
     if totals.quarantined:
         shell.notify(f"Skipped {plural(totals.quarantined, 'quarantined row')}: see --quarantined.")
-    if into is not None:
+
+
+def _print_next_step(shell: Shell, directory: Path) -> None:
+    (store,) = find_stores(directory).values()
+    if (store.resolve().parent.parent / "ring.json").exists():
+        shell.notify(f"\nNext: move {store} away, put the new directory there, and open the ring")
+    else:
         shell.notify(
-            "\n"
-            "Next: move it to the node's data directory, or set data_dir to it in the "
+            "\nNext: move it to the node's data directory, or set data_dir to it in the "
             "configuration file, and start the node"
         )
 

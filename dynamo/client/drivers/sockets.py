@@ -44,7 +44,7 @@ from typing import Any
 import zmq
 
 from dynamo.client.deadlines import now_ms
-from dynamo.client.errors import ConfigurationError
+from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
@@ -70,7 +70,8 @@ DENIED_MS = 500  # delay before retrying a node that rejected the access key
 DISCOVER_MS = 100  # minimum interval between seed discoveries
 DRAIN_MAX = 64  # frames read from one node before the others get a turn
 
-Discover = Callable[[], list[str]]  # returns the current addresses of the nodes
+# Returns the current addresses of the nodes, or raises ConnectionFailed if they will not return.
+Discover = Callable[[], list[str]]
 
 _DONTWAIT = int(zmq.DONTWAIT)
 _EVENTS = int(zmq.EVENTS)
@@ -90,7 +91,7 @@ def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
     """
     if not _contexts or _contexts[-1][0] != ForkCounter.forks:
         context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
+        context.set(zmq.MAX_SOCKETS, min(SOCKETS_MAX, int(context.get(zmq.SOCKET_LIMIT))))
         # Keep the parent's, so it is never terminated.
         _contexts.append((ForkCounter.forks, context))
     return _contexts[-1][1]
@@ -125,6 +126,7 @@ class Sockets:
         self.engine = engine
         self.discover: Discover | None = None
         self._discover_ms = 0
+        self._discover_error = ""
         self._key = key
         self._key_file = key_file
         self._switches = 0  # those of the engine's that have been logged
@@ -244,7 +246,11 @@ class Sockets:
         now = now_ms()
         if self._down and self.discover is not None and now >= self._discover_ms:
             self._discover_ms = now + DISCOVER_MS
-            engine.add_seeds(self.discover())
+            try:
+                self._discover_error = ""
+                engine.add_seeds(self.discover())
+            except ConnectionFailed as error:
+                self._discover_error = str(error)
         if self._down and self._key is not None:
             self._look_for_refusals(now)
         if now >= self._look_ms:
@@ -348,6 +354,8 @@ class Sockets:
 
         Called when sending, so that a name is resolved only while it is needed.
         """
+        if self._discover_error and address in self._down:
+            return self._discover_error, False
         since = self._down.get(address, now)  # if it is connected, its queue is just full
         named, knocks = address in self._places, now - since >= KNOCK_MS
         if not knocks and not (named and address in self._down):

@@ -229,12 +229,13 @@ class Writes:
             raise Rejected(INVALID, "the put has an invalid id, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
             raise Rejected(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
-        if not flags & DELETE and not self._store.has_free_space():
+        if not self._store.has_free_space():
             if reason := self._store.directory_error():
                 raise Rejected(NOT_READY, f"{self._me} cannot write, because {reason}")
-            raise Rejected(
-                DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
-            )
+            if not flags & DELETE:
+                raise Rejected(
+                    DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
+                )
 
     def _create_operation(
         self,

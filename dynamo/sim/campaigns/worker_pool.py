@@ -132,7 +132,7 @@ class SeedWorker:
             stdout=subprocess.PIPE,
             stderr=self._stderr,
             env=_environment(self.hash_seed),
-            process_group=0,  # only the parent handles Ctrl-C
+            process_group=0 if os.name == "posix" else None,  # only the parent handles Ctrl-C
         )
         self._listener = threading.Thread(target=self._listen, args=(popen,), daemon=True)
         self._listener.start()
@@ -321,7 +321,7 @@ def _cpu_s(pid: int) -> float:
     """Return a process's CPU time or, if the system does not report it, the real time."""
     try:
         return time.clock_gettime((~pid << 3) | 2)  # as clock_getcpuclockid() has it on Linux
-    except OSError:
+    except (OSError, AttributeError):
         return time.monotonic()
 
 

@@ -24,6 +24,7 @@ from typing import BinaryIO, NamedTuple
 
 from rocksdict import Rdict
 
+from dynamo.fsync import replace_synced
 from dynamo.storage.database import open_read_only
 from dynamo.storage.losses import Gap
 from dynamo.storage.repair.bit_flips import flipped_bit, masked, repair_log
@@ -137,7 +138,7 @@ def install_repaired(path: Path, table: str) -> None:
         os.link(path / table, old)
     except OSError:  # a file system without links
         shutil.copyfile(path / table, old)
-    (path / DRAFT).replace(path / table)
+    replace_synced(path / DRAFT, path / table)
     quarantine(path, old)
 
 

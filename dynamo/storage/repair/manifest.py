@@ -20,11 +20,11 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
+from dynamo.fsync import replace_synced, write_synced
 from dynamo.storage.contract import QUARANTINE_DIR
 from dynamo.storage.database import database_options
 from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.index import reindex
-from dynamo.storage.synced import write_synced
 
 QUARANTINED_MAX = 16  # files in QUARANTINE_DIR
 LOSS_MARKER = "given-up"  # file that lists discarded data, until the store has recorded the loss
@@ -49,7 +49,7 @@ def repair_reason(path: Path) -> str:
         current = b""
     if current.decode(errors="replace").rstrip("\n") not in manifests:
         if len(manifests) == 1:
-            (path / "CURRENT").write_text(f"{manifests[0]}\n")
+            write_synced(path / "CURRENT", f"{manifests[0]}\n")
         elif any(path.glob("*.sst")):
             return "CURRENT does not refer to a manifest, so RocksDB would delete all tables"
     with suppress(OSError):
@@ -60,7 +60,7 @@ def repair_reason(path: Path) -> str:
 def request_repair(path: Path, why: str) -> None:
     """Request a repair at the next start, for a database with an unreadable table."""
     with suppress(OSError):
-        (path / REPAIR_MARKER).write_text(why)
+        write_synced(path / REPAIR_MARKER, why)
 
 
 @contextmanager
@@ -150,7 +150,7 @@ def _reindex_table(path: Path, table: Path) -> bytes | None:
     draft = path / f"{table.name}.part"
     lost_after = reindex(table, draft)
     if draft.exists():
-        draft.replace(path / table.name)
+        replace_synced(draft, path / table.name)
     return lost_after
 
 

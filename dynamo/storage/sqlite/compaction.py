@@ -7,6 +7,9 @@ SQLite searches its whole free list for each page that it removes, which would m
 quadratic. A compaction therefore keeps that list short. It fills the surplus free pages with the
 rows of a padding table, and deletes those rows again as the list drains. The time is then
 proportional to the amount that is returned. New data reuses the space as the steps release it.
+
+Scattered deletes leave pages partly filled, and new rows go only to the end of the table. On a full
+disk, a compaction therefore first moves the remaining rows there, which frees their pages.
 """
 
 from __future__ import annotations
@@ -22,6 +25,10 @@ PAGES_PER_TRANSACTION = 64
 # Padding is added above the maximum length of the free list, and deleted below the minimum.
 FREE_PAGES_MIN = 1_024
 FREE_PAGES_MAX = 2_048
+ROWS_PER_TRANSACTION = 64
+# Rows are moved if less than this share of the ids in their range is still in use.
+DENSITY_MIN = 0.9
+MOVED_BYTES_MAX = 16 << 10  # a larger value is mostly in full pages of its own
 
 _ADD_PADDING = f"""
     CREATE TABLE IF NOT EXISTS padding (zeros BLOB);
@@ -35,12 +42,15 @@ Step = Callable[[sqlite3.Connection], None]
 class Vacuum:
     """One compaction, which `advance` performs. If it fails, `error` says why."""
 
-    def __init__(self, run: Callable[[Step], str], is_log_full: Callable[[], bool]) -> None:
+    def __init__(
+        self, run: Callable[[Step], str], is_log_full: Callable[[], bool], repacks: bool = False
+    ) -> None:
         """`run` calls a step with the store's connection, and returns an error text or ""."""
         self.error = ""
         self.running = True
         self._run = run
         self._is_log_full = is_log_full
+        self._unpacked = range(1 << 62 if repacks else 0)  # the row ids that remain to be examined
 
     def advance(self) -> None:
         """Free pages for about `STEP_S`."""
@@ -51,11 +61,27 @@ class Vacuum:
     def _step(self, connection: sqlite3.Connection) -> None:
         until_s = time.monotonic() + STEP_S
         while not self._is_log_full() or _truncate_files(connection):
-            if not _free_pages(connection):
+            if self._unpacked:
+                self._unpacked = _repack(connection, self._unpacked)
+            elif not _free_pages(connection):
                 self.running = not _truncate_files(connection)
                 return
             if time.monotonic() >= until_s:
                 return
+
+
+def _repack(connection: sqlite3.Connection, ids: range) -> range:
+    """Move the first rows in `ids` to the end of the table if they are sparse. Return the rest."""
+    connection.execute("BEGIN IMMEDIATE")
+    last = connection.execute("SELECT max(id) FROM rows").fetchone()[0] or 0
+    stop = min(ids.stop, last + 1)
+    query = f"SELECT id FROM rows WHERE id >= ? AND id < ? ORDER BY id LIMIT {ROWS_PER_TRANSACTION}"
+    rows = [number for (number,) in connection.execute(query, (ids.start, stop))]
+    if rows and len(rows) < DENSITY_MIN * (rows[-1] - rows[0] + 1):
+        move = f"UPDATE rows SET id = ? WHERE id = ? AND length(value) <= {MOVED_BYTES_MAX}"
+        connection.executemany(move, enumerate(rows, last + 1))
+    connection.execute("COMMIT")
+    return range(rows[-1] + 1 if rows else stop, stop)
 
 
 def drop_padding(connection: sqlite3.Connection) -> None:

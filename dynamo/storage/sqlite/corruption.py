@@ -7,12 +7,12 @@ import shlex
 from contextlib import closing, suppress
 from pathlib import Path
 
+from dynamo.fsync import sync
 from dynamo.storage.contract import QUARANTINE_DIR, StoreDamaged, StoreError
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import LOSSES_FILE
 from dynamo.storage.sqlite import database
-from dynamo.storage.synced import sync
 
 CHECK_MARKER = "verify"  # file that makes the next start check the whole database
 VERIFIED_BYTES_MAX = 32 << 20  # a database of up to this size is checked in full at every start

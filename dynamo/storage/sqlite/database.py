@@ -41,16 +41,19 @@ SCHEMA = (
     "value BLOB)",
     "CREATE UNIQUE INDEX keys ON rows (key, key_sum)",
 )
+# The index is named, because after an ANALYZE of a small table, SQLite could scan a large one.
+_BY_KEY = "rows INDEXED BY keys"
 _PUT = "INSERT OR REPLACE INTO rows (key, key_sum, value_sum, value) VALUES (?, ?, ?, ?)"
 # The conditions leave the table unread for a row that is selected only to verify its key.
 _SELECT = (
-    "SELECT key, key_sum, CASE WHEN {0} THEN value_sum END, CASE WHEN {0} THEN value END FROM rows "
+    "SELECT key, key_sum, CASE WHEN {0} THEN value_sum END, CASE WHEN {0} THEN value END "
+    f"FROM {_BY_KEY} "
 )
 _GET = _SELECT.format("key = ?1") + "WHERE key >= ?1 ORDER BY key LIMIT 1"
 _FORWARD = _SELECT.format("key < ?2") + "WHERE key >= ?1 ORDER BY key"
 _REVERSE = _SELECT.format("key >= ?1") + "WHERE key < ?2 ORDER BY key DESC"
-KEY_BEFORE = "SELECT key, key_sum FROM rows WHERE key < ? ORDER BY key DESC LIMIT 1"
-KEY_FROM = "SELECT key, key_sum FROM rows WHERE key >= ? ORDER BY key LIMIT 1"
+KEY_BEFORE = f"SELECT key, key_sum FROM {_BY_KEY} WHERE key < ? ORDER BY key DESC LIMIT 1"
+KEY_FROM = f"SELECT key, key_sum FROM {_BY_KEY} WHERE key >= ? ORDER BY key LIMIT 1"
 
 _COUNTER = struct.Struct(">QI")  # the value and its checksum
 # SQLite reports a corrupt header in these words, with its generic error code.
@@ -79,6 +82,11 @@ def is_disk_full(error: BaseException) -> bool:
     """Whether SQLite could not extend one of its files."""
     code = getattr(error, "sqlite_errorcode", 0)
     return code in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE)
+
+
+def is_busy(error: BaseException) -> bool:
+    """Whether another program is writing, or has written since this transaction began."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite3.SQLITE_BUSY
 
 
 def describe(error: BaseException) -> str:
@@ -137,7 +145,10 @@ def has_table(connection: sqlite3.Connection) -> bool:
 
 
 def _schema(connection: sqlite3.Connection) -> list[bytes]:
-    query = "SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE tbl_name = 'rows' ORDER BY rootpage"
+    query = (  # other programs may add tables and indexes
+        "SELECT CAST(sql AS BLOB) FROM sqlite_master "
+        "WHERE tbl_name = 'rows' AND (type != 'index' OR name = 'keys') ORDER BY type DESC"
+    )
     return [sql for (sql,) in connection.execute(query)]
 
 
@@ -201,9 +212,9 @@ def write_rows(
             key_sum = crc32(key)
             puts.append((key, key_sum, crc32(value, key_sum), value))
     if deleted:
-        connection.executemany("DELETE FROM rows WHERE key >= ? AND key < ?", deleted)
+        connection.executemany(f"DELETE FROM {_BY_KEY} WHERE key >= ? AND key < ?", deleted)
     if deletes:
-        connection.executemany("DELETE FROM rows WHERE key = ?", deletes)
+        connection.executemany(f"DELETE FROM {_BY_KEY} WHERE key = ?", deletes)
     connection.executemany(_PUT, puts)
 
 

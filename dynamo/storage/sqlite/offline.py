@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
+from dynamo.fsync import sync
 from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_store import _PREFIX, Changes, _bound
 from dynamo.storage.engines import SQLITE, SQLITE_FILE
@@ -24,7 +25,6 @@ from dynamo.storage.salvage import SalvageReader
 from dynamo.storage.sqlite import database
 from dynamo.storage.sqlite.corruption import damaged_error
 from dynamo.storage.sqlite.database import ERRORS, LOG_FILE, PAGE_BYTES
-from dynamo.storage.synced import sync
 
 GAPS_MAX = 1_000  # lost rows that are listed; beyond that, all spaces are reported as incomplete
 _ID_MAX = (1 << 63) - 1

@@ -10,11 +10,11 @@ import shutil
 from contextlib import closing
 from pathlib import Path
 
+from dynamo.fsync import sync, write_synced
 from dynamo.storage.contract import StoreError
 from dynamo.storage.disk_store import default_reserve
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.sqlite import database
-from dynamo.storage.synced import sync, write_synced
 
 
 class Snapshot:

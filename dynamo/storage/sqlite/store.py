@@ -5,6 +5,8 @@ that file itself, which lets `write` and `commit` be separate steps. SQLite sync
 copies the log into the database.
 
 A transaction is always open, because starting one for each read would cost two system calls.
+If another program has written since it began, as ANALYZE, VACUUM and Litestream do, the next write
+starts a new one, and waits for that program if necessary.
 
 Corruption is not repaired. It stops the store with StoreCorrupt, and opening the store again raises
 StoreDamaged. The server can then `quarantine` the files and start with an empty store.
@@ -12,6 +14,7 @@ StoreDamaged. The server can then `quarantine` the files and start with an empty
 
 from __future__ import annotations
 
+import logging
 import os
 import shutil
 import sqlite3
@@ -19,7 +22,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
-from dynamo.fsync import sync_data
+from dynamo.fsync import sync, sync_data
 from dynamo.storage import failures
 from dynamo.storage.contract import (
     Page,
@@ -35,26 +38,30 @@ from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import Vacuum, drop_padding
 from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
 from dynamo.storage.sqlite.snapshot import Snapshot
-from dynamo.storage.synced import sync
 
 # The size at which the log is copied into the database. The share keeps the log, and the growth of
 # the database that it causes, within the reserve of a small disk.
 LOG_BYTES = 16 << 20
 LOG_SHARE = 0.01
+BUSY_MS_MAX = 60_000  # how long a write waits for another program's transaction
 
 _ERRORS = (*database.ERRORS, OSError)
+
+log = logging.getLogger("dynamo.storage")
 
 
 class SqliteStore(DiskStore):
     """A store in a SQLite database."""
 
     engine = SQLITE
+    fixed_files = (SQLITE_FILE, LOG_FILE)
 
     # --- Opening ---------------------------------------------------------------------------------
 
     def _open_database(self) -> None:
         prepare_directory(self._path)
         self._compaction: Vacuum | None = None
+        self._checkpoint_error = ""  # set while the log cannot be copied into the database
         try:
             with ExitStack() as resources:
                 resources.enter_context(locked(self._path, exclusive=True))
@@ -74,12 +81,11 @@ class SqliteStore(DiskStore):
     def _start_log(self) -> None:
         # After a failed sync, parts of the log may exist only in the kernel's cache (S3). Copying
         # the log into the database writes them again.
-        log_bytes = min(LOG_BYTES, int(shutil.disk_usage(self._path).total * LOG_SHARE))
-        self._log_bytes_max = log_bytes * 5 // 4
+        self._log_bytes_max = min(LOG_BYTES, int(shutil.disk_usage(self._path).total * LOG_SHARE))
         self._db.executescript(
             f"""
             PRAGMA wal_checkpoint(TRUNCATE);
-            PRAGMA wal_autocheckpoint = {max(1, log_bytes // database.PAGE_BYTES)};
+            PRAGMA wal_autocheckpoint = 0;
             PRAGMA journal_size_limit = {self._log_bytes_max};
             PRAGMA busy_timeout = 0;
             """
@@ -145,10 +151,25 @@ class SqliteStore(DiskStore):
         counter = database.encode_counter(self._commits + 1)
         database.write_rows(self._db, deleted, {**changes, COUNTER_KEY: counter})
         self._db.execute("COMMIT")
-        self._db.execute("BEGIN")
         self._commits += 1
         if sync:
             self._sync_log()
+        if self._is_log_full():
+            self._copy_log()
+        self._db.execute("BEGIN")
+
+    def _copy_log(self) -> None:
+        """Copy the log into the database. SQLite's automatic checkpoints would hide a failure."""
+        try:
+            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+        except sqlite3.Error as error:
+            if not database.is_disk_full(error):
+                raise self._stop("a checkpoint", error) from error
+            if not self._checkpoint_error:
+                log.error("a checkpoint failed because the disk is full: rejecting new values")
+            self._checkpoint_error = database.describe(error)
+        else:
+            self._checkpoint_error = ""
 
     def _sync_log(self) -> None:
         sync_data(self._log_file)
@@ -159,13 +180,41 @@ class SqliteStore(DiskStore):
             try:
                 write()
             except sqlite3.Error as error:
+                if database.is_busy(error):
+                    self._await_other_writer()
                 # A failed append does not endanger acknowledged writes, unlike a failed sync.
-                if not (database.is_disk_full(error) and failures.wait_for_space(self._path, 0)):
+                elif database.is_disk_full(error) and failures.wait_for_space(self._path, 0):
+                    self._restart_transaction()
+                else:
                     raise
-                self._restart_transaction()
                 write()
         except _ERRORS as error:
             raise self._stop(what, error) from error
+
+    def _await_other_writer(self) -> None:
+        """Start a write transaction on the latest state of the database."""
+        self._db.rollback()
+        self._db.executescript(f"PRAGMA busy_timeout = {BUSY_MS_MAX}; BEGIN IMMEDIATE")
+        self._db.execute("PRAGMA busy_timeout = 0").fetchall()
+        self._check_counter()
+
+    def _check_counter(self) -> None:
+        """Stop the store if another program has restored the database, as `.restore` does."""
+        if database.stored_commits(self._db) != self._commits:
+            raise self._abandon()
+
+    def check_files(self) -> None:
+        """Also renew the transaction, which would block another program's checkpoint."""
+        super().check_files()
+        if self._open:
+            try:
+                self._db.rollback()
+                if self._checkpoint_error:
+                    self._copy_log()
+                self._db.execute("BEGIN")
+                self._check_counter()
+            except _ERRORS as error:
+                raise self._stop("a read", error) from error
 
     def _restart_transaction(self) -> None:
         self._db.rollback()
@@ -173,6 +222,8 @@ class SqliteStore(DiskStore):
 
     def _stop(self, what: str, error: Exception) -> StoreFailed:
         """Stop the store after an error (S3)."""
+        if database.is_busy(error):
+            return self._fail(what, f"another program has kept {SQLITE_FILE} locked for too long")
         if not database.is_corruption(error):
             return self._fail(what, database.describe(error))
         self._open = False
@@ -203,7 +254,7 @@ class SqliteStore(DiskStore):
         if not self._open:
             self._raise_closed()
         if self._compaction is None or not self._compaction.running:
-            self._compaction = Vacuum(self._maintain, self._is_log_full)
+            self._compaction = Vacuum(self._maintain, self._is_log_full, not self._has_space())
             self._compaction.advance()
         return self._compaction
 
@@ -218,13 +269,16 @@ class SqliteStore(DiskStore):
             finally:
                 self._restart_transaction()
         except _ERRORS as error:
+            if database.is_busy(error):
+                return ""  # the next step tries again
             if not database.is_disk_full(error):
                 raise self._stop("a compaction", error) from error
             return database.describe(error)
         return ""
 
     def _is_log_full(self) -> bool:
-        return os.fstat(self._log_file).st_size > self._log_bytes_max
+        # SQLite truncates the file to this size when it reuses the log.
+        return os.lseek(self._log_file, 0, os.SEEK_END) > self._log_bytes_max
 
     def compactions_paused(self) -> bool:
         """False: SQLite reuses free pages without a compaction."""
@@ -238,7 +292,12 @@ class SqliteStore(DiskStore):
         return total
 
     def _has_room(self, free: int, reserve: int) -> bool:
-        return free >= reserve
+        return free >= reserve and not self._checkpoint_error
+
+    def _end_run(self) -> None:
+        super()._end_run()
+        self._db.rollback()
+        self._copy_log()
 
     def _detach(self) -> None:
         # Acknowledged writes are in the log, even if closing fails to copy it into the database.

@@ -8,6 +8,7 @@ import fcntl
 import os
 import select
 import socket
+import stat
 import sys
 import time
 
@@ -52,6 +53,12 @@ def control(descriptor, command, *args):
     return real_fcntl(descriptor, command, *args)
 
 
+def flock(file, how, real=fcntl.flock):
+    if stat.S_ISFIFO(os.fstat(file if isinstance(file, int) else file.fileno()).st_mode):
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+    return real(file, how)
+
+
 def socketpair(family=socket.AF_UNIX, kind=socket.SOCK_STREAM, proto=0):
     if kind == socket.SOCK_SEQPACKET:
         raise OSError(errno.EPROTONOSUPPORT, os.strerror(errno.EPROTONOSUPPORT))
@@ -59,6 +66,7 @@ def socketpair(family=socket.AF_UNIX, kind=socket.SOCK_STREAM, proto=0):
 
 
 sys.addaudithook(audit)
+fcntl.flock = flock
 os.stat, os.lstat, os.readlink = Checked(os.stat), Checked(os.lstat), Checked(os.readlink)
 fcntl.F_FULLFSYNC, fcntl.fcntl, os.fsync, socket.socketpair = F_FULLFSYNC, control, sync, socketpair
 for module, names in {

@@ -1,0 +1,48 @@
+"""Refuses a ring's directory if its nodes would not find their data in it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from shlex import quote
+
+from dynamo.client.errors import ConfigurationError
+from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
+
+DATA = "data"
+
+
+def check_is_not_a_store(path: Path) -> None:
+    """Raise ConfigurationError if `path` is a node's data directory instead of a ring's."""
+    # A ring may share its directory with other files, which could look like those of a store.
+    if (path / "ENGINE").exists() and engine_of(path) and not (path / "ring.json").exists():
+        raise ConfigurationError(
+            f"{path} is the data directory of one node, not the directory of a ring",
+            hint=f"If `dynamo salvage` made it, it replaces NODE/{DATA} in the original ring's "
+            "directory. Move it there, and open that ring",
+        )
+
+
+def check_nodes(path: Path, names: Sequence[str]) -> None:
+    """Raise ConfigurationError unless the nodes of an existing ring can open their data."""
+    engines = {name: engine_of(path / name / DATA) for name in names}
+    for node in (path / name for name, engine in engines.items() if engine is None):
+        if engine_of(node):
+            old, new = quote(str(node)), quote(f"{node}.data")
+            raise ConfigurationError(
+                f"{node} holds a database that belongs in {node / DATA}. To move it, run:\n"
+                f"  mv {old} {new} && mkdir {old} && mv {new} {old}/{DATA}"
+            )
+    if not any(engines.values()):
+        raise ConfigurationError(
+            f"{path} holds a ring, but none of its nodes has data in NODE/{DATA}",
+            hint=f"Restore the data. To start an empty ring instead, delete {path / 'ring.json'}",
+        )
+    stores = [path / name / DATA for name, engine in engines.items() if engine == ROCKSDB]
+    if stores and not is_rocksdb_installed():
+        raise ConfigurationError(
+            f"the ring at {path} uses RocksDB, but rocksdict is not installed. Run pip install "
+            "rocksdict on a Python version that it supports. Or convert the ring to SQLite, by "
+            "running this where rocksdict is installed:\n  "
+            + "\n  ".join(conversion_commands(store) for store in stores)
+        )

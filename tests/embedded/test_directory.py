@@ -1,0 +1,193 @@
+"""A ring's directory: power failures, conversion to SQLite, authentication and short runs."""
+
+import asyncio
+import os
+import random
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo import fsync
+from dynamo.cli.main import main
+from dynamo.embedded import data_checks, layout
+from dynamo.integrations import connections
+from dynamo.integrations.django.cache import DynamoCache
+from tests.support.engines import ENGINES, hide_rocksdict
+
+thorough = pytest.mark.thorough
+SHAPE = '{"nodes": 1, "n": 3, "partitions": 64}'
+
+
+def test_a_synced_write_replaces_a_file_whole_or_keeps_it(tmp_path, monkeypatch):
+    file = tmp_path / "file"
+    assert fsync.write_synced(file, "first", 0o600, replace=False)
+    assert not fsync.write_synced(file, "second", replace=False)
+    monkeypatch.setattr(fsync, "sync_descriptor", lambda _: os.fsync(1 << 20))
+    with pytest.raises(OSError, match="descriptor"):
+        fsync.write_synced(file, "third")
+    assert [(x.read_text(), x.stat().st_mode & 0o777) for x in tmp_path.iterdir()] == [
+        ("first", 0o600)
+    ]
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"nodes": 1}', "\0" * 40, SHAPE])
+def test_a_corrupt_layout_or_missing_data_is_refused(tmp_path, text):
+    (tmp_path / "ring.json").write_text(text)
+    with pytest.raises(dynamo.ConfigurationError, match=r"ring\.json"):
+        dynamo.local(path=tmp_path).open()
+    assert not (tmp_path / "n1").exists()
+
+
+@pytest.mark.parametrize("store", [".", "n1"])
+def test_a_converted_store_in_the_wrong_place_is_refused(tmp_path, store):
+    (tmp_path / store).mkdir(exist_ok=True)
+    for name in ("ENGINE", "store.sqlite"):
+        (tmp_path / store / name).touch()
+    if store == "n1":
+        (tmp_path / "ring.json").write_text(SHAPE)
+    with pytest.raises(dynamo.ConfigurationError, match="/data") as caught:
+        dynamo.local(path=tmp_path).open()
+    if store == "n1":
+        subprocess.run(str(caught.value).splitlines()[-1], shell=True, check=True)
+        data_checks.check_nodes(tmp_path, ["n1"])
+
+
+@pytest.mark.net
+@thorough
+@pytest.mark.rocksdb
+def test_following_the_message_converts_a_rocksdb_ring(tmp_path, monkeypatch):
+    path, environ = tmp_path / "my ring", dict(os.environ)
+    with dynamo.local(2, path, partitions=4) as ring, ring.client(timeout=30) as kv:
+        kv.put_many({"a": 1, "b": 2}).check()
+        del kv["b"]
+    hide_rocksdict(monkeypatch)
+    with pytest.raises(dynamo.ConfigurationError) as caught:
+        dynamo.local(path=path, partitions=4).open()
+    script = [
+        f'dynamo() {{ "{sys.executable}" -m dynamo "$@"; }}',
+        *str(caught.value).split("\n")[1:],
+    ]
+    subprocess.run(["sh", "-ec", "\n".join(script)], env=environ, check=True)
+    with dynamo.local(path=path, partitions=4) as ring, ring.client(timeout=30) as kv:
+        assert [(entry.key, entry.value) for entry in kv.scan()] == [("a", 1)]
+
+
+@pytest.mark.net
+@thorough
+def test_an_authenticated_ring_admits_only_clients_with_its_key(tmp_path, monkeypatch):
+    synced, real = set(), fsync.sync_descriptor
+    monkeypatch.setattr(
+        fsync, "sync_descriptor", lambda x: (synced.add(os.fstat(x).st_ino), real(x))
+    )
+    path = tmp_path / "a b&c?" / "ring"
+    with dynamo.local(1, path, auth=True, partitions=4) as ring:
+        needed = [
+            *path.glob("*.*"),
+            path / "n1/node.toml",
+            path / "n1",
+            path,
+            path.parent,
+            tmp_path,
+        ]
+        assert [x.name for x in needed if x.stat().st_ino not in synced] == ["ring.run"]
+        assert {x.stat().st_mode & 0o777 for x in path.glob("*.key")} == {0o600}
+        with dynamo.connect(ring.url, timeout=30) as kv:
+            kv["a"] = 1
+        stranger = dynamo.connect(ring.url, key="", timeout=0.5)
+        with stranger, pytest.raises(dynamo.ConnectionFailed):
+            stranger["a"]
+        assert main(["get", "a", "--url", ring.url]) == 0
+        ring.change([{"verb": "join", "node": ring.add_node()}])
+        with pytest.raises(dynamo.ConfigurationError, match="auth=True"):
+            dynamo.local(path=path, partitions=4, auth=False).open()
+    copy = shutil.copytree(path, tmp_path / "copy")
+    with dynamo.local(path=copy, partitions=4) as ring:
+        assert "copy/admin.key" in ring.url
+
+        async def read():
+            async with ring.async_client(timeout=30) as kv:
+                return await kv.get("a")
+
+        assert asyncio.run(read()) == 1
+    (copy / "admin.key").unlink()
+    with pytest.raises(dynamo.ConfigurationError, match=r"admin\.key"):
+        dynamo.local(path=copy, partitions=4).open()
+
+
+@pytest.mark.net
+@thorough
+def test_a_web_backend_authenticates_a_new_directory_and_adopts_an_existing_one(tmp_path):
+    def backend(path):
+        try:
+            cache = DynamoCache(str(path), {})
+            cache.set("runs", cache.get("runs", 0) + 1)
+            return cache.get("runs"), layout.read_saved(path).get("auth")
+        finally:
+            connections.close_all()
+            for ring in list(connections._rings.values()):
+                ring.close()
+            connections._rings.clear()
+
+    assert backend(tmp_path / "new") == (1, True)
+    with dynamo.local(1, tmp_path / "old", "interval", partitions=4, n=1, siblings_max=9):
+        assert backend(tmp_path / "old") == (1, None)
+    assert backend(tmp_path / "old") == (2, None)
+    with pytest.raises(dynamo.ConfigurationError, match="auth=False"):
+        dynamo.local(path=tmp_path / "old", partitions=4, n=1, auth=True).open()
+
+
+SHORT_RUN = """
+import os, sys, time, dynamo
+path, engine, nodes, run, last = sys.argv[1:]
+with dynamo.local(int(nodes), path, engine=engine) as ring, ring.client(timeout=30) as kv:
+    until = time.monotonic() + 1
+    count = max(kv.siblings("count").values or [0])
+    assert count >= int(last), f"lost a write: {count} < {last}"
+    print(ring._process("n1").pid, flush=True)
+    for batch in range(4):
+        kv.put_many({f"{run}:{batch}:{i}": os.urandom(1_000) for i in range(50)}, ttl=1).check()
+        kv["count"] = count = count + 1
+        print(count, flush=True)
+    kv[f"run:{run}"] = 1
+    print("done", flush=True)
+    time.sleep(max(0, until - time.monotonic()))
+"""
+
+
+def size_of(path: Path) -> int:
+    return sum(file.stat().st_size for file in path.rglob("*") if file.is_file())
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize(("nodes", "runs"), [(1, 300), (3, 60)])
+@pytest.mark.parametrize("engine", ENGINES)
+def test_short_runs_with_kills_lose_nothing_and_stop_growing(tmp_path, engine, nodes, runs):
+    rng, last, finished, sizes = random.Random(1), 0, set(), []
+    for run in range(runs):
+        arguments = map(str, (tmp_path, engine, nodes, run, last))
+        command = [sys.executable, "-c", SHORT_RUN, *arguments]
+        victims = rng.choice(["", "", "", "program", "node", "program node"])
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
+            pid = int(program.stdout.readline())
+            lines = [program.stdout.readline().strip() for _ in range(rng.randrange(5))]
+            if "program" in victims:
+                program.kill()
+            if "node" in victims:
+                os.kill(pid, signal.SIGKILL)
+            lines += program.stdout.read().split()
+        assert victims or program.returncode == 0
+        last = max([last, *map(int, filter(str.isdigit, lines))])
+        finished |= {f"run:{run}"} if "done" in lines else set()
+        sizes.append(size_of(tmp_path))
+    with dynamo.local(path=tmp_path) as ring, ring.client(timeout=30) as kv:
+        assert {entry.key for entry in kv.scan(prefix="run:")} >= finished
+    print([size >> 10 for size in sizes[:: runs // 30]])
+    # Each run writes 200 kB to every node.
+    assert max(sizes[runs // 2 :]) < max(sizes[: runs // 2]) + nodes * 1_000_000
