@@ -146,12 +146,13 @@ import os, sys, time, dynamo
 path, engine, nodes, run, last = sys.argv[1:]
 with dynamo.local(int(nodes), path, engine=engine) as ring, ring.client(timeout=30) as kv:
     until = time.monotonic() + 1
-    count = max(kv.siblings("count").values or [0])
+    counts = kv.bucket("counts", merge=max)
+    count = counts.get("count", 0)
     assert count >= int(last), f"lost a write: {count} < {last}"
     print(ring._process("n1").pid, flush=True)
     for batch in range(4):
         kv.put_many({f"{run}:{batch}:{i}": os.urandom(1_000) for i in range(50)}, ttl=1).check()
-        kv["count"] = count = count + 1
+        counts["count"] = count = count + 1
         print(count, flush=True)
     kv[f"run:{run}"] = 1
     print("done", flush=True)

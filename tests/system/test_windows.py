@@ -146,7 +146,7 @@ def test_client_commands(windows, ring):
     command("export people.jsonl -b people")
     assert (windows.directory / "people.jsonl").read_bytes().count(b"}\n") == 2
     command("delete greeting -b people")
-    command("get greeting -b people", code=exits.NOT_FOUND)
+    command("get greeting -b people", code=exits.ABSENT)
     assert len(json.loads(command("status --json"))["nodes"]) == 3
     for line in (
         *("--help", "version", "health --wait 60s", "doctor", "status", "ring", "hints"),
