@@ -46,9 +46,7 @@ class Keyboard:
 
     def read(self, timeout_s: float) -> str:
         """Return the keys pressed, or "" if there are none within `timeout_s` seconds."""
-        poll = select.poll()
-        poll.register(self._fd, select.POLLIN)
-        if not poll.poll(timeout_s * 1000):
+        if not select.select([self._fd], [], [], timeout_s)[0]:  # macOS cannot `poll` a terminal
             return ""
         try:
             text = os.read(self._fd, 64).decode("utf-8", "ignore")

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import gc
-import resource
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from socket import socket
 from typing import Any
@@ -23,6 +22,7 @@ from dynamo.gateway import fields, health, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
+from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.web.application import application, bearer_token
 from dynamo.web.responses import HttpError, json_response
 from dynamo.web.serving import serve
@@ -123,11 +123,7 @@ class GatewaySettings:
             self.tokens,
             self.hosts,
         )
-        # Each waiting request holds a descriptor, and the usual soft limit is only 1,024.
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < hard:
-            with suppress(ValueError, OSError):  # macOS can refuse its own hard limit
-                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+        raise_descriptor_limit(1 << 20)  # each waiting request holds one
         # Requests free what they allocate, so frequent collections would find almost nothing.
         gc.freeze()
         gc.set_threshold(20_000)

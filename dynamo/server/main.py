@@ -45,6 +45,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
+from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.server import backup, logs, ports, rebuild, site_seeds
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
@@ -209,7 +210,7 @@ def _run(
 ) -> int | None:
     """Run the node at one IP address. Returns the exit code, or None if the address changed."""
     settings = discovery.settings_at(address)
-    _raise_descriptor_limit()
+    raise_descriptor_limit()
     if settings.key is not None:
         os.umask(0o077)  # keep the store and audit log private to this user
     resources = attempt.resources
@@ -448,17 +449,6 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 50)
-
-
-def _raise_descriptor_limit() -> None:
-    """Raise the soft limit. The usual 1024 allows even fewer clients, as the store uses some."""
-    with suppress(ImportError, ValueError, OSError):
-        import resource
-
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        wanted = 65_536 if hard == resource.RLIM_INFINITY else min(hard, 65_536)
-        if soft != resource.RLIM_INFINITY and soft < wanted:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _end(error: Exception, where: Path) -> int:

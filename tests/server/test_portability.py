@@ -6,6 +6,7 @@ import errno
 import fcntl
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -20,6 +21,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded.processes import free_ports
 from dynamo.fsync import sync_descriptor
+from dynamo.net.descriptors import MACOS_MAX, raise_descriptor_limit
 from tests.support import ROOT, releases
 from tests.support.engines import ENGINES
 
@@ -171,3 +173,17 @@ def test_a_full_sync_falls_back_only_where_it_is_unsupported(number, calls, monk
     except OSError:
         made.append("error")
     assert made == calls
+
+
+def test_the_descriptor_limit_is_raised_to_what_macos_accepts(monkeypatch):
+    limits = [256, resource.RLIM_INFINITY]
+
+    def setrlimit(_, wanted):
+        if wanted[0] > MACOS_MAX:
+            raise ValueError("current limit exceeds maximum limit")
+        limits[:] = wanted
+
+    monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
+    monkeypatch.setattr(resource, "setrlimit", setrlimit)
+    raise_descriptor_limit()
+    assert limits[0] == MACOS_MAX

@@ -105,7 +105,7 @@ def cores() -> int:
 def revision() -> str:
     """Describe the running code: the checkout's `git describe`, or the installed version."""
     root = Path(__file__).resolve().parent.parent.parent.parent
-    if (root / ".git").exists():
+    if (root / ".git").exists() and shutil.which("git"):
         asked = subprocess.run(
             ["git", "describe", "--always", "--dirty", "--tags"],
             cwd=root,
