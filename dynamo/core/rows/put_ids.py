@@ -92,7 +92,8 @@ class PutIds:
             return
         for at in range(8, len(listed), PUT_ID_BYTES):
             put_id = listed[at : at + PUT_ID_BYTES]
-            if put_id not in self._still_stored and self.superseded_ids.pop(put_id, None):
+            if put_id not in self._still_stored and put_id in self.superseded_ids:
+                del self.superseded_ids[put_id]
                 self._store.delete(IDS, put_id)
         ids = [x for x in islice(self.superseded_ids, LISTED_MAX) if len(x) == PUT_ID_BYTES]
         if ids or listed:
