@@ -4,14 +4,21 @@ Lines go to FILE.partial, which is renamed to FILE once synced. FILE.partial.inf
 and key selection. Because the lines are ordered, the last complete line is the resume position, and
 a killed export loses at most the line being written. If too few replicas respond, the export
 retries for a limited time.
+
+If the name ends in .gz, the finished file is compressed into FILE. A pipe or device is written
+directly, and cannot be resumed.
 """
 
 from __future__ import annotations
 
+import gzip
 import json
+import os
+import shutil
+import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
@@ -29,12 +36,13 @@ from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import full_key, storage_key
-from dynamo.fsync import sync, sync_descriptor, write_synced
+from dynamo.fsync import replace_synced, write_synced
 
 CALL_S, CALL_TRIES = 5.0, 6
 STALL_S = 30.0  # how long to retry while too few replicas respond
 PAUSE_S = 0.2
 CHUNK_BYTES = 1 << 20
+GZIP_LEVEL = 6
 
 
 class ExportTotals:
@@ -75,7 +83,8 @@ class ExportFile:
     """The output file, which is FILE.partial until `finish` is called."""
 
     def __init__(self, path: Path, scope: ExportScope, totals: ExportTotals) -> None:
-        self.path = path
+        self._compresses = path.suffix == ".gz"
+        self.path = path = path.resolve() if path.is_symlink() else path
         self.partial = path.with_name(path.name + ".partial")
         self._info = path.with_name(path.name + ".partial.info")
         self._scope = scope
@@ -85,14 +94,26 @@ class ExportFile:
     def open(self, restart: bool) -> Position | None:
         """Open the partial file and return the position to resume after, if any."""
         position = None
+        if self.path.exists():
+            self.path.open("ab").close()  # a file that may not be written is not replaced either
         if restart or not self.partial.exists():
             self.partial.unlink(missing_ok=True)
             write_synced(self._info, json.dumps(self._scope.info()) + "\n")
         else:
             self._check()
             position = self._resume()
-        self._file = self.partial.open("ab", CHUNK_BYTES)
+        self._file = self._open_draft(self.partial, "ab")
         return position
+
+    def _open_draft(self, draft: Path, mode: str) -> IO[bytes]:
+        """Open a file that will replace the output, with the owner and permissions of that."""
+        file = draft.open(mode, CHUNK_BYTES)
+        with suppress(OSError):  # there is no output yet, or only root may change the owner
+            status = self.path.stat()
+            draft.chmod(stat.S_IMODE(status.st_mode))
+            if os.name == "posix":
+                os.chown(draft, status.st_uid, status.st_gid)
+        return file
 
     def _check(self) -> None:
         """Refuse to resume a different export, which would leave an undetectable gap."""
@@ -151,17 +172,41 @@ class ExportFile:
     def finish(self) -> None:
         """Sync the completed file, then rename it."""
         assert self._file is not None, "opened before it is finished"
-        self._file.flush()
-        sync_descriptor(self._file.fileno())
         self._file.close()
-        self.partial.replace(self.path)
+        finished = self.partial
+        if self._compresses:
+            finished = self.partial.with_name(f"{self.partial.name}.gz")
+            with (
+                self.partial.open("rb") as lines,
+                self._open_draft(finished, "wb") as file,
+                gzip.GzipFile("", "wb", GZIP_LEVEL, file) as compressed,
+            ):
+                shutil.copyfileobj(lines, compressed, CHUNK_BYTES)
+        replace_synced(finished, self.path)
+        self.partial.unlink(missing_ok=True)
         self._info.unlink(missing_ok=True)
-        sync(self.path.parent)
 
     def close(self) -> None:
         """Close the partial file so that a later run can resume it."""
         if self._file is not None:
             self._file.close()
+
+
+def is_stream(path: Path) -> bool:
+    """Whether a path is a pipe, a device or a link to an open file, such as /dev/stdout."""
+    is_descriptor = str(path.absolute()).startswith(("/dev/std", "/dev/fd/", "/proc/self/fd/"))
+    return is_descriptor or (path.exists() and not path.is_file())
+
+
+@contextmanager
+def open_stream(path: Path) -> Iterator[Callable[[bytes], Any]]:
+    """Yield a function that writes to such a path."""
+    with ExitStack() as stack:
+        file = stack.enter_context(path.open("ab"))
+        if path.suffix == ".gz":
+            yield stack.enter_context(gzip.GzipFile("", "wb", GZIP_LEVEL, file)).write
+        else:
+            yield file.write
 
 
 class ExportJob:

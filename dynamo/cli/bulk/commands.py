@@ -182,11 +182,12 @@ def export(
     """Export every key as a line of JSON with its bucket, siblings and context.
 
     Writes to stdout if FILE is omitted or is -. Otherwise, writes FILE.partial and renames it when
-    complete; run the same command to resume an interrupted export. Values that JSON cannot
-    represent are wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
+    complete; run the same command to resume an interrupted export. A name ending in .gz is
+    compressed, and a pipe or device is written directly. Values that JSON cannot represent are
+    wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
     """
-    from dynamo.bulk.exporting import ExportJob
+    from dynamo.bulk.exporting import ExportJob, is_stream, open_stream
 
     job = ExportJob(shell.connection, bucket, prefix, _level(shell, r))
     totals = job.totals
@@ -204,6 +205,11 @@ def export(
         return exits.OK
     if Path(file).is_dir():
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
+    if is_stream(Path(file)):
+        with open_stream(Path(file)) as write:
+            walk = _run_export(shell, job, write, partial_command)
+        _end_export(shell, totals, "", walk)
+        return exits.OK
     with job.open_file(Path(file), restart) as output:
         if totals.resumed:
             shell.notify(f"{output.partial} already has {plural(totals.resumed, 'key')}; resuming.")
