@@ -77,17 +77,21 @@ def test_the_shipped_settings_keep_paths_etags_and_origins_despite_global_gzip(d
 
 
 @pytest.mark.thorough
-def test_the_shipped_settings_do_not_repeat_a_write_that_got_no_response(direct_url, kv):
+def test_the_shipped_settings_repeat_a_read_but_not_a_write_that_got_no_response(direct_url, kv):
     with socket.create_server(("127.0.0.1", 0)) as failing, ThreadPoolExecutor(1) as pool:
         failing.settimeout(60)
         first = f"server 127.0.0.1:{failing.getsockname()[1]} max_fails=0 weight=100;"
         settings = nginx.SHIPPED.replace("server 127.0.0.1:8098", f"{first} server 127.0.0.1:8098")
         with nginx.proxy(direct_url, settings) as url:
-            for method, outcome in (("PUT", (504, True)), ("GET", (503, False))):
+            for method, outcome in (("PUT", (504, True)), ("GET", (404, False))):
                 sent = pool.submit(Api(url, kv.name).send, method, "/keys/k", b"")
                 failing.accept()[0].close()
                 assert (sent.result().status, sent.result().json()["maybe_applied"]) == outcome
     assert "k" not in kv
+    with socket.socket() as stopped:
+        stopped.bind(("127.0.0.1", 0))
+        with nginx.proxy(f"http://127.0.0.1:{stopped.getsockname()[1]}") as url:
+            assert cause(Api(url, kv.name).get("/keys/k")) == (503, "GatewayUnavailable")
 
 
 @pytest.mark.thorough
