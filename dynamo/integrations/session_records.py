@@ -8,8 +8,10 @@ revocation marker can therefore neither replace it nor shorten its lifetime.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+import re
+from collections.abc import Callable, Iterable, Iterator
+from functools import wraps
+from typing import Any, Concatenate, NamedTuple, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
@@ -19,7 +21,7 @@ from dynamo.client.calls.changes import PLAIN
 from dynamo.client.calls.conditional import Target, overtaken, put_if_same
 from dynamo.client.calls.edits import edit
 from dynamo.client.calls.responses import left_ms, response_of
-from dynamo.client.errors import CodecError, ConnectionFailed, OperationError
+from dynamo.client.errors import CodecError, ConnectionFailed, DynamoError, OperationError
 from dynamo.client.options import Level
 from dynamo.client.protocol.degrading import found_no_replica
 from dynamo.client.protocol.op import OptionalOp
@@ -31,6 +33,10 @@ from dynamo.core.values.web_session import GRACE_MS, Field, Record, merge
 LARGE_BYTES = 64 << 10
 # A read of all sites gets this fraction of the timeout, because a local read can follow it.
 ALL_REPLICAS_SHARE = 2
+ID_CHARS_SHOWN = 6  # enough to match log lines, and too few to log in with
+
+P = ParamSpec("P")
+R = TypeVar("R")
 
 
 class Stored(NamedTuple):
@@ -41,6 +47,29 @@ class Stored(NamedTuple):
     live: bool  # it exists, and has not ended or expired
 
 
+def _hides_id(
+    function: Callable[Concatenate[CallContext, str, P], Flow[R]],
+) -> Callable[Concatenate[CallContext, str, P], Flow[R]]:
+    """Shorten the session id in the errors of a flow, because the id is the user's cookie."""
+
+    @wraps(function)
+    def flow(calls: CallContext, key: str, /, *args: P.args, **kwargs: P.kwargs) -> Flow[R]:
+        try:
+            return (yield from function(calls, key, *args, **kwargs))
+        except DynamoError as error:
+            shown = key[:ID_CHARS_SHOWN]
+            pattern, short = re.compile(rf"{re.escape(shown)}[\w-]+"), f"{shown}..."
+            for name, value in list(vars(error).items()):
+                if isinstance(value, str):
+                    setattr(error, name, pattern.sub(short, value))
+            hint, error.hint = error.hint, None  # otherwise `str` includes it
+            error.args, error.hint = (pattern.sub(short, str(error)),), hint
+            raise
+
+    return flow
+
+
+@_hides_id
 def read(
     calls: CallContext,
     key: str,
@@ -84,6 +113,7 @@ def read_everywhere(calls: CallContext, key: str) -> Flow[Stored | None]:
         return None
 
 
+@_hides_id
 def write(
     calls: CallContext, key: str, record: Record, context: bytes, can_retry: bool = False
 ) -> Flow[Record]:
@@ -105,6 +135,7 @@ def write(
     return merge([record, *_decode(response_of(op).values)])
 
 
+@_hides_id
 def write_fields(
     calls: CallContext, key: str, record: Record, names: Iterable[str], context: bytes
 ) -> Flow[Record]:

@@ -45,6 +45,11 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
         data = path.read_bytes()
         exposed = private and not _is_private(path, status)
     except OSError as error:
+        if _looks_like_a_secret(str(path)):
+            raise SecretFileError(
+                f"cannot read a secret file: {error.strerror}. The path is not shown, because it "
+                "looks like the secret itself: save that in a file, and give the file's path"
+            ) from None
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
     if exposed:
         raise SecretFileError(
@@ -66,6 +71,14 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
     except (ValueError, KeyError, TypeError):
         return None
     return chosen if all(type(value) is str for value in chosen.values()) else None
+
+
+def _looks_like_a_secret(path: str) -> bool:
+    """Whether a path ends with a secret file's contents, a ring's secret or a Z85 key."""
+    if re.search(r'"secret"|[0-9a-f]{64}$', path):
+        return True
+    key = re.search(r"(?:^|[/\\])([\w.:+=^!/*?&<>()\[\]{}@%$#-]{40})$", path)
+    return key is not None and not path.endswith(".key") and sum(map(str.isupper, key[1])) > 2
 
 
 def _is_private(path: Path, status: os.stat_result) -> bool:
