@@ -35,6 +35,24 @@ def test_joining_nodes_inherit_the_first_site_and_unpinned_quorums(capsys: Out) 
     assert report["next"][1:3] == ["dynamo cluster join n5 --site eu", "dynamo cluster plan"]
 
 
+def test_joining_nodes_inherit_the_ports_metrics_and_engine(capsys: Out) -> None:
+    ports = ["--client-port", "8001", "--peer-port", "8101"]
+    run_json(capsys, "config", "init", "--hosts", "127.0.0.2", "--engine", "sqlite", *ports)
+    first = Path("dynamo.toml")
+    first.write_text(first.read_text().replace('# metrics = "127.0.0.1', 'metrics = "127.0.0.2'))
+    hosts = "127.0.0.3,127.0.0.3,127.0.0.2"
+    report = run_json(
+        capsys, "config", "init", "--join", first.name, "--hosts", hosts, "--site", "us"
+    )
+    nodes = [load(Path(file), {}, make=False) for file in report["files"]]
+    assert {node.engine for node in nodes} == {"sqlite"}
+    assert all("--site us" in Path(file).read_text() for file in report["files"])
+    for node in nodes:
+        assert 8001 <= node.client.port == node.peer.port - 100 < 8010
+        assert (node.metrics.host, node.metrics.port) == (node.client.host, node.client.port + 1100)
+    assert len({node.metrics for node in [*nodes, load(first, {}, make=False)]}) == 4
+
+
 def test_files_without_a_named_site_omit_the_setting_for_earlier_releases(capsys: Out) -> None:
     run_json(capsys, "config", "init")
     run_json(capsys, "config", "init", "--join", "dynamo.toml", "--site", "us")

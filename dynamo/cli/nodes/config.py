@@ -347,9 +347,9 @@ def init(
     """Create configuration files for a new ring or for joining nodes.
 
     The files are written to DIR, by default the working directory. A single node gets dynamo.toml,
-    which `dynamo node start` reads by default. Use --join to add nodes to an existing ring. Data
-    directories are placed next to the files. The command starts no nodes and overwrites nothing
-    without --force.
+    which `dynamo node start` reads by default. Use --join to add nodes to an existing ring, with
+    the ports, metrics and engine of the given file. Data directories are placed next to the files.
+    The command starts no nodes and overwrites nothing without --force.
     """
     from dynamo.cli.nodes.config_init import write, write_joiners
     from dynamo.core.base.config import check_site_name

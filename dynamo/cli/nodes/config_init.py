@@ -25,6 +25,7 @@ from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.fsync import make_directory, write_user_file
 from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
+from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
@@ -37,6 +38,7 @@ DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 SEEDS = 5
 ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
+_NO_METRICS = '# metrics = "127.0.0.1:9101"'
 MemberAddresses = dict[str, str]  # name, client and peer of a node
 
 _HEAD = """\
@@ -49,7 +51,7 @@ name = "{name}"
 data_dir = "{name}"  # relative to this file
 client = "{client}"
 peer = "{peer}"
-# metrics = "127.0.0.1:9101"  # /healthz and /metrics over HTTP; each node needs its own port
+{metrics}  # /healthz and /metrics over HTTP; each node needs its own port
 # When writes reach the disk. fsync: before the response; interval: within a second; memory: never.
 durability = "{durability}"
 {engine}{key}{zone}
@@ -121,6 +123,7 @@ def write(
             cluster=name,
             durability=durability,
             engine=f'engine = "{engine}"\n' if engine else "",
+            metrics=_NO_METRICS,
             zone="",
             key=key_line(member["name"]) if keys else "",
             secret="shared by all nodes" if keys else _SECRET_TO_BE,
@@ -192,8 +195,9 @@ def write_joiners(
     directory = directory or join.parent
     names, clients, peers = _taken(known, {join.parent, directory}, hosts)
     number = 1 + max((int(x[1:]) for x in names if re.fullmatch(r"n[0-9]{1,6}", x)), default=0)
-    client_port = client_port or max(clients, default=DEFAULT_PORT - 1) + 1
-    peer_port = peer_port or max(peers, default=DEFAULT_PEER_PORT - 1) + 1
+    client_port = client_port or max(clients, default=_first_port(known, "client_port") - 1) + 1
+    peer_port = peer_port or max(peers, default=_first_port(known, "peer_port") - 1) + 1
+    engine = engine or (known.engine if known.engine != AUTO else None)
     members = _members(hosts, number, client_port, peer_port)
     files = {directory / f"{member['name']}.toml": member for member in members}
     _refuse_existing(list(files), force)
@@ -208,7 +212,9 @@ def write_joiners(
             cluster=known.cluster.name,
             durability=durability,
             engine=f'engine = "{engine}"\n' if engine else "",
-            zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n",
+            metrics=_metrics_line(known, join, member),
+            zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n"
+            + (f"# Its site is set when it joins: --site {site}\n" if site else ""),
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
         )
@@ -227,6 +233,22 @@ def write_joiners(
             "shows. Otherwise, that site may start as an empty ring after losing its machines."
         )
     _warn_of_ports(shell, members)
+
+
+def _first_port(known: Settings, kind: str) -> int:
+    """The lowest client or peer port on an existing node's host, where a new host starts too."""
+    return min(int(getattr(x, kind)) for x in (known.me, *known.members) if x.host == known.me.host)
+
+
+def _metrics_line(known: Settings, join: Path, member: MemberAddresses) -> str:
+    """Give a joining node a metrics port at the same distance from its client port."""
+    if known.metrics is None:
+        return _NO_METRICS
+    host, _, client_port = member["client"].rpartition(":")
+    port = known.metrics.port - known.me.client_port + int(client_port)
+    host = host if known.metrics.host == known.me.host else known.metrics.host
+    is_open = tomllib.loads(read_text(join))["node"].get("open_metrics")
+    return "open_metrics = true\n" * bool(is_open) + f'metrics = "{host}:{port}"'
 
 
 def _taken(
