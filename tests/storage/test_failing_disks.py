@@ -344,6 +344,27 @@ def test_store_survives_a_disk_filling_up_during_compaction(
     store.close()
 
 
+@pytest.mark.parametrize("engine", ["sqlite"], indirect=True)
+def test_sqlite_reports_a_checkpoint_that_fills_the_disk_and_recovers(
+    engine: str, disk: Disk, caplog: pytest.LogCaptureFixture
+) -> None:
+    store, count = reopen(disk.data), 100
+    put_rows(store, range(count))
+    rest = fill_up(disk, leave=200_000)
+    while not caplog.records:
+        put_rows(store, range(count, count := count + 1))
+    assert [record.levelname for record in caplog.records] == ["ERROR"]
+    check_rows(store, count)
+    rest.unlink()
+    assert not store.has_free_space()
+    store.check_files()
+    assert store.has_free_space()
+    store.close()
+    store = reopen(disk.data)
+    check_rows(store, count)
+    store.close()
+
+
 @on_each_engine
 def test_briefly_full_disk_does_not_fail_the_store(
     disk: Disk, small_memtable: None, monkeypatch: pytest.MonkeyPatch
