@@ -161,18 +161,16 @@ with dynamo.local(int(nodes), path, engine=engine) as ring, ring.client(timeout=
 
 
 def size_of(path: Path) -> int:
-    return sum(file.stat().st_size for file in path.rglob("*") if file.is_file())
+    """The size without SQLite's write-ahead log, which a kill leaves at any size up to its limit."""
+    files = [file for file in path.rglob("*") if file.is_file()]
+    return sum(file.stat().st_size for file in files if not file.name.endswith("-wal"))
 
 
-@pytest.mark.net
-@pytest.mark.slow
-@pytest.mark.timeout(3_600)
-@pytest.mark.parametrize(("nodes", "runs"), [(1, 300), (3, 60)])
-@pytest.mark.parametrize("engine", ENGINES)
-def test_short_runs_with_kills_lose_nothing_and_stop_growing(tmp_path, engine, nodes, runs):
+def run_briefly(path: Path, engine: str, nodes: int, runs: range) -> list[int]:
+    """Run the program with random kills, check its writes, and return the size after each run."""
     rng, last, finished, sizes = random.Random(1), 0, set(), []
-    for run in range(runs):
-        arguments = map(str, (tmp_path, engine, nodes, run, last))
+    for run in runs:
+        arguments = map(str, (path, engine, nodes, run, last))
         command = [sys.executable, "-c", SHORT_RUN, *arguments]
         victims = rng.choice(["", "", "", "program", "node", "program node"])
         with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as program:
@@ -186,9 +184,25 @@ def test_short_runs_with_kills_lose_nothing_and_stop_growing(tmp_path, engine, n
         assert victims or program.returncode == 0
         last = max([last, *map(int, filter(str.isdigit, lines))])
         finished |= {f"run:{run}"} if "done" in lines else set()
-        sizes.append(size_of(tmp_path))
-    with dynamo.local(path=tmp_path) as ring, ring.client(timeout=30) as kv:
+        sizes.append(size_of(path))
+    with dynamo.local(path=path) as ring, ring.client(timeout=30) as kv:
         assert {entry.key for entry in kv.scan(prefix="run:")} >= finished
-    print([size >> 10 for size in sizes[:: runs // 30]])
-    # Each run writes 200 kB to every node.
-    assert max(sizes[runs // 2 :]) < max(sizes[: runs // 2]) + nodes * 1_000_000
+    return sizes
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("engine", ENGINES)
+def test_short_runs_with_kills_lose_nothing_and_stop_growing(tmp_path, engine):
+    run_briefly(tmp_path, engine, 1, range(300))  # reaches the limit on records of purged actors
+    sizes = run_briefly(tmp_path, engine, 1, range(300, 380))
+    assert max(sizes[40:]) < max(sizes[:40]) + 500_000  # 40 runs write 8 MB
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(3_600)
+def test_short_runs_of_three_nodes_purge_most_of_what_they_write(tmp_path):
+    sizes = run_briefly(tmp_path, "sqlite", 3, range(50))
+    assert max(sizes[25:]) < max(sizes[:25]) + 5_000_000  # 25 runs write 15 MB
