@@ -161,7 +161,7 @@ with dynamo.local(int(nodes), path, engine=engine) as ring, ring.client(timeout=
 
 
 def size_of(path: Path) -> int:
-    """The size without SQLite's write-ahead log, which a kill leaves at any size up to its limit."""
+    """The size without SQLite's write-ahead log, whose size after a kill varies."""
     files = [file for file in path.rglob("*") if file.is_file()]
     return sum(file.stat().st_size for file in files if not file.name.endswith("-wal"))
 
