@@ -10,9 +10,11 @@ from __future__ import annotations
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import FIRST_VER, partition_of
+from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
-from dynamo.sim.checkers.world_view import EngineEndpoint
+from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
+from dynamo.sim.hardware.machine import Host
 
 
 def may_degrade(op: Op) -> bool:
@@ -25,6 +27,17 @@ class DegradedChecker(Checker):
     """Checks that a response is degraded only if it may be, and says so if it is."""
 
     numbers = ("I22",)
+
+    def __init__(self, world: WorldView) -> None:
+        super().__init__(world)
+        # Node -> what decides whether its responses count, and when that last changed.
+        self._sync_states: dict[str, tuple[tuple[int, bytes], int]] = {}
+
+    def stepped(self, host: Host, node: Node) -> None:
+        state = node.table.changes, node.replica.identity.synced_partitions
+        known = self._sync_states.get(host.name)
+        if known is None or known[0] != state:
+            self._sync_states[host.name] = state, self.world.now_ms
 
     def answered(self, client: EngineEndpoint, op: Op) -> None:
         world, response = self.world, op.response
@@ -58,6 +71,8 @@ class DegradedChecker(Checker):
         node = self.world.hosts[name].node
         if node is None or self.world.changed_ms >= op.started_ms:
             return True
+        if name in self._sync_states and self._sync_states[name][1] >= op.started_ms:
+            return True  # its present state says nothing about that moment
         return name in node.table.writers(partition) and node.replica.identity.counts_toward_r(
             partition
         )

@@ -312,7 +312,9 @@ def holds(world: WorldView, name: str, storage_key: bytes, clock: dvv.Clock) -> 
         return True
     if host.lost_ms >= 0 and (not is_synced(host, partition) or host.disk.still_rotten()):
         return True
-    return _has_all(host, storage_key, clock)
+    # A row that vanished without a trace may have been confirmed before, and no node can tell.
+    forgotten = host.disk.forgotten.get((OBJECTS, storage_key))
+    return _has_all(host, storage_key, clock) or _covers(storage_key, forgotten, clock)
 
 
 def held_by(host: Host, storage_key: bytes, record: bytes) -> bool:
@@ -323,7 +325,10 @@ def held_by(host: Host, storage_key: bytes, record: bytes) -> bool:
 
 
 def _has_all(host: Host, storage_key: bytes, clock: dvv.Clock) -> bool:
-    record = host.disk.peek(OBJECTS, storage_key)
+    return _covers(storage_key, host.disk.peek(OBJECTS, storage_key), clock)
+
+
+def _covers(storage_key: bytes, record: bytes | None, clock: dvv.Clock) -> bool:
     if record is None or not intact(storage_key, record):
         return False
     return not why_regressed(clock, clock_of(record[CHECKSUM_BYTES:]))

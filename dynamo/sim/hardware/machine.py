@@ -62,6 +62,7 @@ class Disk(MemoryStore):
         self.now_ms = 0  # set by the world before each step
         self.stepping = False  # a step is running, so reads come from the node
         self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as stored
+        self.forgotten: dict[tuple[int, bytes], bytes | None] = {}  # records that `forget` removed
         # When a compaction finds all corruption: in the next "write" or "commit".
         self.compacts = ""
         self._interval_ms = interval_ms
@@ -210,6 +211,7 @@ class Disk(MemoryStore):
 
     def forget(self, space: int, key: bytes) -> None:
         """Remove a row without a trace."""
+        self.forgotten[space, key] = self.peek(space, key)
         self.delete(space, key)
         self._undo.clear()
 
