@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 
 # This clock runs during suspend, because a frame's age is the difference of two such clocks.
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+# Windows has neither, and imports this module only for `dynamo version`.
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", -1))
 
 
 def monotonic_ms() -> int:

@@ -151,7 +151,7 @@ def test_client_commands(windows, ring):
     for line in (
         *("--help", "version", "health --wait 60s", "doctor", "status", "ring", "hints"),
         *("scan -b people", "explain 7 -b people", "bucket list", "keys list", "docs tutorial"),
-        *("keys new app --role read", "repair", "transfers", "gossip", "top --help"),
+        *("keys new app --allow read", "repair", "transfers", "gossip", "top --help"),
     ):
         command(line)
     command("node start", code=exits.USAGE)
