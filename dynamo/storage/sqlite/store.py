@@ -300,6 +300,8 @@ class SqliteStore(DiskStore):
         self._copy_log()
 
     def _detach(self) -> None:
+        if self._compaction is not None:
+            self._compaction.running = False
         # Acknowledged writes are in the log, even if closing fails to copy it into the database.
         with suppress(*_ERRORS):
             self._resources.close()
