@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 
 from dynamo.admin.connection import FIRST_ROUND_S
@@ -44,7 +45,7 @@ def version(shell: Shell) -> None:
         f"dynamo {VERSION} (build {program['build']}), storage format {FORMAT}, "
         f"protocol {PROTOCOL}, Python {program['python']}"
     )
-    if not has_rocksdb():
+    if os.name == "posix" and not has_rocksdb():  # no node runs on Windows
         shell.print("rocksdict is not installed, so new data directories use SQLite.")
     if survey is not None:
         silent = f"; {join_words(survey.silent)}: no response" if survey.silent else ""

@@ -97,7 +97,8 @@ def windows(tmp_path_factory):
         settings = {"DYNAMO_URL": ring.url.replace("key=", "key=Z:")} if ring else {}
         done = subprocess.run(
             ["wine", root / "python/python.exe", *arguments],
-            input=stdin, env=env | settings, cwd=root / "work", capture_output=True, text=True,
+            input=stdin, env=env | settings, cwd=root / "work", capture_output=True,
+            encoding="cp1252",
         )  # fmt: skip
         assert done.returncode == code, done.stdout + done.stderr
         assert "Traceback" not in done.stderr
