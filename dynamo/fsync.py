@@ -1,7 +1,7 @@
 """File operations that survive a power failure.
 
-Every file that must be found after one is written with `write_synced`, and every such directory is
-created with `make_directory`.
+Use `write_synced` for a file that must be found after one, `replace_synced` if it is too large to
+hold in memory, and `make_directory` for its directory.
 """
 
 from __future__ import annotations

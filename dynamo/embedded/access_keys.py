@@ -12,7 +12,8 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
 from dynamo.net.key_files import SecretFileError, read_client_key, read_secret, write_secret
 from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
-from dynamo.server.keyring import CLIENT, make_ring_secret, new_pair, port_pair, read_ring_secret
+from dynamo.server.key_generation import shared_secrets
+from dynamo.server.keyring import CLIENT, port_pair, read_ring_secret
 
 CLIENT_FILE, NODES_FILE = f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key"
 _FIELDS = ("name", "public", "secret")
@@ -26,11 +27,10 @@ def prepare(path: Path, is_new: bool) -> None:
     client, nodes = path / CLIENT_FILE, path / NODES_FILE
     try:
         if is_new:
-            make_ring_secret(path / SECRET)
-            _create(client, INITIAL_ADMIN, server=_server_key(path))
-            _create(nodes, ALL_NODES, admin=read_client_key(client).pair.public)
+            shared_secrets(path)
         read_secret(nodes, _FIELDS)
-        if read_client_key(client).server != (server := _server_key(path)):
+        server = port_pair(read_ring_secret(path / SECRET)[1], CLIENT).public
+        if read_client_key(client).server != server:
             fields = read_secret(client, _FIELDS) or {}
             write_secret(client, fields | {"server": server}, replace=True)
     except SecretFileError as error:
@@ -38,13 +38,3 @@ def prepare(path: Path, is_new: bool) -> None:
             f"the ring at {path} uses authentication, but {error}",
             hint="If a key is lost, `dynamo salvage` still reads the data",
         ) from None
-
-
-def _create(file: Path, name: str, **more: str) -> None:
-    """Create a key file, unless an interrupted start has left one."""
-    pair = new_pair()
-    write_secret(file, {"name": name, "public": pair.public, "secret": pair.secret, **more})
-
-
-def _server_key(path: Path) -> str:
-    return port_pair(read_ring_secret(path / SECRET)[1], CLIENT).public

@@ -166,7 +166,7 @@ class RingLease:
 
     @property
     def is_moved(self) -> bool:
-        """Whether the ring's path no longer leads to the directory that was opened."""
+        """Whether the path is missing, or leads to another directory than the open one."""
         try:
             return self._folder.stat().st_ino != self._folder_inode
         except OSError:

@@ -15,6 +15,7 @@ import dynamo
 from dynamo import fsync
 from dynamo.cli.main import main
 from dynamo.embedded import data_checks, layout
+from dynamo.embedded.pidfile import until
 from dynamo.integrations import connections
 from dynamo.integrations.django.cache import DynamoCache
 from tests.support.engines import ENGINES, hide_rocksdict
@@ -139,6 +140,26 @@ def test_a_web_backend_authenticates_a_new_directory_and_adopts_an_existing_one(
     assert backend(tmp_path / "old") == (2, None)
     with pytest.raises(dynamo.ConfigurationError, match="auth=False"):
         dynamo.local(path=tmp_path / "old", partitions=4, n=1, auth=True).open()
+
+
+@pytest.mark.net
+@thorough
+def test_an_authenticated_ring_with_sites_purges_after_a_cold_start(tmp_path):
+    def open_ring():
+        return dynamo.local(path=tmp_path, sites={"eu": 1, "us": 1}, n=1, partitions=4, auth=True)
+
+    with open_ring() as ring, ring.client(site="eu", timeout=30) as kv:
+        kv.put("kept", 1, sites=2)
+        kv.put("deleted", 1, sites=2)
+        kv.delete("deleted", sites=2)
+        ring.wait_converged()
+    with open_ring() as ring, ring.client(site="us", timeout=30) as kv:
+
+        def rows():
+            return [status["keys"] for status in ring._query_status(ring.nodes, 5).values()]
+
+        assert until(lambda: rows() == [1, 1], 20)  # an ordinary purge takes over 30 seconds
+        assert (kv["kept"], "deleted" in kv) == (1, False)
 
 
 SHORT_RUN = """

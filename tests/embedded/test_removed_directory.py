@@ -23,6 +23,17 @@ def test_close_stops_the_nodes(tmp_path, temporary):
     assert not Path(f"/proc/{pid}").exists()
 
 
+def test_a_moved_directory_serves_reads_refuses_writes_and_stays_whole(tmp_path, engine):
+    with open_one(tmp_path / "ring") as ring, ring.client(timeout=30) as kv:
+        kv["invoice"] = "correct"
+        ring.path.rename(tmp_path / "moved")
+        with pytest.raises(dynamo.QuorumUnavailable):
+            kv.put("invoice", "lost", timeout=2)
+        assert kv["invoice"] == "correct"
+    assert not (tmp_path / "ring").exists()
+    assert invoice(tmp_path / "moved") == "correct"
+
+
 def test_writes_and_health_name_the_directory_instead_of_a_full_disk(tmp_path, capsys):
     with dynamo.local(nodes=1, path=tmp_path / "ring") as ring, ring.client(timeout=2) as kv:
         url, kv["k"] = ring.url, 1

@@ -10,7 +10,6 @@ from random import Random
 
 import pytest
 
-from dynamo.cli.nodes.initial_keys import shared_secrets
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
@@ -18,6 +17,7 @@ from dynamo.core.cluster.ring import Member, OwnershipTable
 from dynamo.core.node import Node
 from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
+from dynamo.server.key_generation import shared_secrets
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.storage import MemoryStore, open_store
 from tests.support.cluster_state import cluster_state

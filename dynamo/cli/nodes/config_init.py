@@ -19,12 +19,12 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes.initial_keys import SECRET, join_keys, key_line, new_ring_keys
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.fsync import make_directory, write_user_file
 from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
+from dynamo.server.key_generation import SECRET, join_keys, key_line, new_ring_keys
 from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 

@@ -52,7 +52,7 @@ def init(shell: Shell, directory: Path) -> None:
     Writes to DIR the files cluster.secret and nodes.key, which every node needs, and admin.key for
     operators. Keeps existing files, so it is safe to run again.
     """
-    from dynamo.cli.nodes.initial_keys import shared_secrets
+    from dynamo.server.key_generation import shared_secrets
 
     files = [str(file) for file in shared_secrets(directory)]
     if shell.json:

@@ -1,4 +1,4 @@
-"""Generate the access keys and cluster secret for `dynamo config init`."""
+"""Generate the access keys and cluster secret for `dynamo config init` and `dynamo.local`."""
 
 from __future__ import annotations
 
