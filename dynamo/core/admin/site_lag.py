@@ -11,7 +11,8 @@ node polls every member, and takes the highest bound of a site's nodes:
 A restart, a lost disk, a removal or an added replica can leave a write that no node is responsible
 for. The *view* is a hash of a site's members and their runs, and of the other sites' replica
 counts. When it changes, each node of the site reports no bound until anti-entropy has verified all
-its rows (see `verification`). So does a node that has lost or refused a hint for another site.
+its rows (see `verification`). So does a node that has lost or refused a hint for another site,
+or has received rows from a removed node.
 
 Invariant
   Z4  The bound is never too low. Bounds are combined only from all members of a site, with the

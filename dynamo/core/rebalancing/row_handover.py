@@ -420,6 +420,8 @@ class RowHandover:
             return
         for storage_key, obj in objs:
             self._replica.merge(partition, storage_key, obj)
+        if objs and cluster.has_departed(sender):  # it may not reach the other sites (`site_lag`)
+            self._hints.missed |= dict.fromkeys(table.local(partition).remote)
         want = [
             storage_key
             for storage_key, check in message.rows

@@ -266,6 +266,8 @@ class StepRunner:
     def remove_lost_nodes(self) -> None:
         """After the faults end, remove the lost nodes that the ring still waits for."""
         world = self._world
+        if world.oracle.isolated_sites:  # what they committed meanwhile spreads when they return
+            world.run_until(world.now_ms + 2 * UNBLOCK_MS)
         # A commit may have reached only nodes that were then removed.
         members = [name for name in world.running if world.census.status(name) != REMOVED]
         world.census.reload_statuses(world.hosts[name].disk for name in members)

@@ -103,7 +103,8 @@ class AckChecker:
         acked = message.acked if put.flags & m.SLOPPY else ()
         needed = self._needed_now(put, before, node, acked)
         if needed.get(site) and world.network.sites and not message.overwritten:
-            self.acknowledged.append(Acknowledged(world.now_ms, site, write, node))
+            stored_by = tuple(x for x in message.acked if type(x) is str)
+            self.acknowledged.append(Acknowledged(world.now_ms, site, write, node, stored_by))
         if message.degraded:
             needed = {at: min(w, 1) for at, w in needed.items()}
         self._check(write, put, stored, node, needed)

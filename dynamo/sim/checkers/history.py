@@ -114,6 +114,7 @@ class Acknowledged(NamedTuple):
     site: str
     write: Write
     node: str = ""
+    acked: tuple[str, ...] = ()  # the nodes that stored it in time
 
 
 class KeyHistory:

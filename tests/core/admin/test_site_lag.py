@@ -87,6 +87,25 @@ def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     assert_covers_until_healed(hand, written_ms)
 
 
+def test_the_bound_waits_for_rows_that_a_removed_node_hands_over():
+    hand = two_sites(4)
+    removed, via = hand.owners()[:2]
+    hand.isolate(removed)
+    put(hand, removed, w=1)
+    hand.kill(removed)
+    hand.heal()
+    hand.run(600)
+    stage(hand, via, "remove", removed)
+    commit(hand, via)
+    hand.run(3_000)
+    hand.until(lambda: is_current(hand))
+    rows = (*ROW_MESSAGES, m.Offer)
+    hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, rows)
+    hand.start(removed)
+    hand.until(lambda: via in hand.holders("v"))
+    assert_covers_until_healed(hand, hand.now + 100)
+
+
 def test_the_bound_covers_a_refused_hint():
     hand = two_sites(hint_bytes_max=1)
     stop_rows(hand)
