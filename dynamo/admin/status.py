@@ -24,7 +24,7 @@ class NodeStatus:
     "joining", "leaving", "left" or "removed" while a change is moving the node's partitions, and
     otherwise "". `responding` says whether it responded to this client. If not, these are None:
     `version`, `engine`, `uptime` in seconds, the number of `keys` including tombstones, the number
-    of pending `hints`, and `drained`.
+    of pending `hints`, and `drained`. `slow` says why clients avoid it, and is "" if they do not.
     """
 
     name: str
@@ -42,6 +42,7 @@ class NodeStatus:
     site: str = field(default="", compare=False)
     # The storage engine: "rocksdb", "sqlite" or "memory". None if the node did not respond.
     engine: str | None = field(default=None, compare=False)
+    slow: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)
@@ -127,7 +128,13 @@ def _node_status(survey: Survey, membership: Membership, name: str) -> NodeStatu
         hints=sum(reply["hints"].values()),
         drained=bool(reply.get("draining")),
         engine=survey.engine(name),
+        slow=_why_slow(survey, name),
     )
+
+
+def _why_slow(survey: Survey, name: str) -> str:
+    outlier = survey.outliers().get(name)
+    return outlier["why"] if outlier else ""
 
 
 def status_json(
@@ -154,6 +161,7 @@ def status_json(
         node |= {key: reply.get(key) for key in kept}
         node |= {"version": survey.version(name), "build": reply.get("build")}
         node["engine"] = survey.engine(name)
+        node["slow"] = _why_slow(survey, name)
         node["began_empty"] = bool(reply.get("began_empty"))
         nodes.append(node | dict(zip(("primary", "replica"), shares[name], strict=True)))
     return {

@@ -174,6 +174,13 @@ class Survey(NamedTuple):
     def states(self) -> dict[str, str]:
         return {name: self.state(name) for name in self.ring.nodes}
 
+    def outliers(self) -> dict[str, reports.Outlier]:
+        """Return the responding nodes that clients avoid because they are slow."""
+        found = {
+            x: about for r in self.replies.values() for x, about in r.get("outliers", {}).items()
+        }
+        return {name: found[name] for name in self.replies if name in found}
+
     def hints_for(self) -> dict[str, int]:
         """Count the pending hints on responding nodes, by target replica."""
         waiting: Counter[str] = Counter()

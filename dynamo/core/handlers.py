@@ -14,7 +14,9 @@ from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -101,6 +103,7 @@ class Components(Protocol):
     gossip: Gossip
     inspection: Inspection
     moves: Moves
+    outliers: Outliers
     ranges: Ranges
     reads: Reads
     relay: Relay
@@ -108,6 +111,7 @@ class Components(Protocol):
     ring_listing: RingListing
     row_handover: RowHandover
     scanning: Scanning
+    sender: BackgroundSender
     serving: Serving
     site_lag: SiteLag
     tombstone_gc: TombstoneGC
@@ -158,8 +162,8 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.RelayedScan: node.relay.on_relayed,
             m.ListRange: node.ranges.on_list,
             m.RangeListed: node.ranges.on_listed,
-            m.Ping: node.detector.on_ping,
-            m.Pong: node.detector.on_pong,
+            m.Ping: node.outliers.on_ping,
+            m.Pong: node.outliers.on_pong,
             m.PingFor: node.detector.on_ping_for,
             m.PongFor: node.detector.on_pong_for,
             m.State: node.exchange_replies.on_state,
@@ -170,6 +174,7 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.Leaves: node.exchange.schedule.on_leaves,
             m.Keys: node.exchange_replies.on_keys,
             m.KeysAre: node.exchange.schedule.on_keys_are,
+            m.Backlog: node.sender.on_backlog,
             m.Offer: node.row_handover.on_offer,
             m.Offered: node.row_handover.on_offered,
             m.Sweep: node.tombstone_gc.on_sweep,

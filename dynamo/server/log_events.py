@@ -21,6 +21,7 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "up": (INFO, "peer is up", "peer"),
     "suspect": (WARNING, "peer is suspect: it is not responding", "peer"),
     "down": (WARNING, "peer is down: its writes are kept as hints", "peer"),
+    "slow": (WARNING, "clients avoid a node because it is slow", "node"),
     "ready": (INFO, "all partitions of this node are synced", ""),
     "listed and no member": (
         WARNING,

@@ -19,7 +19,7 @@ from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrites
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.server.admission import WAIT_MS
+from dynamo.core.coordinator.admission import WAIT_MS
 from tests.support.client_fakes import TAG, FakeRing, ring_is
 
 MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in (1, 2, 3)]

@@ -12,6 +12,7 @@ a problem causes or conceals data loss.
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Iterator, Sized
 from operator import itemgetter
 from typing import NamedTuple
@@ -131,6 +132,7 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
 
 def hints(inputs: CheckInput) -> Iterator[Finding]:
     now_s, old, unreachable = time.time(), {}, inputs.survey.unavailable
+    yield from _growing_backlogs(inputs.survey)
     for name, reply in inputs.hints.items():
         for hint in reply["hints"]:
             target = hint["home"]
@@ -168,6 +170,22 @@ def hints(inputs: CheckInput) -> Iterator[Finding]:
             RECOVERING,
             True,
             nodes=tuple(waiting),
+        )
+
+
+def _growing_backlogs(survey: Survey) -> Iterator[Finding]:
+    rates: Counter[str] = Counter()
+    for reply in survey.replies.values():
+        rates.update(reply.get("hints_growing", {}))
+    if targets := sorted(rates):
+        yield Finding(
+            f"writes for {join_words(targets)} arrive faster than they can be delivered",
+            f"add bandwidth or write less; {suggest.command('links')} shows round-trip times. If "
+            f"the link is not full, check the disk and CPU of {targets[0]}",
+            f"the backlog of hints keeps growing, and {HINTED_EFFECT}",
+            DEGRADED,
+            why=f"hints drain at {size_text(rates.total())} per second",
+            nodes=tuple(targets),
         )
 
 

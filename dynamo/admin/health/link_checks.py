@@ -11,6 +11,8 @@ Distance alone never triggers one:
 - A node's network is slow if even its fastest recent responses are well above its historical
   minimum.
 - A link is slow if it takes much longer than the route through a third node.
+- A node that clients have avoided for `AVOIDED_MS` (see `core.cluster.outliers`) is slow too,
+  unless it has always been that far from its peers.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from dynamo.admin import suggest
 from dynamo.admin.health.findings import DEGRADED, CheckInput, Finding
 from dynamo.admin.survey import Survey
 from dynamo.core.base import reports
+from dynamo.core.cluster.peer_history import MARGIN_MS
 
 OUTLIER_FACTOR = 5
 # Clients notice it, and a healthy disk or a garbage collection takes less.
@@ -36,6 +39,7 @@ SLOW_ABSOLUTE_MS = 200
 LOSS_RATIO, LOST_MIN = 0.125, 3
 PROBES_MIN = 15  # enough to exclude the busy period after startup
 UNANSWERED_MIN = 5
+AVOIDED_MS = 10_000  # longer than two brief pauses can cause
 # Bounds for large rings: observers per node, third nodes per link, and links examined.
 OBSERVERS_MAX, DETOURS_MAX, LINKS_MAX = 50, 20, 1_000
 
@@ -103,7 +107,25 @@ def speed(inputs: CheckInput) -> Iterator[Finding]:
     # Lag at either end explains a bad link.
     degraded.update(name for pair in links for name in pair if name in late)
     yield from (_slow_node(name, name in late) for name in names if name in degraded)
+    for name, outlier in survey.outliers().items():
+        if name not in degraded and outlier["for_ms"] >= AVOIDED_MS and _has_slowed(survey, name):
+            degraded.add(name)
+            yield Finding(
+                f"clients avoid {name}",
+                f"check the disk, CPU and network of {name} with iostat -x 1, vmstat 1 and "
+                f"{suggest.command('links')}. Clients return to it when it recovers",
+                SLOW_EFFECT.format(name),
+                DEGRADED,
+                why=outlier["why"],
+                nodes=(name,),
+            )
     yield from (finding for pair, finding in links.items() if degraded.isdisjoint(pair))
+
+
+def _has_slowed(survey: Survey, name: str) -> bool:
+    """Whether a peer that still reaches a node has once had a short round trip to it."""
+    inbound = [probe_stats(survey, one, name) for one in survey.replies]
+    return any(x and 0 <= x.least_ms <= MARGIN_MS and not _stuck([x]) for x in inbound)
 
 
 def _lagging(survey: Survey) -> dict[str, int]:

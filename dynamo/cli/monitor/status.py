@@ -94,6 +94,7 @@ def status(shell: Shell) -> None:
     if len(survey.versions()) > 1:
         shell.print(show.text(("Versions differ", "bold"), f": {describe_versions(survey)}."))
         shell.print()
+    _print_outliers(shell, survey)
     _print_engines(shell, survey)
     for finding in settings(inputs):
         if finding.level == HEALTHY:
@@ -129,6 +130,13 @@ def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
         )
     )
     shell.print()
+
+
+def _print_outliers(shell: Shell, survey: Survey) -> None:
+    """Name the slow nodes that clients avoid."""
+    for name, outlier in survey.outliers().items():
+        shell.print(show.text((f"Clients avoid {name}", "bold yellow"), f": {outlier['why']}."))
+        shell.print()
 
 
 def _print_engines(shell: Shell, survey: Survey) -> None:
@@ -232,6 +240,8 @@ def _member_row(
         shown += ", syncing"
     if reply is not None and reply.get("draining"):
         shown += ", drained"
+    if name in survey.outliers():
+        shown += ", slow"
     return (
         name,
         str(survey.ring.nodes[name]),

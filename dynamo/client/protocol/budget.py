@@ -8,6 +8,7 @@ HEDGE_LATENCIES, HEDGE_MS_MIN = 8, 30
 # (share of the requests, burst). The burst of retries equals a batch's largest window.
 HEDGES = (1 / 16, 32.0)
 RETRIES = (1 / 10, 512.0)
+RETRIES_PER_S = 10  # in addition, so that callers which all wait for a retry make progress
 # Direct reads that failed because the replicas differed or one was overloaded.
 UNEQUAL = (1 / 8, 64.0)
 
@@ -30,6 +31,9 @@ class Budget:
             self.owed = max(0.0, self.owed - (self.asked - self._paid) * self._share)
         self._paid = self.asked
         return self.owed <= self._burst - 1
+
+    def refill(self, tokens: float) -> None:
+        self.owed = max(0.0, self.owed - tokens)
 
     def spend(self) -> bool:
         """Take a token. Return False if none is available."""

@@ -52,7 +52,9 @@ class DirectReads:
         ring, fallbacks = self._discovery.ring, self.fallbacks
         assert ring is not None, "operations wait until the ring is known"
         fallbacks.asked += 1
-        owners = self.replicas(op, ring, (ring.readers if op.spread else ring.owners)[op.partition])
+        owners = self.replicas(
+            op, ring, (ring.readers if op.spread else ring.coordinators)[op.partition]
+        )
         if not owners or (fallbacks.owed and not fallbacks.allows()):
             return False
         for node in owners:

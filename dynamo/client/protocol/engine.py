@@ -406,7 +406,7 @@ class Engine:
         elif op in self.operations.parked:
             self._timers.add(op, op.deadline_ms)
         elif not op.open:
-            self._router.route(now_ms, op)
+            self._retries.resume(now_ms, op)
         elif op.may_degrade and probe_due_ms(op) <= now_ms < op.retry_at_ms:
             self._degradation.probe(now_ms, op)
             self._timers.add(op, op.retry_at_ms)

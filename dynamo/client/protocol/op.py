@@ -89,6 +89,7 @@ class Op:
         "kind",
         "may_degrade",
         "mode",
+        "needs_budget",
         "notes",
         "open",
         "params",
@@ -99,6 +100,7 @@ class Op:
         "put_id",
         "response",
         "retry_at_ms",
+        "routing",
         "sent",
         "sites",
         "size",
@@ -153,12 +155,14 @@ class Op:
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
+        self.routing = 0  # of a put's next attempt; see `messages.Put`
         self.put_id = b""
         self.started_ms = self.due_ms = self.retry_at_ms = self.ended_ms = 0
         self.stalled_ms = 0  # how long the driver was kept from running
         self.asked_ms = 0  # when the latest attempt was queued
         self.sent = 0  # the number of attempts sent
         self.uncertain = False  # an attempt may have been applied, and will get no response
+        self.needs_budget = False  # its next attempt follows a rejection for overload
         self.done = False
         self.response: Any = None  # a type in `RESPONSES`, or None
         self.error: DynamoError | None = None
@@ -203,10 +207,10 @@ class Op:
             left_ms = 1
         key, params = self.key, self.params
         if self.kind is m.Put:
-            mode, context, put_id = self.mode, self.context, self.put_id
-            return m.Put(
-                req, left_ms, key, version, 0, mode, context, put_id, attempt, *astuple(params)
-            )
+            mode, context, put_id, rest = self.mode, self.context, self.put_id, astuple(params)
+            put = m.Put(req, left_ms, key, version, 0, mode, context, put_id, attempt, *rest)
+            put.routing = self.routing
+            return put
         if self.kind is m.Get:
             flags |= params.flags
             return m.Get(req, left_ms, key, version, 0, params.r, params.pr, flags, params.sites)
@@ -319,6 +323,7 @@ class NodeState:
         "denied",
         "failures",
         "first_probe_req",
+        "is_slow",
         "latency_ms",
         "name",
         "note",
@@ -345,6 +350,7 @@ class NodeState:
         self.round_trip_ms = 0  # the shortest response time so far, or 0
         self.failures = 0  # in a row
         self.avoided = False
+        self.is_slow = False
         self.probe_ms = 0  # the earliest time of the next probe
         self.probe_req = 0
         self.first_probe_req = 0  # of the oldest probe whose response is still awaited

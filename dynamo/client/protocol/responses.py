@@ -68,6 +68,7 @@ class ResponseHandler:
             node.record_latency(now_ms - item.sent_ms, is_typical)
             if op is None:
                 self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
+                self._updates.slow.on_probe(node, item.sent_ms, now_ms)
                 self._updates.learn(now_ms, node, message, tag)
                 continue
             op.open.remove(item)

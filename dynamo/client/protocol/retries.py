@@ -1,7 +1,9 @@
 """Decides whether and when an operation is tried again after a rejection or an attempt's timeout.
 
-To avoid adding to an overload, only one request in ten is retried after load shedding or while the
-node is serving other requests. Batches wait instead (see `batch`).
+A request that was rejected for overload is retried until its deadline is near. To avoid adding to
+the overload, it first waits for the retry budget, which allows one retry per ten requests. A retry
+after a timeout is skipped if the budget is empty and the node is serving other requests. Batches
+shrink their window instead (see `batch`).
 """
 
 from __future__ import annotations
@@ -9,7 +11,7 @@ from __future__ import annotations
 import random
 
 from dynamo.client.protocol import outcomes
-from dynamo.client.protocol.budget import RETRIES, Budget
+from dynamo.client.protocol.budget import RETRIES, RETRIES_PER_S, Budget
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.degrading import Degradation
 from dynamo.client.protocol.discovery import RingDiscovery
@@ -21,6 +23,7 @@ from dynamo.client.protocol.wheel import TimerQueue
 from dynamo.core.base import messages as m
 
 BACKOFF_MS_MIN, BACKOFF_MS_MAX = 10, 200
+LAST_SHARE = 10  # a request rejected for overload is not retried in this last part of its timeout
 
 
 class Retries:
@@ -47,6 +50,7 @@ class Retries:
         self._deadlines = deadlines
         self._rng = rng
         self.budget = Budget(*RETRIES)
+        self._refilled_ms = 0
 
     def on_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> None:
         """Retry or fail an operation whose attempt a node has rejected."""
@@ -82,8 +86,11 @@ class Retries:
                 node.failed(now_ms)
         elif failed.code == m.OVERLOADED and op.batch_entry is not None:
             op.asked.remove(node)  # a batch keeps retrying, and shrinks its window
-        elif failed.code == m.OVERLOADED and op.kind is m.Put and op.flags & m.EDIT:
-            op.asked.remove(node)  # any other replica would only forward it here
+        elif failed.code == m.OVERLOADED:
+            if op.kind is m.Put and op.flags & m.EDIT:
+                op.asked.remove(node)  # any other replica would only forward it here
+            self._wait_for_capacity(now_ms, op, failed.retry_after_ms)
+            return
         self.back_off(now_ms, op, failed.retry_after_ms)
 
     def _on_degradable_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> bool:
@@ -106,6 +113,8 @@ class Retries:
         alive = all(item.node.responded_ms > item.sent_ms for item in op.open)
         for item in op.open:
             op.note(now_ms, item.node.shown, "is silent")
+            if item.sent and not op.sites:
+                item.node.latency_ms += (now_ms - item.sent_ms - item.node.latency_ms) / 8
             if item.sent and item.node.responded_ms <= item.sent_ms and not item.node.avoided:
                 item.node.silent(now_ms)
                 self._discovery.refresh(now_ms)
@@ -122,18 +131,45 @@ class Retries:
         """Retry on another node after a backoff, unless an attempt is open or none is left."""
         if op.open:
             return
-        step = min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
-        due_ms = now_ms + max(at_least_ms, int(step * self._rng.uniform(0.5, 1.0)), 1)
-        over = len(op.asked) >= op.tries or due_ms >= op.deadline_ms
-        if over or (at_least_ms and op.batch_entry is None and self._skips_retry()):
+        due_ms = now_ms + max(at_least_ms, int(_step_ms(op) * self._rng.uniform(0.5, 1.0)), 1)
+        if len(op.asked) >= op.tries or due_ms >= op.deadline_ms:
             self._deadlines.expire(now_ms, op)
         else:
             self._timers.add(op, due_ms)
+
+    def _wait_for_capacity(self, now_ms: int, op: Op, at_least_ms: int) -> None:
+        """Schedule `resume` for an operation that was rejected for overload, or fail it."""
+        if op.open:
+            return
+        last_ms = op.deadline_ms - (op.deadline_ms - op.started_ms) // LAST_SHARE
+        if now_ms + max(at_least_ms, 1) > last_ms:
+            self._deadlines.expire(now_ms, op)
+            return
+        jitter_ms = int(max(at_least_ms, _step_ms(op)) * self._rng.random())
+        op.needs_budget = True
+        self._timers.add(op, min(now_ms + max(at_least_ms, 1) + jitter_ms, last_ms))
+
+    def resume(self, now_ms: int, op: Op) -> None:
+        """Send an operation whose backoff has ended, unless it must wait for the retry budget."""
+        if op.needs_budget:
+            self.budget.refill((now_ms - self._refilled_ms) * RETRIES_PER_S / 1_000)
+            self._refilled_ms = now_ms
+            if self._skips_retry():
+                self._wait_for_capacity(now_ms, op, BACKOFF_MS_MAX // 2)
+                return
+            op.needs_budget = False
+            if len(op.asked) >= op.tries:  # from now on, each attempt may take all the time left
+                op.asked, op.tries = [], 1
+        self._router.route(now_ms, op)
 
     def _skips_retry(self) -> bool:
         """Whether to skip a retry because the retry budget is exhausted."""
         self._operations.stats["retries_spared"] += (spared := not self.budget.spend())
         return spared
+
+
+def _step_ms(op: Op) -> int:
+    return min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
 
 
 def _is_overwrite(op: Op) -> bool:

@@ -16,6 +16,7 @@ from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.ring_identity import RingId
 from dynamo.client.protocol.router import RequestRouter
 from dynamo.client.protocol.site_refusals import SiteRefusals
+from dynamo.client.protocol.slow_nodes import SlowNodes
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
 
@@ -39,6 +40,7 @@ class RingUpdates:
         self._others = others
         self._router = router
         self._attempts = attempts
+        self.slow = SlowNodes(discovery)
 
     def learn(self, now_ms: int, node: NodeState, message: Message, tag: bytes) -> None:
         """Process a RING response. The first one releases the parked operations."""
@@ -57,6 +59,7 @@ class RingUpdates:
         if isinstance(message, m.RingIs):
             for down in discovery.avoid(now_ms, message.down):
                 self._attempts.shorten(now_ms, down)
+            self.slow.learn(now_ms, node, message.slow)
         if not is_changed and not (operations.parked and discovery.ring):
             return
         if is_first and isinstance(message, m.RingIs):

@@ -3,6 +3,8 @@
 Each client judges health independently. A node is *avoided* after an attempt times out, its
 connection breaks or a send fails, until it responds to a probe or reconnects. This only changes the
 order of preference: if all nodes are avoided, requests still go to the best of them.
+
+A *slow* node (see `slow_nodes`) comes last in each list of replicas, but before the avoided ones.
 """
 
 from __future__ import annotations
@@ -20,12 +22,13 @@ _MEMBERS_MAX = 4_096
 
 
 class RoutingTable:
-    """The partition assignments from one RING_IS. Immutable, except for node health."""
+    """The partition assignments from one RING_IS. Only node health and the orders change."""
 
     __slots__ = (
         "by_name",
         "cluster",
         "configured",
+        "coordinators",
         "key_bytes_max",
         "locked_out",
         "n",
@@ -34,6 +37,7 @@ class RoutingTable:
         "partitions",
         "r",
         "readers",
+        "routing",
         "site",
         "sites",
         "timeout_ms_max",
@@ -78,7 +82,7 @@ class RoutingTable:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
         else:
             self.owners = _unpack(message.owners, partitions, listed)
-        self.readers = _spread(self.owners)  # the order of preference for reads
+        self.reorder()
         known = [limit for limit in message.limits[:3] if type(limit) is int and limit > 0]
         if len(known) < 3:
             raise Malformed("a ring without limits")
@@ -86,6 +90,16 @@ class RoutingTable:
 
     def __repr__(self) -> str:
         return f"<Ring {self.cluster!r} version {self.version}, {len(self.nodes)} nodes>"
+
+    def reorder(self) -> None:
+        """Set the orders of preference for writes and for reads, with the slow nodes last."""
+        self.coordinators, self.readers = self.owners, _spread(self.owners)
+        if any(node.is_slow for node in self.nodes):
+            self.coordinators, self.readers = _slow_last(self.owners), _slow_last(self.readers)
+        self.routing = [  # see `messages.Put`
+            m.PREFERRED if ordered[0] is owners[0] else m.SUBSTITUTE
+            for ordered, owners in zip(self.coordinators, self.owners, strict=True)
+        ]
 
     def last_resort(self, partition: int, asked: list[NodeState]) -> NodeState:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
@@ -122,6 +136,11 @@ class RoutingTable:
                 f"via={name!r} is not a node of {where}, which has {', '.join(self.by_name)}"
             )
         return node
+
+
+def _slow_last(lists: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:
+    ordered = {nodes: tuple(sorted(nodes, key=lambda node: node.is_slow)) for nodes in set(lists)}
+    return [ordered[nodes] for nodes in lists]
 
 
 def _spread(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:

@@ -23,14 +23,18 @@ class NodeSelector:
         """Return the next node to ask. Raise ConfigurationError if a pinned one is unusable."""
         ring = self._discovery.ring
         assert ring is not None, "operations wait until the ring is known"
+        op.routing = 0
         if self._via or (op.pin and not (op.relayable and ring.is_remote(op.pin))):
             name = (self._via or op.pin) if op.relayable else (op.pin or self._via)
             return ring.pinned(name, self._discovery.nodes)
         if op.at_most_once and (op.open or op.maybe_applied):
             return ring.pinned(op.pinned_address, self._discovery.nodes)
-        for node in (ring.readers if op.spread else ring.owners)[op.partition]:
+        nodes = (ring.readers if op.spread else ring.coordinators)[op.partition]
+        for node in nodes:
             if not node.avoided:
                 if not op.asked or node not in op.asked:
+                    if node is nodes[0] and not op.sent:
+                        op.routing = ring.routing[op.partition]
                     return node
             elif node.probe_ms <= now_ms:
                 self._discovery.probe(now_ms, node)

@@ -75,11 +75,12 @@ class SingleCall:
             return False
         ring = self._discovery.ring
         assert ring is not None, "operations wait until the ring is known"
-        owners = (ring.readers if op.spread else ring.owners)[op.partition]
+        owners = (ring.readers if op.spread else ring.coordinators)[op.partition]
         left_ms = op.deadline_ms - now_ms
         wait_ms = left_ms // (op.tries + 2) - (left_ms // PROBE_SHARE if op.may_degrade else 0)
         if op.kind is m.Put:
             nodes = owners[:1]
+            op.routing = ring.routing[op.partition]
         elif op.kind is m.Get and not self._direct.fallbacks.owed:
             nodes = self._direct.replicas(op, ring, owners) or owners[:1]
             if wait_ms > HEDGE_MS_MIN:

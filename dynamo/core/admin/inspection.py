@@ -52,9 +52,11 @@ from dynamo.core.cluster.access import list_keys
 from dynamo.core.cluster.buckets import bucket_report, list_buckets, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Operations
+from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
@@ -97,6 +99,8 @@ class Inspection:
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
+        self._hint_delivery = context.component(HintDelivery)
+        self._outliers = context.component(Outliers)
         self._exchange = context.component(Exchange)
         changes = context.component(ChangeHandler)
         self._site_lag = context.component(SiteLag)
@@ -184,6 +188,8 @@ class Inspection:
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),
             "links": self._detector.links.report(),
             "late_ms": self._detector.links.late_ms(),
+            "outliers": self._outliers.report(),
+            "hints_growing": self._hint_delivery.growing(),
             "hints": self._hints.counts(),
             "hint_bytes": self._hints.sizes(),
             "keys": replica.keys,

@@ -138,6 +138,7 @@ class RingListing:
             self._down(listing.names),
             listing.site if is_supported else "",
             self._sites if is_supported else [],
+            list(self._detector.outliers),
         )
 
     def _down(self, names: list[str]) -> list[str]:

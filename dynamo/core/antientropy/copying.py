@@ -3,23 +3,23 @@
 A node that is gaining or releasing a partition syncs with a quorum of replicas, each approved by
 `moves` (see `paxos`, V8). It requests all their roots, syncs with one at a time (`merkle_diff`),
 and then rechecks the others, because the first sync brings most of the data. Rows are sent once,
-and an interrupted transfer resumes. A lost page is requested again with a longer timeout.
+and an interrupted transfer resumes. A lost page is requested again.
 
 When a replica set only shrinks, the remaining replicas must receive the departing node's rows.
 Pushed rows are rechecked until the peer has them or newer versions; otherwise lost frames could
 leave a write missing from a quorum. Later writes are replicated by their coordinators.
 
-A token bucket, which one page may overdraw, enforces `transfer_bytes_per_s`. It does not delay
-ordinary repair. This module sends no messages; `exchange` does that and reports the results.
+Each request waits for `flow_control`, which also enforces `transfer_bytes_per_s`. This module sends
+no messages; `exchange` does that and reports the results.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 
 from dynamo.core.antientropy.merkle_diff import TreeWalk
-from dynamo.core.base.throttle import TokenBucket
 from dynamo.core.base.turn import NEVER_MS
+from dynamo.core.cluster.flow_control import MOVE, BackgroundSender
 from dynamo.core.quorum.sites import SiteQuorum
 from dynamo.core.values import dvv
 
@@ -76,13 +76,13 @@ class PartitionCopy:
 class PartitionCopies:
     """A node's partition transfers and their pending work."""
 
-    def __init__(self, bytes_per_s: int, now_ms: int) -> None:
-        self._bucket = TokenBucket(bytes_per_s, now_ms)
+    def __init__(self, sender: BackgroundSender) -> None:
+        self._sender = sender
         self.by_partition: dict[int, PartitionCopy] = {}
         self.done: dict[int, PartitionCopy] = {}  # completed transfers; cleared by `moves`
         # request -> (peer, transfers, deadline)
         self._asked: dict[int, tuple[str, list[PartitionCopy], int]] = {}
-        self._parked: dict[int, TreeWalk] = {}  # partition -> walk waiting for the rate limit
+        self._parked: dict[int, TreeWalk] = {}  # partition -> walk waiting for the sender
 
     def allow(
         self, partition: int, peer: str, stages: list[SiteQuorum], stay: Collection[str]
@@ -108,10 +108,6 @@ class PartitionCopies:
         self.by_partition.pop(partition, None)
         self._parked.pop(partition, None)
         self.done.pop(partition, None)
-
-    def per_second(self, now_ms: int) -> int:
-        """The bytes received by partition transfers in the last second."""
-        return self._bucket.per_second(now_ms)
 
     def take_completed(self) -> list[PartitionCopy]:
         """Complete the transfers that have synced with enough replicas."""
@@ -169,20 +165,19 @@ class PartitionCopies:
         else:
             copy.differ[peer] = None
 
-    def walks(self, now_ms: int) -> list[TreeWalk]:
-        """The tree walks to start or resume now."""
-        if self._bucket.ready_at_ms(now_ms) > now_ms:
-            return []
-        walks = list(self._parked.values())
-        self._parked.clear()
+    def walks(self, now_ms: int) -> Iterator[TreeWalk]:
+        """Yield the tree walks to start or resume. Send each one's request before the next."""
         for copy in self.by_partition.values():
             if copy.walk is None and copy.differ:
                 peer = next(iter(copy.differ))
                 del copy.differ[peer]
                 copy.walk = TreeWalk(peer, copy.partition, copying=True)
                 copy.walk.peer_remains = peer in copy.remaining
-                walks.append(copy.walk)
-        return [walk for walk in walks if self.is_active(walk)]
+                self._parked[copy.partition] = copy.walk
+        for walk in list(self._parked.values()):
+            if self._sender.ready_at_ms(walk.peer, MOVE) <= now_ms:
+                del self._parked[walk.partition]
+                yield walk
 
     def is_active(self, walk: TreeWalk) -> bool:
         """Return whether a walk still belongs to an active transfer."""
@@ -194,7 +189,6 @@ class PartitionCopies:
         copy = self.by_partition[walk.partition]
         copy.rows += walk.rows
         copy.bytes += walk.bytes
-        self._bucket.take(walk.bytes, now_ms)
         walk.rows = walk.bytes = 0
         if not walk.is_complete:
             self._parked[walk.partition] = walk
@@ -234,8 +228,8 @@ class PartitionCopies:
         due = min((at for _, _, at in self._asked.values()), default=NEVER_MS)
         for copy in self.by_partition.values():
             due = min(due, *copy.retry.values(), NEVER_MS)
-            if copy.ask:
+            if copy.ask or (copy.differ and copy.walk is None):
                 due = now_ms
-        if self._parked or any(c.differ and c.walk is None for c in self.by_partition.values()):
-            due = min(due, self._bucket.ready_at_ms(now_ms))
+        for peer in dict.fromkeys(walk.peer for walk in self._parked.values()):
+            due = min(due, self._sender.ready_at_ms(peer, MOVE))
         return due

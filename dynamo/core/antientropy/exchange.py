@@ -38,6 +38,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
+from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, OwnershipTable
 from dynamo.core.quorum import levels
@@ -67,7 +68,7 @@ class Exchange:
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
         self.sync_status = context.add(SyncStatus(context))
         self.verification = context.add(Verification(context, self._reqs))
-        self.copies = PartitionCopies(context.config.transfer_bytes_per_s, context.started_ms)
+        self.copies = PartitionCopies(context.component(BackgroundSender))
         self.peer_progress = context.add(PeerProgress(context))
         self._peers = self.peer_progress.peers
         self.asked = PendingComparisons()  # STATE and ROOTS

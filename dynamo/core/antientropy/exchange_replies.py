@@ -14,23 +14,28 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.flow_control import PAGE_BYTES, BackgroundSender
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import GROUP_BYTES, unequal
 from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.values.records import CHECKSUM_BYTES
 
-PAGE_BYTES = 1 << 20
 SPANS_MAX = 64  # maximum ranges per page; each costs a seek
 
 Span = list[bytes]  # [start, end) storage keys
 
 
 def read_page(
-    replica: Replica, start: bytes, end: bytes, spans: Sequence[Span], limit: int
+    replica: Replica,
+    start: bytes,
+    end: bytes,
+    spans: Sequence[Span],
+    limit: int,
+    size_max: int = PAGE_BYTES,
 ) -> tuple[list[Row], bytes]:
     """Read up to `limit` rows of these ranges, and return them with a cursor.
 
-    Stops after PAGE_BYTES, because a page of large values could time out repeatedly.
+    Stops after `size_max` bytes, because a page of large values could time out repeatedly.
     """
     page: list[Row] = []
     size = 0
@@ -38,10 +43,10 @@ def read_page(
         at, high = max(low, start), min(high, end)
         if at >= high:
             continue
-        rows = replica.rows(at, high, limit - len(page), PAGE_BYTES - size)
+        rows = replica.rows(at, high, limit - len(page), size_max - size)
         page += rows
         size += sum([len(record) for _, record in rows])
-        if len(page) >= limit or size >= PAGE_BYTES:
+        if len(page) >= limit or size >= size_max:
             return page, page[-1][0] + b"\0"
     return page, end
 
@@ -53,6 +58,7 @@ class ExchangeReplies:
         self._config = context.config
         self._outbox = context.outbox
         self._replica = context.component(Replica)
+        self._sender = context.component(BackgroundSender)
         self._sync_status = context.component(SyncStatus)
         self._peer_progress = context.component(PeerProgress)
 
@@ -89,6 +95,10 @@ class ExchangeReplies:
         partition = message.arc
         if not 0 <= partition < self._config.partitions or len(message.parents) != GROUP_BYTES:
             raise Malformed("PARENTS must have 64 hashes for a valid partition")
+        wait_ms = self._sender.repair_wait_ms(sender) if message.may_wait else 0
+        if wait_ms and self._sync_status.counts(partition):
+            self._outbox.append((sender, m.Leaves(message.req, 0, 0, [], wait_ms)))
+            return
         known = self._replica.trees.known(partition)
         groups: list[list[Any]] = []
         if known:
@@ -111,8 +121,9 @@ class ExchangeReplies:
             raise Malformed("KEYS page is invalid or outside its partition")
         theirs: dict[bytes, bytes] = dict(message.rows)
         limit = 2 * self._config.exchange_rows
+        size = message.page_bytes if 0 < message.page_bytes < PAGE_BYTES else PAGE_BYTES
         rows, upto = read_page(
-            self._replica, message.start, message.end, message.spans[:SPANS_MAX], limit
+            self._replica, message.start, message.end, message.spans[:SPANS_MAX], limit, size
         )
         mine = dict(rows)
         objs = [

@@ -16,7 +16,7 @@ replicas.
 
 Both sides merge, so an empty or outdated peer never overwrites data. When a walk ends, a has
 everything that b had when the trees or pages were compared. Pages are bounded in rows, ranges and
-bytes, and a lost page is requested again.
+bytes (see `flow_control`), and a lost page is requested again.
 
 Source: Dynamo §4.7.
 """
@@ -31,6 +31,7 @@ from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, unequal
@@ -38,8 +39,6 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 WALK_TIMEOUT_MS = 2_000
-TIMED_OUT_KEPT = 64
-LATE_MAX = 4  # maximum number of times that the page timeout doubles
 CONFIRM_MS = 200
 DIGEST_BYTES = 12  # size of a row's entry in a page, excluding its key
 
@@ -48,7 +47,6 @@ class TreeWalk:
     """The progress and timeout of syncing one partition with one peer."""
 
     __slots__ = (
-        "asked_ms",
         "at",
         "bytes",
         "copying",
@@ -76,7 +74,7 @@ class TreeWalk:
         self.immediate = immediate
         self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
         self.at, self.end = ring.partition_range(partition)
-        self.asked_ms = self.due_ms = self.first_req = 0
+        self.due_ms = self.first_req = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
         self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
@@ -100,35 +98,14 @@ class TreeWalk:
         }
 
     @property
+    def kind(self) -> str:
+        """The kind of transfer that its requests count as."""
+        return MOVE if self.copying else REPAIR
+
+    @property
     def is_complete(self) -> bool:
         """Return whether the walk compared everything it had to."""
         return self.spans is not None and self.at >= self.end
-
-
-class PeerTimeouts:
-    """Per-peer page timeouts, which grow after late responses.
-
-    Otherwise a large value on a slow link would time out and be requested again forever.
-    """
-
-    def __init__(self) -> None:
-        self.late: dict[str, int] = {}  # peer -> number of consecutive late pages
-        self._timed_out: dict[int, None] = {}  # recent timed-out requests, still unanswered
-
-    def on_timeout(self, req: int) -> None:
-        """Record that a request timed out."""
-        self._timed_out[req] = None
-        if len(self._timed_out) > TIMED_OUT_KEPT:
-            del self._timed_out[next(iter(self._timed_out))]
-
-    def on_page(self, peer: str, req: int) -> None:
-        """Record a page's arrival, which may be late or a duplicate."""
-        if self._timed_out.pop(req, self) is None:
-            self.late[peer] = self.late.get(peer, 0) + 1
-
-    def reset(self, peer: str) -> None:
-        """Record that a peer responded within the normal time."""
-        self.late.pop(peer, None)
 
 
 class MerkleDiff:
@@ -143,40 +120,37 @@ class MerkleDiff:
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
+        self._sender = context.component(BackgroundSender)
         self._heard = heard
 
-    def ask(self, walk: TreeWalk, req: int, now_ms: int, late: int = 0) -> None:
-        """Send or repeat a walk's request. `late` counts the peer's late pages (see
-        `PeerTimeouts`).
-        """
+    def ask(self, walk: TreeWalk, req: int, now_ms: int, may_wait: bool) -> None:
+        """Send or repeat a walk's request. The peer may defer a walk that `may_wait`."""
         tree = self._replica.trees.tree(walk.partition)
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.partition_range(walk.partition))]
-        pages = walk.spans is not None  # only pages have large responses
-        walk.asked_ms, walk.first_req = now_ms, walk.first_req or req
-        walk.due_ms = now_ms + (WALK_TIMEOUT_MS << min(late, LATE_MAX) * pages)
-        if walk.spans is None:
-            wait_ms = self._config.background_timeout_ms
-            request = m.Parents(req, wait_ms, walk.partition, tree.parents())
-            self._outbox.append((walk.peer, request))
-            self.stats["compare_bytes"] += GROUP_BYTES
+        walk.first_req = walk.first_req or req
+        timeout_ms = self._sender.timeout_ms(walk.peer)
+        walk.due_ms = now_ms + timeout_ms
+        if walk.spans is not None:
+            self._sender.send(walk.peer, walk.kind, self._page(walk, req), timeout_ms)
             return
-        self._send_page(walk, req)
+        wait_ms = self._config.background_timeout_ms
+        request = m.Parents(req, wait_ms, walk.partition, tree.parents(), may_wait)
+        self._sender.send(walk.peer, walk.kind, request, timeout_ms, 2 * GROUP_BYTES)
+        self.stats["compare_bytes"] += GROUP_BYTES
 
-    def _send_page(self, walk: TreeWalk, req: int) -> None:
+    def _page(self, walk: TreeWalk, req: int) -> m.Keys:
         assert walk.spans is not None
         spans = [span for span in walk.spans if span[1] > walk.at]
         end = spans[SPANS_MAX][0] if len(spans) > SPANS_MAX else walk.end
-        limit = self._config.exchange_rows
-        rows, upto = read_page(self._replica, walk.at, end, spans, limit)
+        limit, size = self._config.exchange_rows, self._sender.page_bytes(walk.peer, walk.kind)
+        rows, upto = read_page(self._replica, walk.at, end, spans, limit, size)
         page = [[storage_key, record[:CHECKSUM_BYTES]] for storage_key, record in rows]
         asked = [span for span in spans[:SPANS_MAX] if span[0] < upto]
         wait_ms = self._config.background_timeout_ms
-        self._outbox.append(
-            (walk.peer, m.Keys(req, wait_ms, walk.partition, walk.at, upto, page, asked))
-        )
         self.stats["exchange_pages"] += 1
         self.stats["compare_bytes"] += sum([len(row[0]) + DIGEST_BYTES for row in page])
+        return m.Keys(req, wait_ms, walk.partition, walk.at, upto, page, asked, size)
 
     def on_leaves(self, walk: TreeWalk, message: m.Leaves, now_ms: int) -> None:
         """Find the leaves that differ. A walk that is not `immediate` must then `confirm` them."""

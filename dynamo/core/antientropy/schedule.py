@@ -2,7 +2,7 @@
 
 `exchange` finds the partitions that differ, and `merkle_diff` syncs one. Unsynced partitions go
 first, followed by the least recently matched. Up to `exchange_arcs` walks run per peer, limited by
-`throttle`. Walks wait here for the rate limit or to confirm that a difference persists.
+`throttle` and `flow_control`. Walks wait here for those, or to confirm that a difference persists.
 
 Walks for partition moves also pass through here, with their own rate limit (see `copying`).
 """
@@ -12,13 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dynamo.core.antientropy.copying import PartitionCopies
-from dynamo.core.antientropy.merkle_diff import (
-    CONFIRM_MS,
-    WALK_TIMEOUT_MS,
-    MerkleDiff,
-    PeerTimeouts,
-    TreeWalk,
-)
+from dynamo.core.antientropy.merkle_diff import CONFIRM_MS, MerkleDiff, TreeWalk
 from dynamo.core.antientropy.peer_progress import PeerProgress, PeerSync
 from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base import messages as m
@@ -26,6 +20,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.safety.sync_status import SyncStatus
 
@@ -39,18 +34,19 @@ class WalkSchedule:
         """`reqs` generates request ids and is shared with `exchange`."""
         self._config = context.config
         self._me = context.name
+        self._turn = context.turn
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
         self._verification = context.component(Verification)
         self._detector = context.component(FailureDetector)
         self._throttle = context.component(RepairThrottle)
+        self._sender = context.component(BackgroundSender)
         self._sync_status = context.component(SyncStatus)
         self._peer_progress = context.component(PeerProgress)
         self._peers = self._peer_progress.peers
         self._copies = copies
         self._walks = walks
         self._reqs = reqs
-        self._timeouts = PeerTimeouts()
         self._in_flight: dict[int, TreeWalk] = {}  # request -> walk awaiting the response
         self._waiting: list[TreeWalk] = []  # walks waiting for `due_ms` or the rate limit
         self._silent: dict[str, int] = {}  # peer -> consecutive unanswered requests
@@ -90,8 +86,10 @@ class WalkSchedule:
             free = self._config.exchange_arcs - busy[name]
             if free <= 0 or self._detector.state(name) != "up":
                 continue
+            if self._sender.ready_at_ms(name, REPAIR) > now_ms:
+                continue
             for partition in self._next_partitions(name, waiting[name], walked)[:free]:
-                if self._free_ms(partition, now_ms) <= now_ms:
+                if self._free_ms(name, partition, now_ms) <= now_ms:
                     walked[partition] = None
                     walk = TreeWalk(name, partition, waiting[name].differing.pop(partition))
                     walk.peer_remains = self._verification.needs(partition, name)
@@ -104,7 +102,8 @@ class WalkSchedule:
         partitions that merely differ. Unsynced partitions that have been compared with the fewest
         peers go first: one walk supplies most rows, so the other roots may then already match.
         """
-        unsynced, paused = self._sync_status.unsynced, self._throttle.paused
+        unsynced = self._sync_status.unsynced
+        paused = self._throttle.paused or self._sender.repair_wait_ms(name)
         partition_ids = [
             partition
             for partition in peer.differing
@@ -126,7 +125,8 @@ class WalkSchedule:
             self._throttle.charge_request(now_ms)
         req = next(self._reqs)
         self._in_flight[req] = walk
-        self._walks.ask(walk, req, now_ms, self._timeouts.late.get(walk.peer, 0))
+        is_urgent = walk.copying or walk.partition in self._sync_status.unsynced
+        self._walks.ask(walk, req, now_ms, not is_urgent)
 
     def _confirm(self, now_ms: int) -> None:
         """Resume waiting walks, keeping only the differences that persisted."""
@@ -134,19 +134,20 @@ class WalkSchedule:
         for walk in resting:
             if not self._is_needed(walk):
                 continue
-            if now_ms < max(walk.due_ms, self._free_ms(walk.partition, now_ms)):
+            if now_ms < max(walk.due_ms, self._free_ms(walk.peer, walk.partition, now_ms)):
                 self._waiting.append(walk)
                 continue
             if walk.unconfirmed_leaves:
                 self._walks.confirm(walk)
             self._continue(walk, now_ms)
 
-    def _free_ms(self, partition: int, now_ms: int) -> int:
-        """Return when the rate limit allows the next request for a partition.
+    def _free_ms(self, peer: str, partition: int, now_ms: int) -> int:
+        """Return when the rate limit and the peer's window allow the next request for a partition.
 
         Unsynced partitions are never paused, because this replica does not count until it syncs.
         """
-        return self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.unsynced)
+        at_ms = self._throttle.ready_at_ms(now_ms, urgent=partition in self._sync_status.unsynced)
+        return max(at_ms, self._sender.ready_at_ms(peer, REPAIR))
 
     def _continue(self, walk: TreeWalk, now_ms: int) -> None:
         """Advance a repair walk: send its next request, make it wait, or finish it."""
@@ -155,7 +156,7 @@ class WalkSchedule:
             self._waiting.append(walk)
         elif walk.is_complete:
             self._end(walk, now_ms)
-        elif self._free_ms(walk.partition, now_ms) > now_ms:
+        elif self._free_ms(walk.peer, walk.partition, now_ms) > now_ms:
             walk.due_ms = now_ms
             self._waiting.append(walk)
         else:
@@ -185,7 +186,6 @@ class WalkSchedule:
     def _time_out(self, now_ms: int) -> None:
         for req in [req for req, walk in self._in_flight.items() if now_ms >= walk.due_ms]:
             walk = self._in_flight.pop(req)
-            self._timeouts.on_timeout(req)
             self.stats["pages_lost"] += 1
             self._silent[walk.peer] = self._silent.get(walk.peer, 0) + 1
             if not self._is_needed(walk):
@@ -207,26 +207,33 @@ class WalkSchedule:
         self._peer_progress.wake()
         return walk if self._is_needed(walk) else None
 
+    def _acknowledge(self, sender: str, req: int, page_bytes: int = -1) -> None:
+        """Report a response to flow control, even if its walk has ended and its kind is unknown."""
+        for kind in REPAIR, MOVE:
+            self._sender.on_response(sender, kind, req, page_bytes)
+
     def on_leaves(self, sender: str, message: m.Leaves, sent_at_ms: int) -> None:
+        self._acknowledge(sender, message.req)
         walk = self._answered(message.req, sender)
-        if walk is not None:
+        if walk is not None and message.wait_ms > 0 and not walk.copying:
+            self._sender.defer_repair(sender, message.wait_ms)
+            self._peers[sender].differing[walk.partition] = walk.immediate
+        elif walk is not None:
             self._walks.on_leaves(walk, message, sent_at_ms)
-            self._advance(walk, 0, 0, sent_at_ms)
+            self._advance(walk, 0, 0, self._turn.now_ms)
 
     def on_keys_are(self, sender: str, message: m.KeysAre, sent_at_ms: int) -> None:
-        self._timeouts.on_page(sender, message.req)
         walk = self._answered(message.req, sender)
+        rows, before = (0, 0) if walk is None else (walk.rows, walk.bytes)
         if walk is not None:
-            rows, before = walk.rows, walk.bytes
-            if sent_at_ms - walk.asked_ms < WALK_TIMEOUT_MS:
-                self._timeouts.reset(sender)
             self._walks.on_keys_are(walk, message)
+        self._acknowledge(sender, message.req, 0 if walk is None else walk.bytes - before)
+        if walk is not None:
             if walk.copying:
                 self.stats["copied_rows"] += walk.rows - rows
                 self.stats["copied_bytes"] += walk.bytes - before
-            self._advance(
-                walk, len(message.want) + len(message.objs), walk.bytes - before, sent_at_ms
-            )
+            count = len(message.want) + len(message.objs)
+            self._advance(walk, count, walk.bytes - before, self._turn.now_ms)
 
     def _advance(self, walk: TreeWalk, rows: int, size: int, now_ms: int) -> None:
         if not walk.copying:
@@ -245,11 +252,13 @@ class WalkSchedule:
         for walk in self._in_flight.values():
             due = min(due, walk.due_ms)
         for walk in self._waiting:
-            due = min(due, max(walk.due_ms, self._free_ms(walk.partition, now_ms)))
+            due = min(due, max(walk.due_ms, self._free_ms(walk.peer, walk.partition, now_ms)))
         for name, peer in self._peers.items():
             if peer.differing and self._detector.state(name) == "up":
                 free_ms = self._throttle.ready_at_ms(now_ms, self._urgent(peer))
-                due = min(due, free_ms) if free_ms > now_ms else due
+                free_ms = max(free_ms, self._sender.ready_at_ms(name, REPAIR))
+                for at_ms in free_ms, now_ms + self._sender.repair_wait_ms(name):
+                    due = min(due, at_ms) if at_ms > now_ms else due
         return due
 
     def _urgent(self, peer: PeerSync) -> bool:

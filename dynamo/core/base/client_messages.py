@@ -73,6 +73,10 @@ def is_plain_overwrite(flags: int) -> bool:
     return flags & (RESERVE | IF_SAME | EXPLAIN) == RESERVE and flags & (PLAIN | DELETE) != 0
 
 
+# Put.routing: why a client sent its first attempt to this node, if it could use another
+PREFERRED = 1  # it is the primary
+SUBSTITUTE = 2  # the replicas before it are slow (see `outliers`)
+
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these. Put.sites, Get.sites: a count, or ALL.
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
 QUORUM = -1
@@ -145,11 +149,12 @@ class Put(Request, tag=1):
     stamp_ms: int = 0
     reservation: int = 0  # from the `Conflict` that ended the previous round
     sites: int = 0  # the sites that must meet W, including the local one. Ignored before 0.5.0
+    routing: int = 0  # 0, PREFERRED or SUBSTITUTE. Ignored before 0.6.0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-4))[index]
+            return Message.__getitem__(self, slice(-5))[index]
 
 
 class Get(Request, tag=2):
@@ -337,6 +342,7 @@ class RingIs(Answer, tag=20):
     # supports sites.
     site: str = ""
     sites: list[Site] = []
+    slow: list[str] | None = None  # the outliers of the node's own site; None before 0.6.0
 
 
 class StatusIs(Answer, tag=21):

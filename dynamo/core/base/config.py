@@ -93,10 +93,10 @@ class Config:
     # or once its hints take this many bytes. Hints that a write needs are always stored.
     hint_window_ms: int = 3 * 3600 * 1000
     hint_bytes_max: int = 1 << 30
-    # Limits on the hints in flight to one target, by count and by bytes. This much is delivered per
-    # round trip.
-    hint_batch: int = 64
-    hint_batch_bytes: int = 1 << 20
+    # Limits on the hints in flight to one target, by count and by bytes. The window that adapts to
+    # the link is usually smaller (see `flow_control`).
+    hint_batch: int = 16_384
+    hint_batch_bytes: int = 64 << 20
 
     # --- Scrub (background reads that detect corruption) ---------------------------------------
     # The duration of one pass over all rows, a week by default. A lower value costs more reads, but
@@ -108,7 +108,7 @@ class Config:
     exchange_ms: int = 10_000
     # Rows compared per message, and differing partitions walked concurrently with one peer.
     exchange_rows: int = 256
-    exchange_arcs: int = 4
+    exchange_arcs: int = 32
     # The repair rate limit, in object bytes (each row counts as 512 more). Lower: replicas converge
     # later. Higher: more client latency, although repair backs off when requests queue. It also
     # scales the rate of rebuilding Merkle trees after an unclean shutdown, unless reads are waiting

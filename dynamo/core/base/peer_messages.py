@@ -108,12 +108,19 @@ class Forwarded(Message, tag=40):
 
 
 class Ping(Message, tag=41):
-    seq: int
+    """A probe. Nodes before 0.6.0 ignore the fields after `seq` (see `outliers`)."""
+
+    seq: int  # negative in a round of outlier detection
+    slow: dict[str, tuple[str, int]] = {}  # the nodes that the sender considers slow, and why
+    suspects: list[str] = []  # nodes that the receiver should probe more often
+    has_stalled: bool = False
 
 
 class Pong(Message, tag=42):
     seq: int
     wall_ms: int = 0  # 0 if the sender does not report its clock
+    slow: dict[str, tuple[str, int]] = {}  # as in `Ping`
+    speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
 
 
 class PingFor(Message, tag=58):
@@ -187,6 +194,7 @@ class RootsAre(Message, tag=44):
 class Parents(Request, tag=72):
     arc: int
     parents: bytes  # 64 hashes of 8 bytes; see `trees`
+    may_wait: bool = False  # the receiver may defer it; ignored before 0.6.0
 
 
 class Leaves(Message, tag=73):
@@ -194,6 +202,7 @@ class Leaves(Message, tag=73):
     known: int
     counts: int
     groups: list[Any]  # [[parent, 64 leaves of 8 bytes], ...] of those that differ
+    wait_ms: int = 0  # if not 0, nothing was compared: ask again after this long
 
 
 class Keys(Request, tag=45):
@@ -202,6 +211,7 @@ class Keys(Request, tag=45):
     end: bytes
     rows: list[Any]  # [[storage_key, digest], ...]
     spans: list[Any]  # [[start storage_key, exclusive end], ...]: the ranges to compare
+    page_bytes: int = 0  # the size of the response, if not the largest; ignored before 0.6.0
 
 
 class KeysAre(Message, tag=46):
@@ -210,6 +220,12 @@ class KeysAre(Message, tag=46):
     objs: list[Any]  # [[storage_key, obj], ...]
     upto: bytes
     counts: int  # whether the sender counts as synced for the partition, after reading the page
+
+
+class Backlog(Message, tag=93):
+    """The sender is delivering many hints, so anti-entropy should wait (see `flow_control`)."""
+
+    wait_ms: int
 
 
 class AskLag(Message, tag=91):

@@ -128,6 +128,13 @@ class Lag(TypedDict):
     view: int
 
 
+class Outlier(TypedDict):
+    """A node that clients avoid because it is slow."""
+
+    why: str
+    for_ms: int
+
+
 class Status(Identity):
     """A node's overall status."""
 
@@ -154,6 +161,9 @@ class Status(Identity):
     silent_ms: dict[str, int]
     links: NotRequired[dict[str, list[int]]]
     late_ms: NotRequired[int]
+    outliers: NotRequired[dict[str, Outlier]]
+    # The targets whose hints are stored faster than they are delivered -> bytes delivered per s.
+    hints_growing: NotRequired[dict[str, int]]
     hints: dict[str, int]
     hint_bytes: dict[str, int]
     keys: int

@@ -65,6 +65,11 @@ class TokenBucket:
         began_ms, so_far, before = self._second
         self._second = (began_ms, so_far + count, before)
 
+    def reserve(self, count: int, now_ms: int) -> None:
+        """Set tokens aside for bytes that are expected, or return them if `count` is negative."""
+        self._fill(now_ms)
+        self._thousandths -= count * 1_000
+
     def ready_at_ms(self, now_ms: int) -> int:
         """Return when the next page may be requested: `now_ms` or later."""
         self._fill(now_ms)

@@ -17,6 +17,7 @@ class Turn:
         self.sync = False
         # Background work is pending regardless of timers. Run it in this step or the next.
         self.awake = True
+        self.wrote = False  # a row was written in this step
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
         self.has_sites = (
             False  # the ring uses sites or has changed N (see `ClusterState.use_sites`)

@@ -20,6 +20,9 @@ b, so b stays SUSPECT. After 2 x `suspicion_ms` without direct contact, b become
 indirect probes. Otherwise, a would keep sending writes to b and waiting for them for as long as
 only the link between the two is broken.
 
+A peer that keeps sending messages but responds to no probe is in `one_way`: this node's messages do
+not reach it. It stays UP or SUSPECT, but a put that would need it is rejected before it is stored.
+
 A locked-out peer (see `releases`) still sends messages but cannot read any. It is DOWN until it
 responds to a probe.
 
@@ -52,11 +55,13 @@ UP, SUSPECT, DOWN = "up", "suspect", "down"
 PROBES_MAX = 32
 # Indirect probes in flight for other nodes; the oldest are evicted first.
 RELAYS_MAX = 256
+ONE_WAY_MS = 1_500
 
 
 class _Peer:
     __slots__ = (
         "heard_ms",
+        "ignored",
         "indirect_ack_ms",
         "indirect_due_ms",
         "indirect_seq",
@@ -75,6 +80,7 @@ class _Peer:
         self.probed_ms = -1  # when the first unanswered probe was sent, or -1
         self.sent_ms = now_ms  # when the latest probe was sent
         self.unanswered_ms = -1  # when the first probe without a direct response was sent, or -1
+        self.ignored = 0  # consecutive probes after which it sent messages, but no response
         self.indirect_due_ms = -1  # when indirect probes are due, or -1
         self.indirect_seq = -1  # sequence number of the latest indirect probes
         self.probe_due_ms = now_ms
@@ -108,7 +114,15 @@ class FailureDetector:
         self.clocks = RingTime()
         self.links = Links()
         self.came_up: list[str] = []
+        self.changed: dict[str, None] = {}  # peers whose state has changed; cleared by `outliers`
         self.locked_out: list[str] = []
+        self.one_way: set[str] = set()
+        self.sync_ms: dict[str, int] = {}  # how long each peer reports that a write takes
+        # Set by `outliers`: the peers that this node considers slow, the nodes that the site does,
+        # and both together.
+        self.opinion: dict[str, tuple[str, int]] = {}
+        self.outliers: dict[str, None] = {}
+        self.slow: set[str] = set()
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
         self.peers_not_up = 0  # number of peers that are not UP; 0 allows a fast path
@@ -130,6 +144,8 @@ class FailureDetector:
         self.links.keep(wanted)
         self.came_up = [name for name in self.came_up if name in wanted]
         self.locked_out = [name for name in self.locked_out if name in wanted]
+        self.one_way.intersection_update(wanted)
+        self.sync_ms = {name: ms for name, ms in self.sync_ms.items() if name in wanted}
         self.clocks.set_peers(wanted)
         new = [name for name in wanted if name not in self._peers and name != self._me]
         for i, name in enumerate(new):
@@ -154,12 +170,18 @@ class FailureDetector:
         """Return whether a node is not DOWN."""
         return self.state(name) is not DOWN
 
+    def receives(self, name: str) -> bool:
+        """Return whether a node is not DOWN, and this node's messages may reach it."""
+        return self.state(name) is not DOWN and name not in self.one_way
+
     def any_up(self, names: Iterable[str]) -> bool:
         """Return whether any of these nodes is UP."""
         return any(self.state(name) is UP for name in names)
 
     def in_order(self, names: list[str]) -> list[str]:
-        """Return the UP nodes followed by the SUSPECT ones, omitting DOWN nodes."""
+        """Return the UP nodes and then the SUSPECT ones, each with the slow ones last."""
+        if self.slow:
+            names = sorted(names, key=lambda name: name in self.slow)
         if not self.peers_not_up:
             return names
         up, suspect = [], []
@@ -170,6 +192,12 @@ class FailureDetector:
             elif state is not DOWN:
                 suspect.append(name)
         return up + suspect
+
+    def preferred_to_self(self, replicas: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the replicas that clients prefer to this node as the coordinator."""
+        if self.outliers:
+            replicas = tuple(sorted(replicas, key=lambda name: name in self.outliers))
+        return replicas[: replicas.index(self._me)] if self._me in replicas else replicas
 
     def round_trip_ms(self, names: Iterable[str]) -> int:
         """Return the longest round trip to those of `names` that are distant and UP, or 0."""
@@ -215,6 +243,7 @@ class FailureDetector:
             peer.state = UP
             self.peers_not_up -= 1
             self.came_up.append(name)
+            self.changed[name] = None
             self._turn.awake = True
             if not self.muted:
                 self._events.append(("up", name))
@@ -234,7 +263,7 @@ class FailureDetector:
             if peer.state is UP:
                 self.peers_not_up += 1
             if peer.state is not DOWN:
-                peer.state = DOWN
+                peer.state, self.changed[name] = DOWN, None
                 self._events.append(("down", name))
 
     def on_send_failed(self, name: str) -> None:
@@ -245,19 +274,23 @@ class FailureDetector:
             peer.probe_due_ms = self._ran_ms  # silence is measured from a probe
             self._set_timer(name, peer, self._ran_ms)
 
-    def on_ping(self, sender: str, message: m.Ping, sent_at_ms: int) -> None:
-        self._outbox.append((sender, m.Pong(message.seq, self.wall_ms)))
+    def responded(self, name: str) -> None:
+        """Record a response to any probe, which proves that this node's messages reach a peer."""
+        if (peer := self._peers.get(name)) is not None:
+            peer.unanswered_ms, peer.ignored = -1, 0
+            self.one_way.discard(name)
+            if name in self.locked_out:
+                self.locked_out.remove(name)
+                self.heard(name, self._turn.now_ms)
 
-    def on_pong(self, sender: str, message: m.Pong, sent_at_ms: int) -> None:
-        """Handle a probe response, relaying it if the probe was indirect."""
-        config = self._config
+    def on_pong(self, sender: str, message: m.Pong, sent_at_ms: int) -> int:
+        """Handle a probe response, relaying it if needed. Return its round trip, or -1."""
+        config, took_ms = self._config, -1
         if (peer := self._peers.get(sender)) is not None:
-            peer.unanswered_ms = -1
-            if sender in self.locked_out:
-                self.locked_out.remove(sender)
-                self.heard(sender, self._turn.now_ms)
+            self.responded(sender)
+            self.sync_ms[sender] = message.speed[2] // 1_000
             # `sent_at_ms` excludes queueing delay, which belongs in the round-trip time.
-            self.links.answered(sender, message.seq, max(sent_at_ms, peer.heard_ms))
+            took_ms = self.links.answered(sender, message.seq, max(sent_at_ms, peer.heard_ms))
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
@@ -269,6 +302,7 @@ class FailureDetector:
             requester, seq, target, due_ms = self._relays.pop(message.seq)
             if sent_at_ms < due_ms:
                 self._outbox.append((requester, m.PongFor(seq, target)))
+        return took_ms
 
     def on_ping_for(self, sender: str, message: m.PingFor, sent_at_ms: int) -> None:
         """Probe a node on behalf of a peer that could not reach it."""
@@ -285,7 +319,7 @@ class FailureDetector:
             target,
             sent_at_ms + self._config.suspicion_ms,
         )
-        self._outbox.append((target, m.Ping(self._seq)))
+        self._outbox.append((target, m.Ping(self._seq, self.opinion)))
 
     def on_pong_for(self, sender: str, message: m.PongFor, sent_at_ms: int) -> None:
         """Handle a successful indirect probe: the peer is alive but not directly reachable."""
@@ -324,7 +358,7 @@ class FailureDetector:
         if 0 <= peer.probed_ms <= now_ms - self._timeout_ms(name) and peer.state is UP:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
-            peer.state = DOWN
+            peer.state, self.changed[name] = DOWN, None
             if not self.muted:
                 self._events.append(("down", name))
         if 0 <= peer.indirect_due_ms <= now_ms:
@@ -365,8 +399,12 @@ class FailureDetector:
 
     def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:
         self._seq += 1
-        self._outbox.append((name, m.Ping(self._seq)))
+        self._outbox.append((name, m.Ping(self._seq, self.opinion)))
         self.links.sent(name, self._seq, now_ms)
+        is_ignored = peer.unanswered_ms >= 0 and peer.heard_ms > peer.sent_ms
+        peer.ignored = peer.ignored + 1 if is_ignored else 0
+        if peer.ignored > 1 and peer.ignored * self._config.probe_ms >= ONE_WAY_MS:
+            self.one_way.add(name)
         peer.sent_ms = now_ms
         if peer.unanswered_ms < 0:
             peer.unanswered_ms = now_ms
@@ -394,7 +432,7 @@ class FailureDetector:
             self._outbox.append((helper, m.PingFor(peer.indirect_seq, name)))
 
     def _suspect(self, name: str, peer: _Peer) -> None:
-        peer.state = SUSPECT
+        peer.state, self.changed[name] = SUSPECT, None
         # In a large ring its next turn may be far off, and one probe is no evidence.
         peer.probe_due_ms = min(peer.probe_due_ms, peer.sent_ms + self._config.probe_ms)
         self.peers_not_up += 1

@@ -2,7 +2,7 @@
 
 `failure_detector` finds silent peers. These statistics reveal degraded ones that still respond,
 such as a machine that stalls repeatedly or a slow or lossy network. They are reported to
-operators (see `admin/health/link_checks`) and do not affect routing. Timeouts are extended by a
+operators (see `admin/health/link_checks`) and start outlier detection. Timeouts are extended by a
 distant peer's lowest recent round trip; a median would also extend them for an overloaded peer.
 
     round trip   the median and minimum of the last `SAMPLES` responses, and the all-time minimum. A
@@ -76,11 +76,11 @@ class Links:
             link.note(lost=True)
         link.seq, link.sent_ms = seq, now_ms
 
-    def answered(self, name: str, seq: int, now_ms: int) -> None:
-        """Record a response. Responses to earlier or indirect probes are ignored."""
+    def answered(self, name: str, seq: int, now_ms: int) -> int:
+        """Record a response and return its round trip, or -1 for an earlier or indirect probe."""
         link = self._links.get(name)
         if link is None or link.seq != seq:
-            return
+            return -1
         link.seq, link.unanswered = -1, 0
         took_ms = max(0, now_ms - link.sent_ms)
         link.note(lost=bool(link.round_trips) and took_ms >= median(link.round_trips) + RESENT_MS)
@@ -90,6 +90,12 @@ class Links:
             self.distant[name] = lowest_ms
         else:
             self.distant.pop(name, None)
+        return took_ms
+
+    def lowest_ms(self, name: str) -> int:
+        """Return the lowest recent round trip to a peer, or 0 if there is none."""
+        link = self._links.get(name)
+        return 0 if link is None else min(link.round_trips, default=0)
 
     def record_lag(self, late_ms: int) -> None:
         """Record that a timer fired `late_ms` late."""

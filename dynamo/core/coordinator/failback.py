@@ -24,7 +24,6 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
-from dynamo.core.coordinator.forwarding import replicas_before
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.rows.replica import Replica
 
@@ -57,7 +56,7 @@ class Failback:
         """The restarted replica that should coordinate this overwrite instead, or ""."""
         if op.maybe_applied or type(op.client) is tuple:
             return ""  # a put is forwarded only once
-        for name in replicas_before(self._me, op.local.readers):
+        for name in self._detector.preferred_to_self(op.local.readers):
             if self._detector.state(name) is UP:
                 return name if self._returning.get(name, 0) > self._turn.now_ms else ""
         return ""

@@ -12,7 +12,8 @@
 The wait for a distant node is extended by its round trip, so that a slow link creates no hints.
 
 The replicas of other sites get the same message, but count only for a put with `sites`. Their hints
-stay on the coordinator, which leaves the fallback nodes to the local replicas.
+stay on the coordinator, which leaves the fallback nodes to the local replicas. While the link to
+one is congested, it gets only the hint, whose delivery has flow control.
 
 The response omits values only if the new value has no siblings (D4). Otherwise it lists all
 siblings and adds a second context, covering only this put and what it replaced, for clients that
@@ -53,6 +54,8 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.flow_control import BackgroundSender
+from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.local_copy import LocalCopy
@@ -78,6 +81,8 @@ class Fanout:
         self._stats = context.stats
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
+        self._outliers = context.component(Outliers)
+        self._sender = context.component(BackgroundSender)
         self._routing = context.component(Routing)
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
@@ -105,13 +110,15 @@ class Fanout:
         is_partly_stored = len(acked_by) > 1 or not op.is_owner
         peers_not_up, distant = self._detector.peers_not_up, self._detector.links.distant
         message = self._message(op, "")
+        optional = op.local.remote if not op.other_sites else ()
         for name in op.owners:
             if name == me or (is_partly_stored and acked_by.get(name) == name):
                 continue
             state.outstanding[name] = None
             if name in distant:
                 op.retry_at_ms[name] = self._due_ms(op, name)
-            if not peers_not_up or self._detector.usable(name):
+            is_congested = name in optional and self._sender.is_congested(name)
+            if not is_congested and (not peers_not_up or self._detector.usable(name)):
                 op.waiting[name] = ""
                 state.contacted[name] = None
                 self.replies.ahead.append((name, message))
@@ -257,6 +264,8 @@ class Fanout:
         if overdue or not state.outstanding:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
+            for name in overdue:
+                self._outliers.suspect(name)
             self.send_hints(op, overdue)
         if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.awaited)):
             self._respond(op)

@@ -32,11 +32,6 @@ from dynamo.core.coordinator.routing import Routing
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
-def replicas_before(name: str, readers: tuple[str, ...]) -> tuple[str, ...]:
-    """The replicas that clients prefer to this node."""
-    return readers[: readers.index(name)] if name in readers else readers
-
-
 class ForwardOperation(Operation):
     """A request that this node has forwarded to a replica."""
 
@@ -106,7 +101,7 @@ class ForwardOperation(Operation):
             writers = self._table.sites.part(local.writers, local.site)
             self.owners += tuple(name for name in writers if name not in self.owners)
         if self._earlier_only:
-            self.owners = replicas_before(self._me, local.readers)
+            self.owners = self._detector.preferred_to_self(local.readers)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
         ordered = self._detector.in_order([name for name in self.owners if name != self._me])

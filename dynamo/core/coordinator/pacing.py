@@ -25,7 +25,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
@@ -157,7 +157,7 @@ class CrdtPacer:
         owners = self._table.local(partition).readers
         if self._me not in owners:
             return False
-        return any(self._detector.state(name) is UP for name in owners[: owners.index(self._me)])
+        return self._detector.any_up(self._detector.preferred_to_self(owners))
 
     def _run(self, start: Callable[[], None], cost: int) -> None:
         pending = self._operations.pending

@@ -75,7 +75,7 @@ from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.forwarding import Forwarding, replicas_before
+from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.id_lookup import IdLookup
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_options import put_options
@@ -147,6 +147,8 @@ class Writes:
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
         flags = request.flags
+        if self._detector.outliers or self._detector.one_way:
+            self._check_can_coordinate(op)
         if flags & RESERVE and not request.attempt:
             is_overwrite = request.mode == AUTO and not (op.last_write_wins or flags & IF_SAME)
             op.may_wait = is_overwrite or flags & EDIT != 0
@@ -159,7 +161,7 @@ class Writes:
             self._refuse(
                 op, Rejected(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
-        elif op.is_owner and (forwarded or not flags & EDIT or self._is_first_for_edit(op)):
+        elif op.is_owner and (forwarded or self._is_first(op)):
             if self._detector.peers_not_up:
                 self._check_reachable(op)
             self._look_up_or_store(op, checked.attempt)
@@ -177,9 +179,27 @@ class Writes:
             op.client, op.request, op.storage_key, op.deadline_ms, op.ownership, fallback
         )
 
-    def _is_first_for_edit(self, op: PutOperation) -> bool:
-        """Whether this replica applies an edit. Two coordinators would lose increments."""
-        return not self._detector.any_up(replicas_before(self._me, op.local.readers))
+    def _check_can_coordinate(self, op: PutOperation) -> None:
+        """Reject a put that another node can coordinate, if this one is slow or cannot send."""
+        detector = self._detector
+        if op.request.routing and self._me in detector.outliers and op.is_owner:
+            others = [name for name in op.local.readers if name not in detector.outliers]
+            if detector.any_up(others):
+                self._stats["puts_redirected"] += 1
+                raise Rejected(NOT_READY, f"{self._me} is slow, and leaves puts to other replicas")
+        if detector.one_way and (op.is_owner or op.at_most_once) and not op.request.attempt:
+            self._check_reachable(op)
+
+    def _is_first(self, op: PutOperation) -> bool:
+        """Whether this replica coordinates a put, instead of forwarding it to a preferred one.
+
+        Two coordinators would lose the increments of edits. They would also turn overwrites into
+        siblings while clients disagree about which replica is slow, as they do when it recovers.
+        """
+        request = op.request
+        if not request.flags & EDIT and (request.routing != m.SUBSTITUTE or request.mode != AUTO):
+            return True
+        return not self._detector.any_up(self._detector.preferred_to_self(op.local.readers))
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -296,12 +316,12 @@ class Writes:
 
     def _check_reachable(self, op: PutOperation) -> None:
         # Reject before storing anything, so that maybe_applied is certainly False.
-        usable = self._detector.usable
+        usable = self._detector.receives
         missing = self._fanout.by_fallback_priority(
             op, [name for name in op.local.writers if not usable(name)]
         )
         fallbacks = self._routing.fallbacks(op.partition) if op.options.flags & SLOPPY else []
-        fallback_for = dict(zip(missing, fallbacks, strict=False))
+        fallback_for = dict(zip(missing, filter(usable, fallbacks), strict=False))
         for names, w, pw in op.quorum.replica_sets:
             up = [name for name in names if usable(name)]
             if len(up) < pw:
@@ -459,6 +479,8 @@ class Writes:
             others = [name for name in nearest if name != self._me]
             is_stable = not op.ownership.next and self.lookup.is_synced_reader(op)
             if not is_stable or not all(map(self._detector.usable, others)):
+                return True
+            if not self._detector.slow.isdisjoint(others):
                 return True
             op.purged_actors = self._replica.unresumable(op.partition, clock, op.context)
             if op.purged_actors and others:

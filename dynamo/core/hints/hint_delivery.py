@@ -26,34 +26,40 @@ all its hints to rows, because members reject its hints but may accept its rows 
 A fallback node that has delivered a hint in its own site then sends it to the other sites too. The
 put's coordinator may have lost its disk before it did, and `site_lag` would not know.
 
-At most `hint_batch` hints are in flight per target, and fewer while client requests are queuing.
-Delivery follows the target's response rate and cannot flood a node that has just restarted.
+Deliveries are limited by the target's window (see `flow_control`), and by `hint_batch`. A step
+sends at most `STEP_HINTS` to each target, and fewer while client requests are queuing.
 
 Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 """
 
 from __future__ import annotations
 
-from itertools import islice
 from typing import NamedTuple
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.background_requests import RESEND_MS, RequestIds
+from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.flow_control import HINTS, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
-from dynamo.core.hints.hints import Hints, with_hint_target
+from dynamo.core.hints.hint_index import HintIndex
+from dynamo.core.hints.hints import ROW_OVERHEAD_BYTES, Hints, with_hint_target
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import HintRow
 
 # Maximum hints and bytes rerouted per step.
 REROUTE_ROWS = 64
 REROUTE_BYTES = 1 << 20
-SLOW_BYTES_PER_MS = 500  # the slowest link on which a hint arrives before its timeout
+STEP_HINTS = 64
+LISTED_ROWS = 128  # hints read from disk per step and target, to find its keys
+BACKLOG_HINTS, BACKLOG_BYTES = 256, 256 << 10  # either makes a backlog
+TREND_MS = 5_000
 # Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
 # client writes.
 OF_HINTS = RequestIds.HINTS.value
@@ -68,22 +74,46 @@ class Delivery(NamedTuple):
     due_ms: int  # when the delivery times out
 
 
+class Progress:
+    """The deliveries to one target, and the trend of its backlog."""
+
+    def __init__(self, now_ms: int, count: int) -> None:
+        self.keys: set[bytes] = set()  # of the hints in flight
+        self.bytes = 0  # their size
+        self.delivered_bytes = 0  # since `since_ms`, when the target had `count` hints
+        self.since_ms, self.count = now_ms, count
+        self.periods_growing = 0
+        self.bytes_per_s = 0
+        self.is_failing = False  # a delivery has timed out since the last one succeeded
+
+    def update_trend(self, now_ms: int, count: int) -> None:
+        """Every `TREND_MS`, note whether the backlog has grown although hints were delivered."""
+        if now_ms - self.since_ms >= TREND_MS:
+            has_grown = count > self.count >= BACKLOG_HINTS and self.delivered_bytes > 0
+            self.periods_growing = self.periods_growing + 1 if has_grown else 0
+            self.bytes_per_s = self.delivered_bytes * 1_000 // (now_ms - self.since_ms)
+            self.delivered_bytes, self.since_ms, self.count = 0, now_ms, count
+
+
 class HintDelivery:
     """Tracks hint deliveries and reroutes hints after ownership changes."""
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
-        self._outbox = context.outbox
         self.stats = context.stats
         self._cluster = context.component(ClusterState)
         self._table = context.component(OwnershipTable)
         self._hints = context.component(Hints)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
+        self._sender = context.component(BackgroundSender)
+        self._throttle = context.component(RepairThrottle)
         self._seq = context.request_id_base | RequestIds.HINTS
         self._now_ms = 0
         self._seen = (-1, -1)  # the ring state that `to_reroute` was computed from
         self._in_flight: dict[int, Delivery] = {}  # request -> delivery
+        self._progress: dict[str, Progress] = {}  # by target
+        self._send_ms = NEVER_MS  # when the next hint may be sent
 
     # --- rerouting hints whose target is no longer a replica (H5)
 
@@ -92,10 +122,11 @@ class HintDelivery:
         seen = (self._table.changes, self._cluster.membership_version)
         if seen != self._seen:
             self._seen = seen
+            hints.has_work = True  # a former replica may be a replica again
             hints.to_reroute = {
                 partition: b""
-                for hint_target, partition_ids in hints.partition_counts.items()
-                for partition in partition_ids
+                for hint_target, index in hints.pending.items()
+                for partition in index.partitions
                 if hints.is_former_replica(hint_target, partition)
             }
 
@@ -112,7 +143,7 @@ class HintDelivery:
                 rows_left -= 1
                 bytes_left -= len(record)
                 hints.to_reroute[partition] = storage_key + b"\0"
-                row = hints.read(storage_key, record)
+                row = hints.row(storage_key)
                 if row is not None:
                     self._reroute_hint(partition, storage_key, row)
             if rows_left <= 0 or bytes_left <= 0:
@@ -147,8 +178,8 @@ class HintDelivery:
     def _convert_to_rows(self) -> None:
         """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
-        for storage_key, record in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
-            row = hints.read(storage_key, record)
+        for storage_key, _ in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
+            row = hints.row(storage_key)
             if row is None:
                 continue
             if row.obj:
@@ -160,8 +191,8 @@ class HintDelivery:
 
     # --- delivery -----------------------------------------------------------------------------
 
-    def run(self, now_ms: int, backoff: float = 1.0) -> None:
-        """Send hints to every reachable target. `backoff` is the backoff factor from `throttle`."""
+    def run(self, now_ms: int) -> None:
+        """Send hints to every reachable target."""
         hints = self._hints
         self._now_ms = now_ms
         if self._in_flight:
@@ -174,41 +205,60 @@ class HintDelivery:
             self._find_hints_to_reroute()
             if hints.to_reroute:
                 self._reroute()
-        if hints.has_work:
-            hints.has_work = False
-            window = max(1, int(self._config.hint_batch / backoff))
-            for hint_target, pending in list(hints.pending.items()):
-                if self._detector.state(hint_target) == "up":
-                    self._send(hint_target, pending, now_ms, window)
+        if hints.has_work or now_ms >= self._send_ms:
+            hints.has_work, self._send_ms = False, NEVER_MS
+            for name in [x for x, progress in self._progress.items() if not progress.keys]:
+                if name not in hints.pending or self._detector.state(name) is not UP:
+                    del self._progress[name]
+            for hint_target, index in list(hints.pending.items()):
+                if self._detector.state(hint_target) is UP:
+                    self._send(hint_target, index, now_ms)
 
-    def _send(self, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int) -> None:
-        in_flight = {
-            storage_key: len(obj)
-            for to, storage_key, obj, _ in self._in_flight.values()
-            if to == hint_target
-        }
-        room, size = window - len(in_flight), sum(in_flight.values())
-        if size >= self._config.hint_batch_bytes:
-            return  # resumes after a response or a timeout
-        for storage_key in list(islice(pending, self._config.hint_batch * 2)) if room > 0 else ():
-            if storage_key in in_flight or self._hints.is_former_replica(
-                hint_target, partition_of_storage_key(storage_key)
-            ):
-                continue
-            sent = self._deliver(hint_target, storage_key, now_ms)
-            if not sent:
-                # Nothing was sent, so no response will trigger the next delivery.
-                self._hints.has_work = self._replica.turn.awake = True
-                continue
-            size += sent
-            room -= 1
-            if room <= 0 or size >= self._config.hint_batch_bytes:
+    def _send(self, hint_target: str, index: HintIndex, now_ms: int) -> None:
+        if hint_target not in self._progress:
+            self._progress[hint_target] = Progress(now_ms, index.count)
+        config, progress = self._config, self._progress[hint_target]
+        progress.update_trend(now_ms, index.count)
+        has_more = len(index.queue) < STEP_HINTS and self._list(hint_target, index)
+        for _ in range(max(1, int(STEP_HINTS / self._throttle.backoff))):
+            if len(progress.keys) >= config.hint_batch or progress.bytes >= config.hint_batch_bytes:
+                return  # resumes after a response or a timeout
+            if not index.queue:
+                break
+            if (ready_ms := self._sender.ready_at_ms(hint_target, HINTS)) > now_ms:
+                self._send_ms = min(self._send_ms, ready_ms)
                 return
+            storage_key = next(iter(index.queue))
+            del index.queue[storage_key]
+            if self._hints.is_former_replica(hint_target, partition_of_storage_key(storage_key)):
+                index.postpone(storage_key)
+            elif storage_key not in progress.keys:  # otherwise it is queued again when that ends
+                self._deliver(hint_target, storage_key, now_ms)
+        if index.queue or has_more:
+            self._send_ms = now_ms
 
-    def _deliver(self, hint_target: str, storage_key: bytes, now_ms: int) -> int:
+    def _list(self, hint_target: str, index: HintIndex) -> bool:
+        """Queue more of a target's keys from disk. Return False if there were none to look at."""
+        hints = self._hints
+        partition = next(
+            (x for x in index.unlisted if not hints.is_former_replica(hint_target, x)), None
+        )
+        if partition is None:
+            return False
+        start, end = index.unlisted.pop(partition), ring.partition_range(partition)[1]
+        page = hints.page(start, end, LISTED_ROWS, REROUTE_BYTES)
+        if len(page) == LISTED_ROWS or sum(len(record) for _, record in page) >= REROUTE_BYTES:
+            index.unlisted[partition] = page[-1][0] + b"\0"
+        for storage_key, record in page:
+            row = hints.read(storage_key, record)
+            if row is not None and hint_target in row.hint_targets:
+                index.enqueue(storage_key)
+        return True
+
+    def _deliver(self, hint_target: str, storage_key: bytes, now_ms: int) -> None:
         row = self._hints.row(storage_key)
-        if row is None:  # just found to be corrupt
-            return 0
+        if row is None or hint_target not in row.hint_targets:  # a queued key may be outdated
+            return
         obj, superseded = row.obj, row.superseded
         if not obj:
             # If the local row was lost and restored, it may no longer supersede these puts.
@@ -220,57 +270,70 @@ class HintDelivery:
             # The local row that the hint refers to was quarantined as corrupt. The target would
             # acknowledge an empty object, and the hint would be deleted without any repair.
             self._hints.abandon(storage_key)
-            return 0
+            return
         self._seq += 1
-        req = self._seq
-        wait_ms = RESEND_MS + len(obj) // SLOW_BYTES_PER_MS
-        wait_ms = min(wait_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes this
-        ownership = self._table.ownerships[partition_of_storage_key(storage_key)]
-        self._in_flight[req] = Delivery(hint_target, storage_key, obj, now_ms + wait_ms)
+        # `quiet_ms` assumes the limit.
+        wait_ms = self._sender.timeout_ms(hint_target, len(obj))
+        wait_ms = min(wait_ms, self._config.background_timeout_ms)
+        self._in_flight[self._seq] = Delivery(hint_target, storage_key, obj, now_ms + wait_ms)
+        progress = self._progress[hint_target]
+        progress.keys.add(storage_key)
+        progress.bytes += len(obj)
         self._hints.unchanged.add((hint_target, storage_key))
-        self._outbox.append(
-            (
-                hint_target,
-                m.Replicate(
-                    req,
-                    wait_ms,
-                    full_key_of(storage_key),
-                    ownership.ver,
-                    ownership.phase,
-                    "",
-                    0,
-                    SYNCED_IF_KEPT,
-                    b"",
-                    list(superseded),
-                    obj,
-                ),
-            )
+        request = m.Replicate(
+            self._seq,
+            wait_ms,
+            full_key_of(storage_key),
+            *self._table.ownerships[partition_of_storage_key(storage_key)].epoch,
+            home="",
+            needed=0,
+            durable=SYNCED_IF_KEPT,
+            actor=b"",
+            dead=list(superseded),
+            obj=obj,
         )
-        return len(obj)
+        if not progress.is_failing and self._is_backlog(hint_target, len(obj)):
+            self._sender.announce_backlog(hint_target)
+        size = len(storage_key) + len(obj) + ROW_OVERHEAD_BYTES
+        self._sender.send(hint_target, HINTS, request, wait_ms, size)
+
+    def _is_backlog(self, hint_target: str, size: int) -> bool:
+        """Whether a target has many hints. `size` stands for those that refer to a local row."""
+        index = self._hints.pending[hint_target]
+        return index.count >= BACKLOG_HINTS or max(index.bytes, index.count * size) >= BACKLOG_BYTES
 
     def _end(self, req: int) -> bool:
         """End a delivery, and return whether its hint has not been written since it was sent."""
-        hint_target, storage_key, _, _ = self._in_flight.pop(req)
+        hint_target, storage_key, obj, _ = self._in_flight.pop(req)
+        progress = self._progress[hint_target]
+        progress.keys.remove(storage_key)
+        progress.bytes -= len(obj)
         unchanged = (hint_target, storage_key) in self._hints.unchanged
         self._hints.unchanged.discard((hint_target, storage_key))
+        self._hints.has_work = self._replica.turn.awake = True
         return unchanged
+
+    def _requeue(self, sent: Delivery) -> None:
+        """Deliver a hint again after the others, since it may never succeed."""
+        if (index := self._hints.pending.get(sent.hint_target)) is not None:
+            index.enqueue(sent.storage_key)
 
     def _expire_deliveries(self, now_ms: int) -> None:
         # Deliveries expire in sending order, so those behind a large one wait slightly longer.
         while self._in_flight:
-            req, (hint_target, storage_key, _, due_ms) = next(iter(self._in_flight.items()))
-            if due_ms > now_ms:
+            req, sent = next(iter(self._in_flight.items()))
+            if sent.due_ms > now_ms:
                 return
             self._end(req)
-            pending = self._hints.pending.get(hint_target, {})
-            if storage_key in pending:  # move it to the back, since it may never succeed
-                pending[storage_key] = pending.pop(storage_key)
-            self._hints.has_work = self._replica.turn.awake = True
+            self._requeue(sent)
+            self._progress[sent.hint_target].is_failing = True
             self.stats["hints_unanswered"] += 1
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle a target's response to a hint delivery."""
         hints = self._hints
+        if message.status == STORED:
+            self._sender.on_response(sender, HINTS, message.req)
         sent = self._in_flight.get(message.req)
         if sent is None or sent.hint_target != sender:
             return
@@ -280,14 +343,17 @@ class HintDelivery:
             self.stats["hints_put_off"] += 1
             return
         unchanged = self._end(message.req)
-        hints.has_work = self._replica.turn.awake = True
         hint_target, storage_key, obj, _ = sent
+        progress = self._progress[hint_target]
+        progress.delivered_bytes += len(obj)
+        progress.is_failing = False
         row = hints.row(storage_key)
         if row is None or hint_target not in row.hint_targets:
             return
         if unchanged or obj == (row.obj or self._replica.obj(storage_key)):  # H1
             hints.mark_delivered(hint_target, storage_key, self._for_other_sites(sent, row))
         else:
+            self._requeue(sent)
             self.stats["hints_outgrown"] += 1
 
     def _for_other_sites(self, sent: Delivery, row: HintRow) -> HintRow:
@@ -301,14 +367,28 @@ class HintDelivery:
         return row
 
     def resend_to(self, name: str) -> None:
-        """Clear the deliveries in flight to a peer that has come back, so that they are resent."""
+        """Resend the deliveries in flight to a peer that has come back, unless they are queued."""
         self._hints.has_work = self._replica.turn.awake = True
-        for req in [req for req, sent in self._in_flight.items() if sent.hint_target == name]:
+        if self._sender.is_responding(name):
+            return
+        for req, sent in [x for x in self._in_flight.items() if x[1].hint_target == name]:
             self._end(req)
+            self._requeue(sent)
+            self._sender.cancel(name, HINTS, req)
+
+    def growing(self) -> dict[str, int]:
+        """The targets whose backlog keeps growing during delivery, with the bytes per second."""
+        return {
+            name: progress.bytes_per_s
+            for name, progress in self._progress.items()
+            if progress.periods_growing > 1 and name in self._hints.pending
+        }
 
     def next_due_ms(self) -> int | None:
-        """Return when rerouting or a delivery timeout is next due, or None if there is neither."""
+        """Return when rerouting, a delivery or its timeout is next due, or None."""
         hints, cluster = self._hints, self._cluster
         if hints.to_reroute or (hints.pending and not cluster.is_member(cluster.name)):
             return self._now_ms
-        return next(iter(self._in_flight.values())).due_ms if self._in_flight else None
+        due_ms = next(iter(self._in_flight.values())).due_ms if self._in_flight else NEVER_MS
+        due_ms = min(due_ms, self._send_ms)
+        return None if due_ms == NEVER_MS else due_ms

@@ -6,7 +6,8 @@ Each key has at most one hint row, which holds the object and its target replica
 
 The put ids are those that `obj` superseded; the target must remember them (D5). An empty `obj`
 refers to this node's object row. A replica uses that when no fallback node is available, and it
-does not count toward W a second time. See `hint_delivery` for delivery and rerouting.
+does not count toward W a second time. See `hint_delivery` for delivery and rerouting, and
+`hint_index` for what is kept in memory.
 
 Invariants
   H2  A hint that may have counted toward W never expires. The time window and size cap reject only
@@ -18,8 +19,7 @@ Invariants
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import msgspec
 
@@ -29,6 +29,7 @@ from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
@@ -54,25 +55,17 @@ class Hints:
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
-        self.pending: dict[str, dict[bytes, int]] = {}  # target -> storage key -> bytes
-        # Target -> partition -> number of hints.
-        self.partition_counts: dict[str, dict[int, int]] = {}
+        self.pending: dict[str, HintIndex] = {}  # by target
         # The (target, storage key) of hints in flight that have not been written since they were
         # sent. Comparing hints would not do, because `add_own` can write an identical one.
         self.unchanged: set[tuple[str, bytes]] = set()
-        self._bytes: dict[str, int] = {}
-        self._oldest: dict[str, int] = {}  # target -> lower bound of its hints' since_wall_ms
         # Partition with hints for a former replica -> the rerouting cursor (H5).
         self.to_reroute: dict[int, bytes] = {}
         self.missed: dict[str, None] = {}  # as `needs_repair`, but cleared by `site_lag`
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
         self.has_work = context.turn.awake = True
-        for storage_key, record in list(context.store.scan(HINTS)):
-            row = self.read(storage_key, record)
-            if row is not None:
-                for hint_target in row.hint_targets:
-                    self._index(hint_target, storage_key, row)
+        self._recount(range(context.config.partitions))
 
     # --- storing
 
@@ -181,11 +174,14 @@ class Hints:
         self.has_work = self._replica.turn.awake = True
 
     def _is_over_limit(self, hint_target: str, storage_key: bytes, wall_ms: int) -> bool:
-        if storage_key in self.pending.get(hint_target, ()):
-            return False  # merging into an existing hint adds no row
-        if self._bytes.get(hint_target, 0) >= self._config.hint_bytes_max:
-            return True
-        return wall_ms - self._oldest.get(hint_target, wall_ms) > self._config.hint_window_ms
+        index = self.pending.get(hint_target)
+        if index is None or (
+            index.bytes < self._config.hint_bytes_max
+            and wall_ms - index.oldest_ms <= self._config.hint_window_ms
+        ):
+            return False
+        row = self.row(storage_key)  # merging into an existing hint adds no row
+        return row is None or hint_target not in row.hint_targets
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -197,66 +193,87 @@ class Hints:
     def read(self, storage_key: bytes, record: bytes) -> HintRow | None:
         if intact(storage_key, record):
             return decode_hint(record[CHECKSUM_BYTES:])
-        # Quarantine a corrupt hint, so that it cannot block the delivery of the others.
-        self._store.put(CORRUPT, storage_key, record)
-        self.abandon(storage_key)
+        self._recount([partition_of_storage_key(storage_key)])
         return None
 
     def abandon(self, storage_key: bytes) -> None:
         """Abandon a lost hint and schedule anti-entropy with all its targets."""
+        self._delete_corrupt(storage_key)
+        self._recount([partition_of_storage_key(storage_key)])
+
+    def _delete_corrupt(self, storage_key: bytes) -> None:
         self._store.delete(HINTS, storage_key)
         self.stats["hints_corrupt"] += 1
         self.events.append(("hint corrupt", storage_key.hex()))
-        for hint_target in [
-            hint_target for hint_target, pending in self.pending.items() if storage_key in pending
-        ]:
-            self.request_repair(hint_target)
-            self.drop(hint_target, storage_key)
 
     def handle_lost_range(self, start: bytes, end: bytes | None) -> None:
-        """Schedule anti-entropy for the targets of hints lost from a key range.
+        """Schedule anti-entropy for the targets of hints lost from a key range."""
+        partitions = {x: None for index in self.pending.values() for x in index.partitions}
+        ranges = {partition: ring.partition_range(partition) for partition in partitions}
+        self.stats["hints_lost"] += self._recount(
+            [x for x, (low, high) in ranges.items() if start < high and (end is None or low < end)]
+        )
 
-        Some keys may have been rewritten since, with fewer targets.
+    def _recount(self, partitions: Sequence[int]) -> int:
+        """Index the stored hints of these partitions again, and return how many are missing.
+
+        The targets of a lost or corrupt hint are known only from the counts that have fallen.
         """
-        for hint_target, pending in list(self.pending.items()):
-            for storage_key in [
-                storage_key
-                for storage_key in pending
-                if start <= storage_key and (end is None or storage_key < end)
-            ]:
-                row = self.row(storage_key)
-                if row is None or hint_target not in row.hint_targets:
-                    self.stats["hints_lost"] += 1
-                    self.request_repair(hint_target)
-                    # `row` drops a hint that it finds corrupt.
-                    if storage_key in self.pending.get(hint_target, ()):
-                        self.drop(hint_target, storage_key)
+        counts = self.counts()
+        for index in self.pending.values():
+            for partition in partitions:
+                count, size = index.partitions.get(partition, (0, 0))
+                index.add(partition, -count, -size)
+        is_all = len(partitions) == self._config.partitions
+        for low, high in [(b"", None)] if is_all else map(ring.partition_range, partitions):
+            for storage_key, record in self._store.scan(HINTS, low, high):
+                if intact(storage_key, record):
+                    self._index(storage_key, decode_hint(record[CHECKSUM_BYTES:]))
+                else:  # quarantine it, so that it cannot block the delivery of the others
+                    self._store.put(CORRUPT, storage_key, record)
+                    self._delete_corrupt(storage_key)
+        missing = {target: count - self.pending[target].count for target, count in counts.items()}
+        for hint_target, count in missing.items():
+            if count > 0:
+                self.request_repair(hint_target)
+            if not self.pending[hint_target].count:
+                del self.pending[hint_target]
+        return sum(missing.values())
 
     def write(self, storage_key: bytes, row: HintRow) -> None:
+        """Store a hint, and schedule its delivery to all its targets."""
+        before = self.row(storage_key)
         self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(row)))
         if groups.is_grouped(full_key_of(storage_key)):
             groups.mark_in_use(self._store, self._replica.turn)
-        self._replica.trust.has_new_data = True
-        for hint_target in row.hint_targets:
-            self._index(hint_target, storage_key, row)
+        self._replica.trust.has_new_data = self._replica.turn.wrote = True
+        self._index(storage_key, row)
+        known = before.hint_targets if before else []
+        self.stats["hints_created"] += len({*row.hint_targets}.difference(known))
+        if before is not None:
+            self._unindex(storage_key, before, known)
 
-    def _index(self, hint_target: str, storage_key: bytes, row: HintRow) -> None:
-        self.unchanged.discard((hint_target, storage_key))
-        pending = self.pending.setdefault(hint_target, {})
-        size = len(row.obj) + ROW_OVERHEAD_BYTES
-        if storage_key not in pending:
-            self.stats["hints_created"] += 1
-            partition = partition_of_storage_key(storage_key)
-            partition_ids = self.partition_counts.setdefault(hint_target, {})
-            partition_ids[partition] = partition_ids.get(partition, 0) + 1
+    def _index(self, storage_key: bytes, row: HintRow) -> None:
+        partition = partition_of_storage_key(storage_key)
+        for hint_target in row.hint_targets:
+            self.unchanged.discard((hint_target, storage_key))
+            if hint_target not in self.pending:
+                self.pending[hint_target] = HintIndex(row.since_ms)
+            index = self.pending[hint_target]
+            index.add(partition, 1, len(row.obj) + ROW_OVERHEAD_BYTES)
+            index.enqueue(storage_key)
+            index.oldest_ms = min(index.oldest_ms, row.since_ms)
             if self.is_former_replica(hint_target, partition):
                 self.to_reroute[partition] = b""
-        self._bytes[hint_target] = (
-            self._bytes.get(hint_target, 0) + size - pending.get(storage_key, 0)
-        )
-        pending[storage_key] = size
         self.has_work = self._replica.turn.awake = True
-        self._oldest[hint_target] = min(self._oldest.get(hint_target, row.since_ms), row.since_ms)
+
+    def _unindex(self, storage_key: bytes, row: HintRow, hint_targets: list[str]) -> None:
+        partition = partition_of_storage_key(storage_key)
+        for hint_target in hint_targets:
+            index = self.pending[hint_target]
+            index.add(partition, -1, -len(row.obj) - ROW_OVERHEAD_BYTES)
+            if not index.count:
+                del self.pending[hint_target]
 
     def mark_delivered(self, hint_target: str, storage_key: bytes, row: HintRow) -> None:
         hint_targets = [other for other in row.hint_targets if other != hint_target]
@@ -265,25 +282,8 @@ class Hints:
             self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(left)))
         else:
             self._store.delete(HINTS, storage_key)
-        self.drop(hint_target, storage_key)
+        self._unindex(storage_key, row, [hint_target])
         self.stats["hints_delivered"] += 1
-
-    def drop(self, hint_target: str, storage_key: bytes) -> None:
-        self._bytes[hint_target] -= self.pending[hint_target].pop(storage_key)
-        partition_ids, partition = (
-            self.partition_counts[hint_target],
-            partition_of_storage_key(storage_key),
-        )
-        partition_ids[partition] -= 1
-        if not partition_ids[partition]:
-            del partition_ids[partition]
-        if not self.pending[hint_target]:
-            del (
-                self.pending[hint_target],
-                self._bytes[hint_target],
-                self._oldest[hint_target],
-                self.partition_counts[hint_target],
-            )
 
     def is_former_replica(self, hint_target: str, partition: int) -> bool:
         """Return whether a hint's target has stopped owning the partition (H5).
@@ -309,76 +309,58 @@ class Hints:
             self.write(storage_key, row._replace(hint_targets=hint_targets))
         else:
             self._store.delete(HINTS, storage_key)
-        for hint_target in row.hint_targets:
-            if hint_target not in hint_targets:
-                self.drop(hint_target, storage_key)
+            self._unindex(storage_key, row, row.hint_targets)
 
     def has_pending(self, partition: int) -> bool:
         """Return whether any hints are pending for a partition."""
-        return any(partition in partition_ids for partition_ids in self.partition_counts.values())
+        return any(partition in index.partitions for index in self.pending.values())
 
     def quarantine_partition(self, partition: int) -> int:
         """Move a partition's hints aside for operator review and return their number."""
-        records = list(self._store.scan(HINTS, *ring.partition_range(partition)))
-        for storage_key, record in records:
-            row = self.read(storage_key, record)
+        count = 0
+        for storage_key, _ in self._store.scan(HINTS, *ring.partition_range(partition)):
+            count += 1
+            row = self.row(storage_key)
             if row is None:
                 continue
             if row.obj:  # otherwise it refers to the local row, which is also kept
                 quarantine_row(self._store, storage_key, encode_record(storage_key, row.obj))
-            self._store.delete(HINTS, storage_key)
-            for hint_target in [
-                hint_target
-                for hint_target, pending in self.pending.items()
-                if storage_key in pending
-            ]:
-                self.drop(hint_target, storage_key)
-                self.stats["hints_discarded"] += 1
-        return len(records)
+            self.set_targets(storage_key, row, [])
+            self.stats["hints_discarded"] += len(row.hint_targets)
+        return count
 
     def discard(self) -> None:
         """Delete all hints."""
         self._store.delete_range(HINTS, b"", None)
-        self.stats["hints_discarded"] += sum(map(len, self.pending.values()))
-        for index in (
-            self.pending,
-            self.partition_counts,
-            self._bytes,
-            self._oldest,
-            self.to_reroute,
-        ):
-            index.clear()
+        self.stats["hints_discarded"] += sum(self.counts().values())
+        self.pending.clear()
+        self.to_reroute.clear()
 
     def counts(self) -> dict[str, int]:
         """The number of pending hints per target."""
-        return {hint_target: len(pending) for hint_target, pending in sorted(self.pending.items())}
+        return {target: self.pending[target].count for target in sorted(self.pending)}
 
     def sizes(self) -> dict[str, int]:
         """The size of pending hints per target, in bytes."""
-        return {hint_target: self._bytes[hint_target] for hint_target in sorted(self.pending)}
+        return {target: self.pending[target].bytes for target in sorted(self.pending)}
 
     def oldest(self) -> dict[str, int]:
         """A lower bound on the wall-clock time of each target's oldest hint, in ms."""
-        return {hint_target: self._oldest[hint_target] for hint_target in sorted(self.pending)}
+        return {target: self.pending[target].oldest_ms for target in sorted(self.pending)}
 
     def check(self) -> None:
         """Assert that the index matches the stored hints (H4). Reads every hint row."""
-        stored: dict[str, list[bytes]] = {}
+        stored: dict[str, HintIndex] = {}
         for storage_key, record in self._store.scan(HINTS):
             assert intact(storage_key, record), "hint record"
-            for hint_target in decode_hint(record[CHECKSUM_BYTES:]).hint_targets:
-                stored.setdefault(hint_target, []).append(storage_key)
-        indexed = {
-            hint_target: sorted(pending) for hint_target, pending in self.pending.items() if pending
-        }
-        assert indexed == {hint_target: sorted(keys) for hint_target, keys in stored.items()}, "H4"
-        for hint_target, pending in self.pending.items():
-            partition_ids = Counter(
-                partition_of_storage_key(storage_key) for storage_key in pending
-            )
-            assert partition_ids == self.partition_counts[hint_target], (
-                "H5: partitions with pending hints"
-            )
+            row = decode_hint(record[CHECKSUM_BYTES:])
+            for hint_target in row.hint_targets:
+                index = stored.setdefault(hint_target, HintIndex(0))
+                size = len(row.obj) + ROW_OVERHEAD_BYTES
+                index.add(partition_of_storage_key(storage_key), 1, size)
+        assert stored.keys() == self.pending.keys(), "H4"
+        for hint_target, index in stored.items():
+            assert index.partitions == self.pending[hint_target].partitions, "H4"
 
 
 def _latest(stored_ids: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:

@@ -204,7 +204,7 @@ class Moves:
     def _start(self, now_ms: int) -> None:
         """Start the due tasks. Only new proposals are limited by `transfer_arcs`."""
         active = [move for move in self.driver.active.values() if move.task.what != "switch"]
-        busy = sum(now_ms - move.progress_ms < STALLED_MS for move in active)
+        busy = sum(now_ms - x.progress_ms < STALLED_MS or self._is_receiving(x) for x in active)
         busy += sum(move.task.what == "copy" for move in self.driver.waiting.values())
         free = self._config.transfer_arcs - busy
         for move in list(self.driver.waiting.values()):
@@ -212,6 +212,12 @@ class Moves:
                 continue
             free -= move.task.what == "propose"
             self.driver.start(move)
+
+    def _is_receiving(self, move: Move) -> bool:
+        """Whether a move is copying rows, however long it waits for the link or the rate limit."""
+        copy = self._exchange.copies.by_partition.get(move.partition)
+        walk = None if copy is None else copy.walk
+        return walk is not None and self._detector.state(walk.peer) == UP
 
     def _next_due_ms(self, now_ms: int) -> int:
         due = self._watch_ms if self._watched else 1 << 62
@@ -241,10 +247,6 @@ class Moves:
         active = list(self.driver.active.values())
         queued = list(self.driver.waiting.values())
         return [self._report(move, len(active)) for move in (active + queued)[:VIEW_MAX]]
-
-    def rate_bytes_per_s(self) -> int:
-        """The bytes received by partition transfers in the last second."""
-        return self._exchange.copies.per_second(self.now_ms)
 
     def _report(self, move: Move, others: int) -> reports.Transfer:
         ownership = move.task.ownership

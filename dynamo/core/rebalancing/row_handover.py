@@ -28,7 +28,7 @@ Invariants
   O6  Superseded put ids follow the rows that superseded them and count only in the store that
       received those rows. Without them, a retry would become a sibling of its replacement.
 
-Replicas store the objects with `replica.merge`. `transfer_arcs` and `transfer_bytes_per_s` limit
+Replicas store the objects with `replica.merge`. `transfer_arcs` and `flow_control` limit
 the handover, which starts again after a restart. A node removed with DISCARD purges its rows and
 hints as soon as it learns of the removal.
 """
@@ -47,6 +47,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.flow_control import HANDOVER, PAGE_BYTES, BackgroundSender
 from dynamo.core.cluster.items import DISCARD, REMOVED
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
@@ -57,7 +58,6 @@ from dynamo.core.tombstones.deletions import collected
 from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-PAGE_BYTES = 1 << 20  # limit on the rows read per checksum page, and on objects per message
 FRESH_MS = 2_000
 WAIT_MS = 200  # polling interval for conditions that no message signals
 # Interval between scans for rows of unowned partitions; ring changes also trigger one. Drops are
@@ -65,6 +65,7 @@ WAIT_MS = 200  # polling interval for conditions that no message signals
 SCAN_MS = 5_000
 SHOWN_MAX = 64
 STALLED_MS = 60_000  # a handover that a replica blocks for this long is reported as stalled
+THROTTLED = "limited by transfer_bytes_per_s or by the link"
 
 
 class _ReplicaProgress:
@@ -80,6 +81,7 @@ class _ReplicaProgress:
         "page",
         "req",
         "rows",
+        "size",
         "store",
         "todo",
         "why",
@@ -92,9 +94,9 @@ class _ReplicaProgress:
     def begin(self, partition: int) -> None:
         # Cursor; earlier pages are confirmed except for `todo`.
         self.at = ring.partition_range(partition)[0]
-        # In flight: a page as (end, keys), and the first `objs` objects of `todo`.
+        # In flight: a page as (end, keys), and the first `objs` objects of `todo`, of `size` bytes.
         self.page: tuple[bytes, dict[bytes, None]] | None = None
-        self.objs = 0
+        self.objs = self.size = 0
         self.todo: list[bytes] = []  # keys that the replica wants and has not confirmed
         self.rows = 0  # rows in the pages before `at`
         self.bytes = 0  # object bytes sent
@@ -132,6 +134,7 @@ class RowHandover:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
+        self._sender = context.component(BackgroundSender)
         self._hints = context.component(Hints)
         self._trees = self._replica.trees
         self._seq = context.request_id_base | RequestIds.ROW_HANDOVER
@@ -139,7 +142,6 @@ class RowHandover:
         self._handovers: dict[int, _Handover] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)
         self._dropped = [0, 0]  # dropped partitions and rows, not yet logged
-        self._free_ms = 0  # the rate limit delays objects until this time
         self._seen = -1
         self._scan_due_ms = 0
         self._due_ms = 0
@@ -234,7 +236,7 @@ class RowHandover:
                 self._due_ms = min(self._due_ms, max(walk.due_ms, now_ms))
         if all(walk.done_ms >= 0 for walk in handover.walks.values()):
             self._finish(handover, now_ms)
-        return any(walk.req for walk in handover.walks.values())
+        return any(walk.req or walk.why == THROTTLED for walk in handover.walks.values())
 
     def _step(
         self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int, may_send: bool
@@ -251,7 +253,11 @@ class RowHandover:
             walk.why = f"{name} is out of the ring, and not replaced yet"
         elif state != UP:
             walk.why = f"{name} is {state}"
+        elif (ready_ms := self._sender.ready_at_ms(name, HANDOVER)) > now_ms:
+            walk.due_ms = min(ready_ms, now_ms + WAIT_MS)
+            walk.why = THROTTLED
         else:
+            walk.why = "" if walk.why == THROTTLED else walk.why
             self._send(handover, name, walk, now_ms)
 
     def _restart(self, handover: _Handover) -> None:
@@ -291,13 +297,10 @@ class RowHandover:
         last = walk.at >= ring.partition_range(handover.partition)[1] and not walk.todo
         superseded_ids = self._superseded_ids(handover.partition) if last else []
         walk.ids_sent = last
-        if walk.todo and now_ms < self._free_ms:
-            walk.due_ms = self._free_ms
-            walk.why = "limited by transfer_bytes_per_s"
-            return
+        size_max = self._sender.page_bytes(name, HANDOVER)
         for storage_key in walk.todo:
             obj = self._replica.obj(storage_key)
-            if size and size + len(obj) > PAGE_BYTES:
+            if size and size + len(obj) > size_max:
                 break
             objs.append([storage_key, obj])
             size += len(obj)
@@ -309,18 +312,16 @@ class RowHandover:
             return  # a corrupt row was just found and quarantined
         self._seq += 1
         walk.req = self._seq
-        walk.objs = len(objs)
-        wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
+        walk.objs, walk.size = len(objs), size
+        wait_ms = min(self._sender.timeout_ms(name, size), self._config.background_timeout_ms)
         walk.due_ms = now_ms + wait_ms
         walk.bytes += size
-        rate = self._config.transfer_bytes_per_s
-        self._free_ms = max(self._free_ms, now_ms) + size * 1_000 // rate
         self._sent[walk.req] = (handover.partition, name)
         self.stats["offers"] += 1
         ver, phase = handover.ownership.epoch
         evidence = (self._marks.last_sweep(handover.partition), walk.store, superseded_ids)
         offer = m.Offer(walk.req, wait_ms, handover.partition, ver, phase, page, objs, *evidence)
-        self._outbox.append((name, offer))
+        self._sender.send(name, HANDOVER, offer, wait_ms, size + CHECKSUM_BYTES * len(page) + 1)
 
     def _superseded_ids(self, partition: int) -> list[bytes]:
         return self._replica.ids.ids_of([partition]).get(partition, [])
@@ -348,6 +349,7 @@ class RowHandover:
         """Handle a replica's durable acknowledgement and its list of wanted keys."""
         req = message.req
         walk = self._walk(req)
+        self._sender.on_response(sender, HANDOVER, req, 0 if walk is None else walk.size)
         if walk is None or self._sent[req][1] != sender:
             return
         handover = self._handovers[self._sent[req][0]]
@@ -360,6 +362,9 @@ class RowHandover:
         walk.req = 0
         self._due_ms = 0
         walk.due_ms = 0
+        for other in self._handovers.values():  # the window may have room for them now
+            if sender in other.walks and other.walks[sender].why == THROTTLED:
+                other.walks[sender].due_ms, other.walks[sender].why = 0, ""
         walk.why = ""
         if not message.store:
             walk.why = f"{sender} is low on disk space"
@@ -474,7 +479,8 @@ class RowHandover:
                     "bytes": sum(it.bytes for it in handover.walks.values()),
                     "since_ms": self._now_ms - handover.since_ms,
                     "why": handover.why or walk.why,
-                    "stalled": bool(walk.why) and self._now_ms - handover.since_ms > STALLED_MS,
+                    "stalled": walk.why not in ("", THROTTLED)
+                    and self._now_ms - handover.since_ms > STALLED_MS,
                     "retry_ms": max(0, walk.due_ms - self._now_ms),
                 }
             )

@@ -149,6 +149,7 @@ class Replica:
     def _write(self, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
         checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
         self._store.put(OBJECTS, storage_key, checksum + obj)
+        self.turn.wrote = True
         if storage_key[4:5] == b"\0":
             groups.mark_in_use(self._store, self.turn)
         self.net_bytes += CHECKSUM_BYTES + len(obj) - len(old)

@@ -31,6 +31,7 @@ from dynamo.sim.bugs import (
     merges,
     moves,
     overwrites,
+    partial,
     quorums,
     replication,
     sites,
@@ -66,6 +67,7 @@ BUGS: dict[str, InjectedBug] = {
         available,
         sites,
         combinations,
+        partial,
     )
     for bug in module.bug.entries
 }

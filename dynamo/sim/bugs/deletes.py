@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
@@ -122,12 +123,10 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
     """Tombstone collection ignores hints on other nodes, whose delivery may be delayed."""
     send = HintDelivery._send
 
-    def now_and_then(
-        self: HintDelivery, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int
-    ) -> None:
+    def now_and_then(self: HintDelivery, hint_target: str, index: HintIndex, now_ms: int) -> None:
         self._hints.has_work = self._replica.turn.awake = True
         if now_ms % 4_000 < 400:
-            send(self, hint_target, pending, now_ms, window)
+            send(self, hint_target, index, now_ms)
 
     patcher.set(HintDelivery, "_send", now_and_then)
     patcher.set(Hints, "has_pending", lambda self, partition: False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -14,11 +15,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.cluster import flow_control
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hints import Hints
 from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
@@ -46,12 +49,11 @@ def hint_erased_on_send(patcher: Patcher) -> None:
     """A hint is deleted when it is sent, before its target replica has stored it."""
     real = HintDelivery._deliver
 
-    def deliver(self: HintDelivery, hint_target: str, storage_key: bytes, now_ms: int) -> int:
-        size = real(self, hint_target, storage_key, now_ms)
+    def deliver(self: HintDelivery, hint_target: str, storage_key: bytes, now_ms: int) -> None:
+        real(self, hint_target, storage_key, now_ms)
         row = self._hints.row(storage_key)
         if row is not None and hint_target in row[0]:
             self._hints.mark_delivered(hint_target, storage_key, row)
-        return size
 
     patcher.set(HintDelivery, "_deliver", deliver)
 
@@ -61,9 +63,11 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
     """A delivered hint is deleted along with writes added to it during delivery."""
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: Any) -> None:
-        sent = self._in_flight.pop(message.req, None)
+        sent = self._in_flight.get(message.req)
         if sent is None or sent[0] != sender:
             return
+        self._sender.on_response(sender, flow_control.HINTS, message.req)
+        self._end(message.req)
         hint_target, storage_key = sent[:2]
         row = self._hints.row(storage_key)
         if message.status == m.STORED and row is not None and hint_target in row[0]:
@@ -97,8 +101,6 @@ def hints_forgotten_at_restart(patcher: Patcher) -> None:
     def init(self: Hints, *args: Any) -> None:
         real(self, *args)
         self.pending.clear()
-        self._bytes.clear()
-        self._oldest.clear()
 
     patcher.set(Hints, "__init__", init)
 
@@ -106,7 +108,7 @@ def hints_forgotten_at_restart(patcher: Patcher) -> None:
 @bug("riak#1135: hints that are never delivered", "I9", trigger=CRASHES)
 def hints_never_delivered(patcher: Patcher) -> None:
     """Hints are stored but never delivered."""
-    patcher.set(HintDelivery, "run", lambda self, now_ms, backoff: None)
+    patcher.set(HintDelivery, "run", lambda self, now_ms: None)
 
 
 @bug("H2", "I12", trigger=scenario_with("kill", hint_window_ms=1, hint_bytes_max=1))
@@ -157,16 +159,11 @@ def deletes_not_handed_off(patcher: Patcher) -> None:
 )
 def hints_sent_all_at_once(patcher: Patcher) -> None:
     """A returning replica is sent all its hints at once."""
+    real = HintDelivery._send
 
-    def send(
-        self: HintDelivery, hint_target: str, pending: dict[bytes, int], now_ms: int, window: int
-    ) -> None:
-        flying = {
-            storage_key for to, storage_key, _, _ in self._in_flight.values() if to == hint_target
-        }
-        for storage_key in list(pending):
-            if storage_key not in flying:
-                self._deliver(hint_target, storage_key, now_ms)
+    def send(self: HintDelivery, hint_target: str, index: HintIndex, now_ms: int) -> None:
+        self._config = dataclasses.replace(self._config, hint_batch=1 << 30)
+        real(self, hint_target, index, now_ms)
 
     patcher.set(HintDelivery, "_send", send)
 

@@ -21,7 +21,8 @@ two attempts. So does a whole `modify` with a default, which needs no replica.
 
 "Overloaded", "too many siblings" and "disk full" are correct responses at their limits, as is
 rejecting an invalid request. (A put that meets full tables is reported as a timeout if an earlier
-attempt may have been applied.)
+attempt may have been applied.) Without faults, a client must retry an overloaded node until its
+deadline is near.
 """
 
 from __future__ import annotations
@@ -78,6 +79,11 @@ class AvailabilityChecker(Checker):
     def check(self, client: EngineEndpoint, op: Op, started_ms: int, is_write: bool) -> None:
         """Check the last operation of a read or write that began at `started_ms`."""
         world = self.world
+        if isinstance(op.error, errors.Overloaded) and op.failure and world.faultless:
+            left_ms = op.deadline_ms - op.ended_ms
+            if left_ms > (op.deadline_ms - op.started_ms) // 4 + SLACK_MS:
+                text = f"{client.name} gave up with {left_ms} ms left: {op.error}"
+                self.oracle.accuse("I13", op.key, text)
         if world.changed_ms + self._settle_ms > started_ms:
             return
         if op.response is not None:
@@ -92,7 +98,7 @@ class AvailabilityChecker(Checker):
             return
         if started_ms < world.thawed_ms + CLOCK_RECOVERY_MS:
             return  # the thawed node's frames look old for a while, and are dropped as expired
-        if not world.network.is_clear() or any(what.startswith("forced") for what in world.marks):
+        if not world.is_clear or any(what.startswith("forced") for what in world.marks):
             return
         is_spanning = op.kind is not m.Range and op.params.sites
         hosts = (

@@ -39,7 +39,7 @@ class HandoffChecker(Checker):
 
     def _is_settled(self) -> bool:
         world = self.world
-        if not world.network.is_clear():
+        if not world.is_clear:
             self._slowed_ms = world.now_ms
         return (
             world.now_ms > max(world.changed_ms, self._slowed_ms) + self._settle_ms

@@ -65,6 +65,8 @@ Violations are reported under these ids, each checked in whole or in part:
                 increment counts once, or at most once if it was cancelled (`edits`)
   I25  whole    a client with `site=` sends its requests only to nodes of that site (`caller`)
   I26  whole    a reported replication lag is never too low, and is small at rest (`lag`)
+  I27  end      one bad node fails no request, and at most triples the p99 (`performance`)
+  I28  whole    a backlog drains at 70% of the link, and is sent 1.3 times at most (`performance`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

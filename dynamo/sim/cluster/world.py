@@ -28,6 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Message
+from dynamo.core.coordinator.admission import Admission
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import AckChecker
@@ -123,6 +124,7 @@ class World:
         self._split = split
         self._notice_lost = notice_lost
         self._work_ms = work_ms
+        self._step_ms = 0  # the duration of the step whose messages are being sent
         self._check_rows_every = check_rows_every * CHECK_EVERY
         self._event_queue = EventQueue()
         self._runnable: list[Host] = []  # hosts that run at the end of this millisecond
@@ -175,6 +177,12 @@ class World:
         """The maximum normal delay of a frame, including the wait for its host's turn."""
         weather = self.network.weather
         return weather.delay_ms + weather.jitter_ms + self._work_ms
+
+    @property
+    def is_clear(self) -> bool:
+        """Whether no frame is lost, corrupted or late, and no host is slow."""
+        capacities = [host.capacity for host in self.hosts.values() if host.capacity]
+        return self.network.is_clear() and not any(x.message_us or x.sync_ms for x in capacities)
 
     @property
     def digest(self) -> str:
@@ -232,15 +240,16 @@ class World:
             return
         body: Any = messages
         sender = self.clones.names.get(source, source)
+        now_ms, sent_ms = self.now_ms + self._step_ms, sent_ms + self._step_ms
         if self._encode_frames:
             body = frames.encode_frame(TAG, sender, boot, sent_ms, messages)
         run_number = 0 if again or target not in self.hosts else self.hosts[target].lives
         frame = Frame(sender, boot, sent_ms, body, run_number)
         delay_ms = self.network.plain_delay_ms(source, target)
         if delay_ms >= 0:
-            self._event_queue.add(self.now_ms + delay_ms, self._delivery, (source, target, frame))
+            self._event_queue.add(now_ms + delay_ms, self._delivery, (source, target, frame))
             return
-        self.post(self.network.send(self.now_ms, source, target, frame, again))
+        self.post(self.network.send(now_ms, source, target, frame, again))
 
     def post(self, deliveries: list[Delivery]) -> None:
         """Schedule the network's deliveries."""
@@ -317,6 +326,8 @@ class World:
         host.doom = ""
         host.disk.crash()
         host.queue.clear()
+        if host.capacity is not None:
+            host.capacity.admission = Admission()
         host.due_ms = NEVER_MS
         host.called = False
         host.paused = False
@@ -398,8 +409,16 @@ class World:
         if node is None or host.paused:
             return
         now_ms = self.now_ms
-        clock_ms = host.clock(now_ms)
+        clock_ms, capacity = host.clock(now_ms), host.capacity
+        if capacity is not None and now_ms < capacity.free_ms:
+            self._wants_turn(host, capacity.free_ms)
+            return
         inbox = self._inbox(host, clock_ms) if host.queue else []
+        if capacity is not None:
+            inbox, rejections = capacity.admit(inbox, clock_ms)
+            for client, failed in rejections:
+                target = self._client_scheduler.names[client]
+                self._transmit(host.name, node.boot, clock_ms, target, [failed], True)
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         outbox: list[tuple[Any, Message]] = []
@@ -420,6 +439,18 @@ class World:
             self._crash(host)
             return
         disk.stepping = False
+        self._finish_step(host, node, inbox, outbox, clock_ms)
+
+    def _finish_step(
+        self,
+        host: Host,
+        node: Node,
+        inbox: list[tuple[Any, Message, int]],
+        outbox: list[tuple[Any, Message]],
+        clock_ms: int,
+    ) -> None:
+        """Check a committed step, send its messages and schedule the next one."""
+        now_ms, disk, capacity = self.now_ms, host.disk, host.capacity
         if node.cluster.hash != host.seen_hash:
             self._learn(host, node)
         assert not disk.dirty, "N1: a step leaves nothing uncommitted"
@@ -430,11 +461,14 @@ class World:
             self._check_node(host, node)
         if (inbox or outbox) and (self.tracing or self.logging):
             self.record("step", host.name, len(inbox), outbox)
+        if capacity is not None:
+            self._step_ms = capacity.finish_step(node, disk.wrote, now_ms)
         if outbox or host.doom:
             self._send(host, node, outbox, clock_ms)
+        self._step_ms = 0
         if host.node is node:
             due_ms = host.when(node.next_due_ms())
-            if due_ms <= now_ms:
+            if due_ms <= now_ms or (capacity is not None and capacity.admission):
                 due_ms = now_ms + 1
             if due_ms < host.timer_ms:
                 self._wants_turn(host, due_ms)
@@ -629,6 +663,8 @@ class World:
         for name, host in self.hosts.items():
             host.doom = ""
             host.disk.calm()
+            if host.capacity is not None:
+                host.limit(0, 0)
             self.resume(name)
             self.start(name)
         self.clones.start_over()

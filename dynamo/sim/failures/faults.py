@@ -13,6 +13,9 @@ down. Each fault reverts itself unless `heal` does so first.
     blackout   all processes crash at once
     pause      the process is paused; its queue fills and its clock keeps running
     freeze     a pause that also stops the monotonic clock, as on a suspended machine
+    stall      the process is paused for a third of every `amount_ms`
+    slow-cpu   each message takes `amount_ms`, and the node rejects requests beyond its capacity
+    slow-disk  each step that writes takes `amount_ms`
 
   links
     split      a network partition into two groups of hosts and clients, of any size
@@ -30,6 +33,8 @@ down. Each fault reverts itself unless `heal` does so first.
     site       the host's site, with its clients, is cut off from the other sites
     rack       one or two hosts and all clients against the rest, for seconds; once per run
     slow       extra latency on every frame to or from a host
+    lossy      `amount_ms` percent of the frames to or from a host are lost
+    thin       the host's site, or else the host, has a bandwidth of `amount_ms` kbit/s
 
   disks
     wipe       the disk is lost, and the host returns empty under the same name
@@ -80,8 +85,17 @@ DISKS = (
 )
 CLOCKS = ("skew", "strobe")
 KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
+# Faults after which a node still works, but slowly. Each has the choices for its amount.
+PARTIAL = {
+    "slow-disk": (10, 50, 300),
+    "slow-cpu": (1, 3, 10),
+    "lossy": (5, 20, 50),
+    "stall": (600, 1_500, 3_000),
+    "thin": (2_000, 10_000, 40_000),
+}
+PARTIAL_MS = 2_500  # long enough for the peers to find an outlier
 # Injected only on request: the first is beyond the guarantees, and swarm seeds have the others.
-ON_REQUEST = ("restore", "clone", "site", "rack")
+ON_REQUEST = ("restore", "clone", "site", "rack", *PARTIAL)
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
@@ -135,6 +149,8 @@ def schedule(
             groups = (tuple(rng.sample(hosts, rng.randrange(len(hosts) + 1))),)
         if kind in ("pause", "freeze") and rng.random() < 0.3:
             for_ms += longest_ms  # longer than the suspicion timeout
+        elif kind in PARTIAL:
+            for_ms += PARTIAL_MS
         elif kind == "oneway":
             for_ms = until_ms - at_ms
         amount_ms = _amount_ms(rng, kind, for_ms)
@@ -145,6 +161,8 @@ def schedule(
 def _amount_ms(rng: random.Random, kind: str, for_ms: int) -> int:
     if kind == "slow":
         return rng.choice((5, 20, 100, 400))
+    if kind in PARTIAL:
+        return rng.choice(PARTIAL[kind])
     if kind == "skew":
         return rng.choice((-1, 1)) * rng.choice((50, 5_000, HOUR_MS, YEAR_MS))
     if kind == "strobe":

@@ -24,6 +24,7 @@ from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.flow_control import HINTS
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.fanout import Fanout
@@ -244,8 +245,9 @@ def _delivery_unacknowledged(real: Real, roll: Roll) -> Real:
 
     def on_replicate_ok(self: HintDelivery, sender: str, message: m.ReplicateOk) -> None:
         if message.req in self._in_flight and roll():
-            del self._in_flight[message.req]
-            self._hints.has_work = self._replica.turn.awake = True
+            self._requeue(self._in_flight[message.req])
+            self._sender.cancel(sender, HINTS, message.req)
+            self._end(message.req)
         else:
             real(self, sender, message)
 

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable
 from dynamo.core.base.spaces import EXPIRY, HINTS, IDS, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
-from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, Fault, links_of
+from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, PARTIAL, Fault, links_of
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING, Disk, Snapshot
 from dynamo.sim.hardware.network import across
@@ -43,6 +43,8 @@ class Nemesis:
         self._handlers: dict[str, Callable[[Fault], bool]] = {
             **dict.fromkeys(CUTS, self._cut),
             **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
+            **dict.fromkeys(PARTIAL, self._impair),
+            "stall": self._stall,
             "flap": self._flap,
             "swizzle": self._swizzle,
             "site": self._cut_off_site,
@@ -91,10 +93,10 @@ class Nemesis:
         self._world.mark(f"fault {fault.kind}")
         self._world.record("fault", *fault[1:])
 
-    def _later(self, ms: int, call: Callable[..., None], *args: object) -> None:
+    def _later(self, ms: int, call: Callable[..., object], *args: object) -> None:
         self._world.at(self._world.now_ms + ms, self._unless_stopped, call, *args)
 
-    def _unless_stopped(self, call: Callable[..., None], *args: object) -> None:
+    def _unless_stopped(self, call: Callable[..., object], *args: object) -> None:
         if not self._stopped:
             call(*args)
 
@@ -162,6 +164,28 @@ class Nemesis:
     def _slow_down(self, name: str, extra_ms: int) -> None:
         self._world.network.slow(name, extra_ms)
         self._world.note_change()
+
+    def _impair(self, fault: Fault) -> bool:
+        self._set_impairment(fault, fault.amount_ms)
+        self._later(fault.for_ms, self._set_impairment, fault, 0)
+        return True
+
+    def _set_impairment(self, fault: Fault, amount: int) -> None:
+        network, host = self._world.network, self._world.hosts[fault.host]
+        self._world.note_change()
+        if fault.kind == "slow-cpu":
+            host.limit(message_us=1_000 * amount)
+        elif fault.kind == "slow-disk":
+            host.limit(sync_ms=amount)
+        elif fault.kind == "lossy":
+            network.lose(host.name, amount / 100)
+        else:
+            network.limit(network.site_of(host.name) or host.name, amount * 1_000 // 8)
+
+    def _stall(self, fault: Fault) -> bool:
+        for at_ms in range(0, fault.for_ms, fault.amount_ms):
+            self._later(at_ms, self._pause, fault._replace(for_ms=fault.amount_ms // 3))
+        return True
 
     # --- processes --------------------------------------------------------------------------------
 

@@ -31,6 +31,7 @@ from dynamo.core.base import frames
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
+from dynamo.sim.hardware.capacity import Capacity
 from dynamo.sim.hardware.network import Frame
 from dynamo.storage.contract import StoreFailed
 from dynamo.storage.memory import CorruptRange, MemoryStore
@@ -264,6 +265,7 @@ class Host:
         "boot",
         "boots",
         "called",
+        "capacity",
         "clock_ms",
         "disk",
         "doom",
@@ -293,6 +295,7 @@ class Host:
         self.wall_ms = wall_ms
         # How fast its monotonic clock runs, in parts per million above true.
         self.drift_ppm = drift_ppm
+        self.capacity: Capacity | None = None  # None: its steps take no time
         self.lives = 0
         self.boot = 0
         self.queue: list[tuple[str, Frame]] = []
@@ -335,6 +338,12 @@ class Host:
             while self.clock(at_ms) < clock_ms:
                 at_ms += 1
         return at_ms
+
+    def limit(self, message_us: int | None = None, sync_ms: int | None = None) -> None:
+        """Set how long a message and a write take. None leaves a value as it is."""
+        self.capacity = capacity = self.capacity or Capacity()
+        capacity.message_us = capacity.message_us if message_us is None else message_us
+        capacity.sync_ms = capacity.sync_ms if sync_ms is None else sync_ms
 
     def thaw(self, now_ms: int) -> None:
         """Resume the clocks. The monotonic clock continues from where it stopped."""

@@ -14,6 +14,9 @@ Links are directed. A failed link either drops frames, like a lost host, or hold
 heals, like a full socket buffer. Held frames arrive together and possibly minutes late, so a node
 that acts on them would spread stale state.
 
+A node or a site may have a limited bandwidth. The frames that enter it then wait in one queue and
+those that leave it in another, each of up to `QUEUE_BYTES_MAX`.
+
 A client request is addressed to one process and is never delivered after that process restarts,
 because its connections close. (A new process cannot tell how old an increment is. If its id had
 been forgotten, it would count twice: I7.)
@@ -27,6 +30,8 @@ import random
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+import msgspec
 
 
 class Frame(NamedTuple):
@@ -60,7 +65,9 @@ class NetworkConditions:
 TAIL = 1.3  # the Pareto exponent of a heavy tail: the mean exists, the variance does not
 TAIL_MS_MAX = 5_000
 
-COUNTED = ("sent", "lost", "cut", "held", "doubled", "replayed", "corrupted")
+COUNTED = ("sent", "lost", "cut", "held", "doubled", "replayed", "corrupted", "bytes")
+FRAME_HEAD_BYTES = 50
+QUEUE_BYTES_MAX = 64 << 20
 
 
 class Network:
@@ -75,6 +82,9 @@ class Network:
         self._holding: dict[tuple[str, str], int] = {}
         self._held: dict[tuple[str, str], list[Frame]] = {}
         self._slow_ms: dict[str, int] = {}  # endpoint -> added to every frame from or to it
+        self.losses: dict[str, float] = {}  # endpoint -> the share of its frames that are lost
+        self.bandwidths: dict[str, int] = {}  # node or site -> bytes per second, each way
+        self._free_ms: dict[tuple[str, bool], float] = {}  # when each of their queues is empty
         self._kept: list[tuple[str, str, Frame]] = []
         self.sites: dict[str, str] = {}  # endpoint -> site; one that is not listed is near all
         self.site_delay_ms = 0  # added to every frame between two sites
@@ -107,6 +117,12 @@ class Network:
         if weather.loss and draw() < weather.loss:
             counts["lost"] += 1
             return deliveries
+        if self.losses and draw() < self.losses.get(source, 0) + self.losses.get(target, 0):
+            counts["lost"] += 1
+            return deliveries
+        if self.bandwidths and (now_ms := self._transmitted_ms(now_ms, source, target, frame)) < 0:
+            counts["lost"] += 1
+            return deliveries
         if weather.corrupt:
             frame = Frame(*frame)  # callers may pass a plain tuple
             if type(frame.body) is bytes and draw() < weather.corrupt:
@@ -117,12 +133,30 @@ class Network:
             deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
         return deliveries
 
+    def _transmitted_ms(self, now_ms: int, source: str, target: str, frame: Frame) -> int:
+        """Queue a frame on the limited links that it crosses. Return when it leaves, or -1."""
+        for place, bytes_per_s in self.bandwidths.items():
+            is_leaving = place in (source, self.sites.get(source))
+            if is_leaving == (place in (target, self.sites.get(target))):
+                continue
+            body = frame.body if type(frame.body) is bytes else msgspec.msgpack.encode(frame.body)
+            start_ms = max(now_ms, self._free_ms.get((place, is_leaving), 0))
+            if (start_ms - now_ms) * bytes_per_s > 1_000 * QUEUE_BYTES_MAX:
+                return -1
+            size = len(body) + FRAME_HEAD_BYTES
+            self.counts["bytes"] += size
+            self._free_ms[place, is_leaving] = start_ms + size * 1_000 / bytes_per_s
+            now_ms = int(self._free_ms[place, is_leaving])
+        return now_ms
+
     def plain_delay_ms(self, source: str, target: str) -> int:
         """Send a frame that will arrive once and intact, and return its delay.
 
         Returns -1 if a fault may affect it, in which case the caller must use `send`.
         """
         if self._dropping or self._holding or not self._every_frame_once:
+            return -1
+        if self.losses or self.bandwidths:
             return -1
         self.counts["sent"] += 1
         if (
@@ -230,7 +264,8 @@ class Network:
         """Whether no frame is lost, corrupted or much later than others."""
         weather = self.weather
         rates = weather.loss + weather.straggle + weather.corrupt
-        return not rates and weather.shape != "tail" and not self._slow_ms
+        is_impaired = self._slow_ms or self.losses or self.bandwidths
+        return not rates and weather.shape != "tail" and not is_impaired
 
     def slow(self, name: str, extra_ms: int) -> None:
         """Delay every frame from and to `name` by this much; 0 ends it."""
@@ -239,12 +274,23 @@ class Network:
         else:
             self._slow_ms.pop(name, None)
 
+    def lose(self, name: str, share: float) -> None:
+        """Lose this share of the frames from and to `name`; 0 ends it."""
+        self.losses = {x: value for x, value in (self.losses | {name: share}).items() if value}
+
+    def limit(self, place: str, bytes_per_s: int) -> None:
+        """Limit the bandwidth into and out of a node or a site; 0 ends it."""
+        self.bandwidths = {x: n for x, n in (self.bandwidths | {place: bytes_per_s}).items() if n}
+
     def heal(self, now_ms: int) -> list[Delivery]:
         """End all network faults, and deliver the held frames."""
         self.weather = NetworkConditions()
         self._dropping.clear()
         self._holding.clear()
         self._slow_ms.clear()
+        self.losses.clear()
+        self.bandwidths.clear()
+        self._free_ms.clear()
         self._kept.clear()
         held, self._held = self._held, {}
         return [

@@ -32,7 +32,7 @@ from dynamo.client.options import Options, Seconds, as_seconds, resolve, take_co
 from dynamo.client.protocol.op import Op
 from dynamo.core.admin import lag_reports
 from dynamo.sim.harness import failure_report, seeding
-from dynamo.sim.harness.membership import ChangeableCluster
+from dynamo.sim.harness.impairments import ImpairableCluster
 from dynamo.sim.harness.scheduler import TurnScheduler
 from dynamo.sim.runs.application_ring import LoggingCaller
 
@@ -44,7 +44,7 @@ if TYPE_CHECKING:
 STORY_LINES = 60
 
 
-class Ring(ChangeableCluster, Clock):
+class Ring(ImpairableCluster, Clock):
     """A ring of real nodes in virtual time. Its `seed` determines latencies and `faults`.
 
     It has the members of `LocalRing`, such as the list `nodes`, except `url`, `url_of` and `path`.
@@ -66,7 +66,7 @@ class Ring(ChangeableCluster, Clock):
         the round-trip time between sites. `faults` is "none", "mild", "storm" or a list of fault
         kinds. `node_options` are node settings.
         """
-        ChangeableCluster.__init__(
+        ImpairableCluster.__init__(
             self, nodes, sites=sites, rtt=as_seconds(rtt), seed=seed, faults=faults, **node_options
         )
         Clock.__init__(self)

@@ -37,7 +37,7 @@ from dynamo.core.node import Node
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.cluster.world import World
-from dynamo.sim.failures.faults import KINDS, schedule
+from dynamo.sim.failures.faults import KINDS, PARTIAL, schedule
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.machine import NEVER_MS, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
@@ -60,6 +60,7 @@ SETTINGS = {
     "background_timeout_ms": 2_000,
 }
 _NAMES = [item.name for item in fields(Config)]
+_KINDS = (*KINDS, *PARTIAL)
 
 
 class FaultPlan(NamedTuple):
@@ -113,14 +114,14 @@ def plan(faults: str | Sequence[str]) -> FaultPlan:
             return PLANS[faults]
         raise ConfigurationError(
             f"faults must be one of {', '.join(PLANS)}, or a list of kinds, not {faults!r}. "
-            f"Kinds are: {', '.join(KINDS)}"
+            f"Kinds are: {', '.join(_KINDS)}"
         )
     kinds = tuple(faults)
     for kind in kinds:
-        if kind not in (*KINDS, "site"):
-            close = get_close_matches(str(kind), KINDS, 1)
+        if kind not in (*_KINDS, "site"):
+            close = get_close_matches(str(kind), _KINDS, 1)
             guess = f"; did you mean {close[0]!r}?" if close else "."
-            raise ConfigurationError(f"no fault {kind!r}{guess} Kinds are: {', '.join(KINDS)}")
+            raise ConfigurationError(f"no fault {kind!r}{guess} Kinds are: {', '.join(_KINDS)}")
     return FaultPlan(kinds, 120, 1_000, CALM)
 
 

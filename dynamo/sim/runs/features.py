@@ -156,6 +156,8 @@ OPERATIONS = {
 FAULTS = {
     "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
+    "slow nodes": _faults("slow-disk", "slow-cpu", "lossy", "stall", chance=0.3),
+    "thin links": _faults("thin", chance=0.25),
     "network partitions": _faults(*CUTS, chance=0.5),
     "site partitions": _faults("site", chance=0.6, needs="sites"),
     "isolated clients": _feature(env.faults("rack"), steps.spare_node, seen="fault rack"),

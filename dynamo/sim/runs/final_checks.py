@@ -12,10 +12,10 @@ import random
 from collections.abc import Callable
 from functools import cache, partial
 
-from dynamo.core.antientropy.merkle_diff import LATE_MAX, WALK_TIMEOUT_MS
 from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.flow_control import TIMEOUT_MS_MAX
 from dynamo.core.cluster.items import LEFT, REMOVED
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
@@ -36,7 +36,7 @@ READ_MS = 2_000
 INSPECT_MS = 20
 INSPECTIONS_MAX = 100  # deleted rows may be purged a few at a time
 # Longer than the longest timeout for a lost message, that of a slow peer's page.
-DRAIN_MS = 2_000 + (WALK_TIMEOUT_MS << LATE_MAX)
+DRAIN_MS = 2_000 + TIMEOUT_MS_MAX
 
 CLOCKS_OFF_MS = 200  # peer clock readings are stale by the response latency
 

@@ -10,7 +10,7 @@
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
     swarm       any combination of features (see `swarm`); the default for campaigns
 
-A profile is a function from a seed to a `Draw`. `presets` has more, which use the swarm generator.
+A profile is a function from a seed to a `Draw`. `presets` and `partial` have more.
 Those here have their own, because injected bugs need their exact timing (see `bugs.triggers`).
 """
 
@@ -29,7 +29,7 @@ from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, LOSSES
 from dynamo.sim.hardware.network import NetworkConditions
-from dynamo.sim.runs import presets, ring_changes
+from dynamo.sim.runs import partial, presets, ring_changes
 from dynamo.sim.runs.environment import broken, extreme, network
 from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.swarm import choose, generate
@@ -269,6 +269,8 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "replicas": presets.replicas,
     "scatter": presets.scatter,
     "sites": presets.sites,
+    "bad-node": partial.bad_node,
+    "thin-link": partial.thin_link,
     "swarm": swarm,
 }
 

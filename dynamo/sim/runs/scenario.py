@@ -58,6 +58,8 @@ class Draw:
     site_delay_ms: int = 0  # one way
     buries: bool = False  # all tombstones must be purged at rest, which needs short deadlines
     checks_handoff: bool = False  # a healthy ring under load must have no hints
+    checks_latency: bool = False  # the first of `faults` must not be noticed by clients
+    checks_drain: bool = False  # hints must drain at the speed of the limited link
     features: tuple[str, ...] = ()  # the features that were drawn; only for reports
 
     @property

@@ -26,6 +26,7 @@ from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.checkers.lww import install
 from dynamo.sim.checkers.oracle import Oracle, StopRun, Violation
+from dynamo.sim.checkers.performance import DrainChecker, LatencyChecker
 from dynamo.sim.clients.actions import BUCKETS, choose
 from dynamo.sim.clients.watchers import WatchClients
 from dynamo.sim.clients.workload import LoadPacer, SimClient
@@ -161,6 +162,8 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
     world.judges = [*world.judges, EvidenceRecorder(world)]
     if scenario.checks_handoff:
         world.judges = [*world.judges, HandoffChecker(world)]
+    if scenario.checks_drain:
+        world.judges = [*world.judges, DrainChecker(world)]
     if scenario.sites:
         world.judges = [*world.judges, LagChecker(world)]
     return world
@@ -208,6 +211,8 @@ def _load(
             client.begin(began_ms + rng.randrange(50), choose)
     watches = WatchClients(world, scenario.watchers, scenario.load_ms, scenario.faultless)
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
+    if scenario.checks_latency and faults:
+        world.judges = [*world.judges, LatencyChecker(world, faults[0].at_ms, faults[0].for_ms)]
     nemesis = Nemesis(world, scenario.singly, faults, w=0)
     changes = StepRunner(world, nemesis.limits, scenario.steps)
     if scenario.broken and not scenario.steps:

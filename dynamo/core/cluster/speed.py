@@ -1,0 +1,56 @@
+"""A node's own speed, which it reports to its peers in probe responses (see `outliers`).
+
+A round trip alone cannot show a slow disk, because a probe writes nothing. Nor can it tell a busy
+node from a slow one. Quartiles of the last `SAMPLES` steps keep single pauses out of the figures.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import NamedTuple
+
+SAMPLES = 16
+SAMPLES_MIN = 4
+STEP_COST = 2  # the fixed cost of a step, in messages
+SYNC_KEPT_MS = 5_000  # after this long without a write, the disk's speed is unknown
+
+
+class Speed(NamedTuple):
+    """Typical durations in microseconds, or 0 where they are unknown."""
+
+    step_us: int = 0  # of a step with its commit, which a probe may have to wait for
+    message_us: int = 0  # of handling one message
+    sync_us: int = 0  # of committing a step that wrote rows
+
+
+class StepTimes:
+    """The durations of the latest steps. The caller of `Node.step` measures them."""
+
+    def __init__(self) -> None:
+        self._steps: deque[int] = deque(maxlen=SAMPLES)
+        self._messages: deque[int] = deque(maxlen=SAMPLES)
+        self._syncs: deque[int] = deque(maxlen=SAMPLES)
+        self._synced_ms = 0
+        # Set during a step.
+        self.messages = 0  # 0 if it also did background work
+        self.wrote = False
+
+    def record(self, work_us: int, commit_us: int, now_ms: int) -> None:
+        """Record the step that has just been committed."""
+        self._steps.append(work_us + commit_us)
+        if self.messages:
+            self._messages.append(work_us // (self.messages + STEP_COST))
+        if self.wrote:
+            self._syncs.append(commit_us)
+            self._synced_ms = now_ms
+
+    def speed(self, now_ms: int) -> Speed:
+        if now_ms - self._synced_ms > SYNC_KEPT_MS:
+            self._syncs.clear()
+        return Speed(
+            _quartile(self._steps, 3), _quartile(self._messages, 1), _quartile(self._syncs, 2)
+        )
+
+
+def _quartile(samples: deque[int], number: int) -> int:
+    return sorted(samples)[len(samples) * number // 4] if len(samples) >= SAMPLES_MIN else 0

@@ -1,0 +1,102 @@
+"""Checks latency with one bad node (I27), and that a backlog drains at the link's speed (I28).
+
+Both need a steady load and a single known fault, so each has its own profile (see `partial`).
+"""
+
+from __future__ import annotations
+
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.cluster.failure_detector import DOWN
+from dynamo.core.node import Node
+from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint
+from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
+from dynamo.sim.hardware.machine import Host
+
+DETECTION_MS = 5_000
+SLOWER_MAX = 3
+LINK_SHARE_MIN, SENT_MAX = 0.7, 1.3
+START_MS = 2_000  # for peers to notice the link, and for their windows to grow
+MESSAGE_BYTES = 100  # added to each hint
+
+
+def _p99(times: list[int]) -> int:
+    return sorted(times)[len(times) * 99 // 100]
+
+
+class LatencyChecker(Checker):
+    """Compares the requests before a fault with those from `DETECTION_MS` after it began."""
+
+    numbers = ("I27",)
+
+    def __init__(self, world: WorldView, fault_ms: int, for_ms: int) -> None:
+        super().__init__(world)
+        self._fault_ms, self._end_ms = fault_ms, fault_ms + for_ms
+        self._healthy: list[int] = []
+        self._faulty: list[int] = []
+
+    def answered(self, client: EngineEndpoint, op: Op) -> None:
+        if op.kind not in (m.Put, m.Get) or op.started_ms >= self._end_ms:
+            return
+        if op.ended_ms < self._fault_ms:
+            self._healthy.append(op.ended_ms - op.started_ms)
+        elif op.started_ms >= self._fault_ms + DETECTION_MS:
+            self._faulty.append(op.ended_ms - op.started_ms)
+            if op.error is not None:
+                self.oracle.accuse("I27", op.key, f"one bad node made a request fail: {op.error}")
+
+    def at_rest(self) -> None:
+        if self._healthy and self._faulty:
+            self.world.mark("latency checked with one bad node")
+            healthy_ms, faulty_ms = _p99(self._healthy), _p99(self._faulty)
+            if faulty_ms > SLOWER_MAX * healthy_ms:
+                text = f"one bad node raised the p99 from {healthy_ms} to {faulty_ms} ms"
+                self.oracle.accuse("I27", b"", text)
+
+
+class DrainChecker(Checker):
+    """Follows the hints that exist when a network partition between two sites heals."""
+
+    numbers = ("I28",)
+
+    def __init__(self, world: WorldView) -> None:
+        super().__init__(world)
+        self._was_cut = False
+        self._backlog = self._began_ms = self._carried = 0
+        self._up: set[tuple[str, str]] = set()
+
+    def stepped(self, host: Host, node: Node) -> None:
+        world, network = self.world, self.world.network
+        if not network.is_whole():
+            self._was_cut = True
+        elif self._was_cut:
+            self._was_cut = False
+            self._backlog = sum(map(_hinted_bytes, world.hosts.values()))
+            self._began_ms, self._carried = world.now_ms, network.counts["bytes"]
+        if not self._backlog or not network.bandwidths:
+            return
+        for name, state in node.detector.states().items():
+            if state is not DOWN:
+                self._up.add((host.name, name))
+            elif (host.name, name) in self._up:
+                self.oracle.accuse("I28", b"", f"a backlog made {host.name} mark {name} down")
+        took_ms, sent = world.now_ms - self._began_ms, network.counts["bytes"] - self._carried
+        usable = LINK_SHARE_MIN * min(network.bandwidths.values()) * (took_ms - START_MS) / 1_000
+        if sent > SENT_MAX * self._backlog or usable > self._backlog:
+            text = f"a backlog of {self._backlog} bytes remains after {took_ms} ms and {sent} bytes"
+            self._backlog = 0
+            self.oracle.accuse("I28", b"", text)
+        elif not any(x.node is not None and x.node.hints.pending for x in world.hosts.values()):
+            self._backlog = 0
+            world.mark("backlog drained over a thin link")
+
+
+def _hinted_bytes(host: Host) -> int:
+    total = 0
+    for storage_key, record in host.disk.scan(HINTS):
+        row = decode_hint(record[CHECKSUM_BYTES:])
+        size = len(row.obj or host.disk.peek(OBJECTS, storage_key) or b"")
+        total += len(row.hint_targets) * (size + MESSAGE_BYTES)
+    return total

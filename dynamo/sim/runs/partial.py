@@ -1,0 +1,79 @@
+"""Profiles with one partial failure, in which speed is checked too (see `checkers.performance`).
+
+bad-node   one node of three or five is slow, loses messages, stalls or has one-way links
+thin-link  a site returns over a link with little bandwidth, and receives a backlog of hints
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+from dynamo.core.base.config import Config
+from dynamo.sim.clients.client_profiles import ClientProfile
+from dynamo.sim.failures.faults import Fault
+from dynamo.sim.hardware.network import NetworkConditions
+from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.swarm import generate
+
+HEALTHY_MS, FAULT_MS = 2_000, 9_000
+# Each kind of fault, with the choices for its `Fault.amount_ms`.
+BAD_NODES = {
+    "slow": (20, 100, 400),
+    "slow-disk": (30, 300),
+    "slow-cpu": (5, 20),
+    "lossy": (20,),
+    "stall": (3_000,),
+    "deaf": (0,),
+    "mute": (0,),
+}
+
+
+def _with_server_timeouts(seed: int, profile: str, **settings: Any) -> Draw:
+    config = Config(partitions=16, timeout_ms_max=1_000, background_timeout_ms=4_000)
+    return replace(
+        generate(seed, (), profile),
+        config=replace(config, **settings),
+        weather=NetworkConditions(jitter_ms=3),
+        work_ms=0,
+    )
+
+
+def bad_node(seed: int) -> Draw:
+    """The seed selects the kind of fault in turn. It affects n1, which is a primary."""
+    rng = random.Random(f"{seed}/bad-node")
+    kind, nodes = list(BAD_NODES)[seed % len(BAD_NODES)], rng.choice((3, 5))
+    groups = ("n1",), tuple(f"n{number}" for number in range(2, nodes + 1))
+    weights = {"read": 3, "modify": 2, "cold": 2, "count": 1, "increment": 1, "session": 1}
+    client = ClientProfile(weights, keys=16, think_ms=40, timeout_ms=1_000)
+    return replace(
+        _with_server_timeouts(seed, "bad-node"),
+        nodes=nodes,
+        habits=(client,) * 3,
+        load_ms=HEALTHY_MS + FAULT_MS + 100,
+        faults=(
+            Fault(HEALTHY_MS, kind, "n1", FAULT_MS, groups, False, rng.choice(BAD_NODES[kind])),
+        ),
+        checks_latency=True,
+    )
+
+
+def thin_link(seed: int) -> Draw:
+    """Even seeds have a slow link, and odd ones a fast link with a long round trip."""
+    rng = random.Random(f"{seed}/thin-link")
+    is_slow, size = seed % 2 == 0, rng.choice((2, 3))
+    kbits, delay_ms = (4_000, rng.choice((1, 20))) if is_slow else (100_000, 100)
+    client = ClientProfile({"cold": 1}, think_ms=0, lanes=4, large=1.0, acts=60, site="eu")
+    return replace(
+        _with_server_timeouts(
+            seed, "thin-link", n=2, first_site="eu", probe_ms=500, suspicion_ms=1_500
+        ),
+        nodes=2 * size if is_slow else 4,
+        sites=("eu", "us") * (size if is_slow else 2),
+        site_delay_ms=delay_ms,
+        habits=(client,) if is_slow else (replace(client, acts=1_000, lanes=8, large=0.05),),
+        load_ms=16_000 if is_slow else 8_000,
+        faults=(Fault(0, "thin", "n1", 30_000, amount_ms=kbits), Fault(0, "site", "n1", 3_500)),
+        checks_drain=True,
+    )
