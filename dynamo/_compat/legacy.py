@@ -32,6 +32,7 @@ TEMPORARY = b"300"
 CONNECT_MS_MAX = 3_000
 UNREAD_BYTES_MAX = 64 << 10
 MODIFY_PUTS_MAX = 2
+LATE_MAX = 4
 TAIL_FLAGS, TAIL_TTL_MS, TAIL_PAYLOAD = 2, 3, 4
 GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
 DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))
@@ -180,3 +181,7 @@ def replicas_needed(config: Config, current: Sequence[str], is_force_removed: No
         move_quorum(config, current, is_force_removed),
         sources_needed(config, current, is_force_removed, ""),
     )
+
+
+def replicas_before(name: str, readers: tuple[str, ...]) -> tuple[str, ...]:
+    return readers[: readers.index(name)] if name in readers else readers

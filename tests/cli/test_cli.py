@@ -164,7 +164,7 @@ def test_help_describes_every_option_in_standard_terms(words: str, command: clic
 
 def test_help_names_every_simulator_profile() -> None:
     (option,) = (x for x in dict(every_command())["sim run"].params if x.name == "profile")
-    assert re.findall(r"(\w+)(?:,| or|\.)", option.help.split(" Without")[0]) == list(PROFILES)
+    assert re.findall(r"([\w-]+)(?:,| or|\.)", option.help.split(" Without")[0]) == list(PROFILES)
 
 
 def test_guesses_suggest_existing_commands_for_missing_ones() -> None:

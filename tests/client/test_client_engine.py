@@ -291,7 +291,25 @@ def test_full_retry_budget_lets_every_request_of_a_burst_retry() -> None:
     harness = EngineHarness()
     for _ in range(int(RETRIES[1] / 2)):
         harness.put(timeout_ms=900)
-    assert refuse_all(harness) == 3 * int(RETRIES[1] / 2)
+    assert 0 <= refuse_all(harness) - 3 * int(RETRIES[1] / 2) <= 0.1 * RETRIES[1] / 2 + 10
+
+
+def test_a_rejected_call_is_retried_until_its_deadline_is_near() -> None:
+    harness = EngineHarness()
+    op = harness.put(timeout_ms=900)
+    assert refuse_all(harness) > op.tries + 3
+    assert type(op.error) is errors.Overloaded
+    assert not op.maybe_applied
+    assert 700 <= op.ended_ms - op.started_ms <= 900
+
+
+def test_callers_that_all_wait_for_the_retry_budget_still_make_progress() -> None:
+    harness = EngineHarness()
+    op = harness.put(timeout_ms=900)
+    harness.session._retries._refilled_ms = harness.now
+    harness.session._retries.budget.owed = RETRIES[1]
+    assert 1 < refuse_all(harness) <= 1 + 10
+    assert op.ended_ms - op.started_ms >= 700
 
 
 def test_overloaded_batch_request_is_retried_until_accepted() -> None:
@@ -595,7 +613,7 @@ def test_permanent_error_is_not_retried(code: int, kind: type) -> None:
     assert not op.error.maybe_applied
 
 
-@pytest.mark.parametrize(("code", "kind"), DONE_NOTHING)
+@pytest.mark.parametrize(("code", "kind"), [x for x in DONE_NOTHING if x[0] != m.OVERLOADED])
 def test_temporary_error_is_retried_on_other_replicas_and_then_raised(
     code: int, kind: type
 ) -> None:

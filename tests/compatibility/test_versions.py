@@ -50,10 +50,11 @@ MESSAGES = {
 }  # fmt: skip
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {
-    "PUT": [0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
+    "PUT": [0, 0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
     "PUT_OK": [b"", 0, 0, 0], "GET_OK": [0, b"", 0, 0, 0], "CONFLICT": [0, 0],
     "ASK_ID": [0], "ID_IS": [0, 1],
-    "PONG": [0], "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
+    "KEYS": [0], "PARENTS": [False], "LEAVES": [0],
+    "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.
 ITEMS = {
@@ -82,7 +83,7 @@ def name_of(kind: type[m.Message]) -> str:
 def fields(kind: type[m.Message]) -> str:
     """Return the wire types of a message's fields, starting with its kind number."""
     types = [get_origin(x.type) or x.type for x in msgspec.structs.fields(kind)]
-    return "n" + "".join(LETTERS[x.__name__] for x in types)
+    return "n" + "".join(LETTERS.get(x.__name__, "?") for x in types)
 
 
 def test_messages_keep_their_numbers_and_gain_fields_only_at_the_end():

@@ -527,7 +527,8 @@ def test_expired_message_is_not_executed():
     late = m.Replicate(7, 500, hand.full(), 1, 0, "", 0, 0, b"", [], b"")
     assert node.step(hand.now + 1, [(a, late, hand.now - 600)]) == []
     put = m.Put(1, 500, hand.full(), 1, 0, m.AUTO, b"", value_id("x"), 0, 0, 0, 1, 0, b"x")
-    assert node.step(hand.now + 2, [(b"c", put, hand.now - 600)]) == []
+    sent = node.step(hand.now + 2, [(b"c", put, hand.now - 600)])
+    assert {type(message) for _, message in sent} == {m.Ping}, "it only reports its stall"
     assert node.stats["expired"] == 2
     assert len(hand.sent) == before
 

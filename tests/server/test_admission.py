@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.server import admission
 from dynamo.core.coordinator.admission import Admission
+from dynamo.server import admission
 
 COST_US = 50.0  # the cost per message that a new `Admission` assumes
 ROOM = int(admission.TURN_MS_MAX * 1_000 / COST_US)

@@ -8,6 +8,7 @@ from typing import Any
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.cluster.speed import StepTimes
 from dynamo.server.config import Settings, load
 from tests.support.cluster_state import cluster_state
 
@@ -28,6 +29,7 @@ class StubNode:
         self.gone: list[str] = []
         self.mute_ms = -1  # when the peer stopped responding to probes
         self.now_ms = 0
+        self.step_times = StepTimes()
         self.cluster = cluster_state(settings.config, settings.me, settings.members)
         self.events, self.stats = self.cluster.events, self.cluster.stats
         self.detector: Any = SimpleNamespace(

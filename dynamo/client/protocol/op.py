@@ -85,6 +85,7 @@ class Op:
         "error",
         "failure",
         "full_response",
+        "has_token",
         "key",
         "kind",
         "may_degrade",
@@ -163,6 +164,7 @@ class Op:
         self.sent = 0  # the number of attempts sent
         self.uncertain = False  # an attempt may have been applied, and will get no response
         self.needs_budget = False  # its next attempt follows a rejection for overload
+        self.has_token = False  # such an attempt has been sent
         self.done = False
         self.response: Any = None  # a type in `RESPONSES`, or None
         self.error: DynamoError | None = None
@@ -187,7 +189,7 @@ class Op:
     def begin_again(self) -> None:
         """Reset the routing state for a new engine, keeping the put id and attempt count."""
         self.uncertain = self.kind is m.Put and (self.uncertain or self.sent > 0)
-        self.done = False
+        self.done = self.needs_budget = False
         self.partition = -1
         self.failure = self.blocked_on = None
         self.parts = []

@@ -90,6 +90,8 @@ class ResponseHandler:
                         self._router.route(now_ms, op, direct=False)
                 else:
                     op.coordinator = node.name
+                    if op.has_token:
+                        self._retries.on_success(op)
                     self._operations.end(now_ms, op, response=message)
                     if op.kind is m.Ring and self._is_newer(op):
                         self._updates.learn(now_ms, node, message, tag)  # a scan needs its nodes

@@ -1,14 +1,16 @@
 """Decides whether and when an operation is tried again after a rejection or an attempt's timeout.
 
 A request that was rejected for overload is retried until its deadline is near. To avoid adding to
-the overload, it first waits for the retry budget, which allows one retry per ten requests. A retry
-after a timeout is skipped if the budget is empty and the node is serving other requests. Batches
-shrink their window instead (see `batch`).
+the overload, it first waits for the retry budget, which allows one failed retry per ten requests.
+The oldest calls go first. A retry after a timeout is skipped if the budget is empty and the node is
+serving other requests. Batches shrink their window instead (see `batch`).
 """
 
 from __future__ import annotations
 
 import random
+from heapq import heappop, heappush
+from itertools import count
 
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.budget import RETRIES, RETRIES_PER_S, Budget
@@ -51,6 +53,9 @@ class Retries:
         self._rng = rng
         self.budget = Budget(*RETRIES)
         self._refilled_ms = 0
+        self._queue: list[tuple[int, int, Op]] = []  # a heap of those that wait for the budget
+        self._queued: set[Op] = set()
+        self._numbers = count()
 
     def on_failed(self, now_ms: int, op: Op, node: NodeState, failed: m.Failed) -> None:
         """Retry or fail an operation whose attempt a node has rejected."""
@@ -151,16 +156,31 @@ class Retries:
 
     def resume(self, now_ms: int, op: Op) -> None:
         """Send an operation whose backoff has ended, unless it must wait for the retry budget."""
-        if op.needs_budget:
-            self.budget.refill((now_ms - self._refilled_ms) * RETRIES_PER_S / 1_000)
-            self._refilled_ms = now_ms
-            if self._skips_retry():
-                self._wait_for_capacity(now_ms, op, BACKOFF_MS_MAX // 2)
-                return
-            op.needs_budget = False
-            if len(op.asked) >= op.tries:  # from now on, each attempt may take all the time left
-                op.asked, op.tries = [], 1
+        if not op.needs_budget:
+            self._router.route(now_ms, op)
+            return
+        if op not in self._queued:
+            self._queued.add(op)
+            heappush(self._queue, (op.started_ms, next(self._numbers), op))
+        self.budget.refill((now_ms - self._refilled_ms) * RETRIES_PER_S / 1_000)
+        self._refilled_ms = now_ms
+        while self._queue and (self._queue[0][2].done or not self._skips_retry()):
+            _, _, oldest = heappop(self._queue)
+            self._queued.remove(oldest)
+            if not oldest.done:
+                self._retry(now_ms, oldest)
+        if op in self._queued:
+            self._wait_for_capacity(now_ms, op, BACKOFF_MS_MAX // 2)
+
+    def _retry(self, now_ms: int, op: Op) -> None:
+        op.needs_budget, op.has_token = False, True
+        if len(op.asked) >= op.tries:  # from now on, each attempt may take all the time left
+            op.asked, op.tries = [], 1
         self._router.route(now_ms, op)
+
+    def on_success(self, op: Op) -> None:
+        """Return the token of a retry that was served, because it did not add to an overload."""
+        self.budget.refill(op.has_token)
 
     def _skips_retry(self) -> bool:
         """Whether to skip a retry because the retry budget is exhausted."""

@@ -48,6 +48,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.links import Links
 from dynamo.core.cluster.ringtime import RingTime
+from dynamo.core.cluster.speed import Speed
 
 UP, SUSPECT, DOWN = "up", "suspect", "down"
 
@@ -123,6 +124,7 @@ class FailureDetector:
         self.opinion: dict[str, tuple[str, int]] = {}
         self.outliers: dict[str, None] = {}
         self.slow: set[str] = set()
+        self.speed = Speed()  # this node's own
         # Set on a departed node. Peers ignore its probes but still gossip, so their states flap.
         self.muted = False
         self.peers_not_up = 0  # number of peers that are not UP; 0 allows a fast path
@@ -273,6 +275,9 @@ class FailureDetector:
             self._suspect(name, peer)
             peer.probe_due_ms = self._ran_ms  # silence is measured from a probe
             self._set_timer(name, peer, self._ran_ms)
+
+    def on_ping(self, sender: str, message: m.Ping, sent_at_ms: int) -> None:
+        self._outbox.append((sender, m.Pong(message.seq, self.wall_ms, self.opinion, self.speed)))
 
     def responded(self, name: str) -> None:
         """Record a response to any probe, which proves that this node's messages reach a peer."""

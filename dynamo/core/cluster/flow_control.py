@@ -64,6 +64,7 @@ class Window:
         self.counts: dict[str, int] = {}  # of the requests, by kind
         self.timed_out: dict[tuple[str, int], int] = {}  # the latest -> when each was sent
         self.round_trip_ms = 0.0  # a moving average
+        self.latest_ms = 0  # the time of the latest request that ended, even by its timeout
         self.page_bytes = PAGE_BYTES_MIN // 4  # a moving average of the pages received
         self.next_ms = 0.0  # when the next request may be sent
         self.used_ms = self.responded_ms = now_ms
@@ -121,7 +122,6 @@ class BackgroundSender:
         # `transfer_bytes_per_s`. The limit of anti-entropy can change at runtime (see `throttle`).
         rate, now_ms = context.config.transfer_bytes_per_s, context.started_ms
         self._limits = {MOVE: TokenBucket(rate, now_ms), HANDOVER: TokenBucket(rate, now_ms)}
-        self._congested_ms: dict[str, int] = {}  # peer -> until when
         self._deferred_ms: dict[str, int] = {}  # peer -> until when anti-entropy with it waits
         self._receiving_ms = 0  # the same for all peers, while this node receives a backlog
 
@@ -136,6 +136,7 @@ class BackgroundSender:
                 break
             self._release(window, key)
             window.decrease(request, now_ms)
+            window.latest_ms = now_ms - request.sent_ms
             window.timed_out[key], window.used_ms = request.sent_ms, now_ms
             if len(window.timed_out) > TIMED_OUT_KEPT:
                 del window.timed_out[next(iter(window.timed_out))]
@@ -153,7 +154,6 @@ class BackgroundSender:
             for key in list(self.windows[peer].requests):
                 self._release(self.windows[peer], key)
             del self.windows[peer]
-        self._congested_ms = {x: ms for x, ms in self._congested_ms.items() if x in peers}
         self._deferred_ms = {x: ms for x, ms in self._deferred_ms.items() if x in peers}
 
     # --- sending ----------------------------------------------------------------------------------
@@ -202,9 +202,7 @@ class BackgroundSender:
             window.round_trip_ms = max(window.round_trip_ms, now_ms - sent_ms)
         else:
             return
-        window.responded_ms = now_ms
-        if now_ms - sent_ms > 2 * base_ms + CONGESTED_MS:
-            self._congested_ms[peer] = now_ms + CONGESTED_MS
+        window.responded_ms, window.latest_ms = now_ms, now_ms - sent_ms
         if page_bytes >= 0:
             window.page_bytes += (max(page_bytes, 1_024) - window.page_bytes) // 4
             if kind in self._limits:
@@ -223,7 +221,12 @@ class BackgroundSender:
 
     def is_congested(self, peer: str) -> bool:
         """Whether the link to a peer has a long queue, which only client writes can have caused."""
-        return self._congested_ms.get(peer, 0) > self._turn.now_ms
+        window = self.windows.get(peer)
+        if window is None or not window.counts.get(HINTS):
+            return False
+        waited_ms = self._turn.now_ms - next(iter(window.requests.values())).sent_ms
+        limit_ms = 2 * self._detector.links.lowest_ms(peer) + CONGESTED_MS
+        return max(waited_ms, window.latest_ms) > limit_ms
 
     def received_per_second(self) -> int:
         """The bytes received by partition moves in the last second."""

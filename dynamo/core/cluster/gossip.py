@@ -228,6 +228,8 @@ class Gossip:
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
         self._send(receiver, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL))
+        if self._cluster.has_departed(self._cluster.name):
+            self._send_hashes(receiver)  # see `on_buckets`
 
     def announce_address(self) -> None:
         """Announce this node's address to all peers, which may have an outdated one."""
@@ -296,7 +298,11 @@ class Gossip:
 
     def on_buckets(self, sender: str, message: m.Buckets, sent_at_ms: int) -> None:
         if not self._accepts_from(sender, message.promise, message.life, message.level):
-            return
+            # A departed node needs the table to hand over its rows. If its disk was rolled back,
+            # its other messages are dropped until it has learned its latest boot from this reply.
+            is_readable = message.promise == self._settings
+            if not is_readable or message.level < self.releases.required():
+                return
         theirs = self._hashes(message.hashes)
         mine = self._cluster.bucket_hashes()
         differing = [b for b in sorted({**mine, **theirs}) if mine.get(b, 0) != theirs.get(b, 0)]

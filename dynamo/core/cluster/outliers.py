@@ -115,10 +115,8 @@ class Outliers:
             for name in [sender, *message.suspects] if message.suspects else ():
                 if name in self._peers:
                     self._watch(name, name == sender and message.has_stalled)
-        detector, speed = self._detector, self._times.speed(self._turn.now_ms)
-        self._outbox.append(
-            (sender, m.Pong(message.seq, detector.wall_ms, detector.opinion, speed))
-        )
+        self._detector.speed = self._times.speed(self._turn.now_ms)
+        self._detector.on_ping(sender, message, sent_at_ms)
 
     def on_pong(self, sender: str, message: m.Pong, sent_at_ms: int) -> None:
         if message.seq >= 0:

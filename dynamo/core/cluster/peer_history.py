@@ -21,7 +21,8 @@ FACTOR = 3
 MARGIN_MS = 10
 STALL_MS = 100
 SYNC_MARGIN_US, MESSAGE_MARGIN_US = 5_000, 400
-BUSY_STEPS = 4  # a probe of a busy node may wait for this many of its usual steps
+# A probe of a busy node may wait for this many of its usual steps, up to a limit.
+BUSY_STEPS, BUSY_MS_MAX = 4, 200
 ROUNDS, RECENT_ROUNDS = 60, 30
 PERSISTENT_MIN, INTERMITTENT_MIN = RECENT_ROUNDS // 2, 4
 HOLD_MS, HOLD_MS_MAX = 4_000, 64_000
@@ -85,7 +86,8 @@ class PeerHistory:
 
     def excess_ms(self, took_ms: int, usual_ms: int) -> int:
         """How late a response is, apart from waiting for the peer's usual work."""
-        return took_ms - BUSY_STEPS * self.speed.step_us // 1_000 - limit_ms(usual_ms)
+        busy_ms = min(BUSY_STEPS * self.speed.step_us // 1_000, BUSY_MS_MAX)
+        return took_ms - busy_ms - limit_ms(usual_ms)
 
     def record(self, excess_ms: int, hardware: Reason | None) -> None:
         """Add a round."""

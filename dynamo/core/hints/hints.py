@@ -66,6 +66,7 @@ class Hints:
         # none of these and skip delivery.
         self.has_work = context.turn.awake = True
         self._recount(range(context.config.partitions))
+        self.stats["hints_created"] += sum(self.counts().values())
 
     # --- storing
 

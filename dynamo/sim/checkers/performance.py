@@ -18,7 +18,7 @@ from dynamo.sim.hardware.machine import Host
 DETECTION_MS = 5_000
 SLOWER_MAX = 3
 LINK_SHARE_MIN, SENT_MAX = 0.7, 1.3
-START_MS = 2_000  # for peers to notice the link, and for their windows to grow
+START_MS = 3_000  # for peers to notice the link, and for their windows to grow
 MESSAGE_BYTES = 100  # added to each hint
 
 

@@ -72,8 +72,8 @@ def thin_link(seed: int) -> Draw:
         nodes=2 * size if is_slow else 4,
         sites=("eu", "us") * (size if is_slow else 2),
         site_delay_ms=delay_ms,
-        habits=(client,) if is_slow else (replace(client, acts=1_000, lanes=8, large=0.05),),
-        load_ms=16_000 if is_slow else 8_000,
+        habits=(client,) if is_slow else (replace(client, acts=1_300, lanes=8, large=0.05),),
+        load_ms=16_000 if is_slow else 9_000,
         faults=(Fault(0, "thin", "n1", 30_000, amount_ms=kbits), Fault(0, "site", "n1", 3_500)),
         checks_drain=True,
     )

@@ -48,7 +48,7 @@ def test_legacy_tuple_style_message_api_still_works():
 
 def test_unknown_message_kinds_and_trailing_fields_are_ignored():
     """Newer releases may add either."""
-    got = frames.decode_frame(frame((200, "new"), (41, 7, "more")), TAG, m.FROM_PEER)
+    got = frames.decode_frame(frame((200, "new"), (41, 7, {}, [], False, "more")), TAG, m.FROM_PEER)
     assert got[3] == [PING]
 
 

@@ -1,0 +1,346 @@
+"""Slow nodes, one-way links, thin links and overload, on simulated rings with server timeouts."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+
+import pytest
+
+import dynamo
+import dynamo.sim
+from dynamo.core.hints.hint_index import QUEUE_MAX
+from dynamo.sim.runs.partial import BAD_NODES
+from dynamo.sim.runs.simulation import draw, run
+
+SERVER = {
+    "probe_ms": 1_000,
+    "probe_timeout_ms": 300,
+    "suspicion_ms": 8_000,
+    "exchange_ms": 10_000,
+    "background_timeout_ms": 10_000,
+    "partitions": 8,
+}
+thorough = pytest.mark.thorough
+
+
+def server_ring(*args, **options):
+    ring = dynamo.sim.Ring(*args, **SERVER | options)
+    ring.world.logging = ring.world.tracing = False
+    return ring
+
+
+def node(ring, name):
+    return ring.world.hosts[name].node
+
+
+def total(ring, what):
+    return sum(host.node.stats[what] for host in ring.world.hosts.values() if host.node)
+
+
+def coordinator(kv, key="k"):
+    return kv.put(key, 1, explain=True).trace.coordinator
+
+
+def work(ring, kv, seconds):
+    """Overwrite a key for this long, and return the coordinators in order, without repeats."""
+    seen, until = [], ring.now + seconds
+    while ring.now < until:
+        try:
+            name = coordinator(kv)
+            seen += [name] if seen[-1:] != [name] else []
+        except dynamo.QuorumTimeout:
+            pass
+        ring.advance(0.05)
+    return seen
+
+
+# --- one bad node ---------------------------------------------------------------------------------
+
+
+@thorough
+@pytest.mark.parametrize("seed", range(len(BAD_NODES)), ids=list(BAD_NODES))
+def test_one_bad_node_is_not_noticed(seed):
+    report = run(draw(seed, "bad-node"), tracing=False)
+    assert not report.violations, report.story()
+    assert report.marks["latency checked with one bad node"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "why"),
+    [
+        ({"network": 0.05}, "its responses take 1"),
+        ({"disk": 0.05}, "its disk takes 50 ms per write"),
+        ({"cpu": 0.005}, "its CPU takes 5,000 microseconds per message"),
+        ({"stall": 1}, "some of its responses take up to"),
+        ({"loss": 0.2}, "of the probes to it are lost"),
+    ],
+)
+def test_clients_leave_a_slow_primary_and_return_when_it_recovers(fault, why):
+    with server_ring() as ring:
+        kv = ring.client()
+        assert work(ring, kv, 0.5) == ["n1"]
+        ring.slow("n1", **fault)
+        work(ring, kv, 5)
+        assert work(ring, kv, 3) == ["n3"]
+        assert why in node(ring, "n3").outliers.report()["n1"]["why"]
+        ring.heal()
+        assert work(ring, kv, 10) == ["n3", "n1"]
+        assert kv["k"] == 1
+
+
+def test_a_new_client_avoids_the_slow_node_from_its_first_call():
+    with server_ring() as ring:
+        ring.slow("n1", network=0.03)
+        ring.advance(5)
+        assert {coordinator(ring.client()) for _ in range(8)} == {"n3"}
+
+
+def test_a_relapse_is_avoided_for_longer():
+    with server_ring() as ring:
+        held = []
+        for _ in range(2):
+            ring.slow("n1", network=0.05)
+            ring.advance(5)
+            ring.heal()
+            began = ring.now
+            while node(ring, "n2").detector.outliers:
+                ring.advance(0.2)
+            held.append(ring.now - began)
+        assert 4 <= held[0] <= held[1] - 3
+
+
+@pytest.mark.parametrize(
+    "disturb",
+    [
+        lambda ring: [ring.slow(name, network=0.03, disk=0.02) for name in ring.nodes],
+        lambda ring: ring.cut_one_way("n1", "n2"),
+        lambda ring: (ring.pause("n1"), ring.advance(1), ring.resume("n1")),
+    ],
+    ids=["all nodes are slow", "one link is broken", "one pause"],
+)
+def test_no_node_is_avoided_if(disturb):
+    with server_ring() as ring:
+        kv = ring.client()
+        work(ring, kv, 0.5)
+        disturb(ring)
+        assert work(ring, kv, 10) == ["n1"]
+        assert not total(ring, "outliers_found")
+
+
+def test_a_node_that_cannot_send_rejects_an_increment_before_applying_it():
+    with server_ring() as ring:
+        pinned = ring.client(via="n1")
+        pinned.counter("c").increment()
+        ring.cut_one_way("n1", ["n2", "n3"])
+        ring.advance(4)
+        with pytest.raises(dynamo.QuorumUnavailable) as raised:
+            pinned.counter("c").increment()
+        assert not raised.value.maybe_applied
+        ring.client().counter("c").increment()
+        ring.heal()
+        ring.wait_converged()
+        assert pinned["c"] == 2
+
+
+def test_racing_conditional_writes_have_one_winner_while_the_primary_changes():
+    with server_ring() as ring:
+        winners = Counter()
+
+        def racer(kv):
+            for number in range(40):
+                ring.advance(max(0, began + number * 0.4 - ring.now))
+                has_won = kv.add(f"lock{number}", 1)
+                winners[number] += has_won
+
+        began = ring.now
+        ring.slow("n1", network=0.02)
+        ring.world.at(ring.world.now_ms + 6_000, ring.heal)
+        ring.run(racer, racer, racer)
+        assert total(ring, "outliers_found")
+        assert not node(ring, "n2").detector.outliers
+        assert set(winners.values()) == {1}
+
+
+def test_a_client_with_a_slow_link_of_its_own_does_not_become_a_second_coordinator():
+    with server_ring() as ring:
+        far, near = ring.client(), ring.client()
+        world, deliver = ring.world, ring.world._delivery
+        slow_link = {"n1", next(iter(world.clients))}
+
+        def delay(source, target, frame):
+            delay_ms = 60 if {source, target} == slow_link else 0
+            world.at(world.now_ms + delay_ms, deliver, source, target, frame)
+
+        world._delivery = delay
+        assert work(ring, far, 7) == ["n1", "n3"]
+        assert not total(ring, "outliers_found")
+
+        def write(kv):
+            for number in range(60):
+                kv["hot"] = f"{id(kv)} {number}"
+
+        ring.run(lambda _: write(far), lambda _: write(near))
+        assert len(near.read("hot").siblings) == 1
+        assert not node(ring, "n3").stats["conflicts"], "n3 forwarded every overwrite"
+
+
+# --- overload -------------------------------------------------------------------------------------
+
+
+@thorough
+def test_an_overloaded_ring_serves_every_call_and_avoids_no_node():
+    async def callers(kv):
+        async def caller(number):
+            while ring.now < until:
+                await kv.put(f"k{number}", 1)
+                done[0] += 1
+
+        await asyncio.gather(*map(caller, range(256)))
+
+    with server_ring() as ring:
+        for name in ring.nodes:
+            ring.slow(name, cpu=0.0005)
+        until, done = ring.now + 4, [0]
+        ring.run_async(callers, timeout=5)
+        assert total(ring, "outliers_found") == 0
+        assert done[0] > 0.8 * 4 / (3 * 0.0005), "a put costs its primary three messages"
+
+
+# --- background transfers -------------------------------------------------------------------------
+
+
+def fill(kv, keys, size):
+    rng = random.Random(1)
+    for first in range(0, keys, 100):
+        items = {f"k{i}": rng.randbytes(size) for i in range(first, min(keys, first + 100))}
+        assert not kv.put_many(items).failed
+
+
+def seconds_to_receive(ring, names, rows):
+    """Return the time from the first row to the last."""
+    while not (count := sum(node(ring, name).replica.keys for name in names)):
+        ring.advance(0.02)
+    began = ring.now
+    while count < rows and ring.now < began + 100:
+        ring.advance(0.05)
+        count = sum(node(ring, name).replica.keys for name in names)
+    return ring.now - began
+
+
+@thorough
+@pytest.mark.parametrize("seed", [0, 1], ids=["slow link", "long link"])
+def test_a_backlog_drains_at_the_speed_of_the_link(seed):
+    report = run(draw(seed, "thin-link"), tracing=False)
+    assert not report.violations, report.story()
+    assert report.marks["backlog drained over a thin link"]
+
+
+@pytest.mark.parametrize("how", ["hints", "anti-entropy", "refill"])
+@pytest.mark.parametrize(("mbit", "rtt"), [(10, 0.002), (20, 0.2)])
+def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt):
+    limits = {"hint_bytes_max": 1} if how == "anti-entropy" else {}
+    size = mbit * 10**6 // 8 * 16  # 16 seconds of the link
+    with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=rtt, partitions=32, **limits) as ring:
+        if how != "refill":
+            ring.cut_off("us")
+            ring.advance(10)
+        fill(ring.client(site="eu"), size // 50_000, 50_000)
+        ring.advance(2)
+        if how == "refill":
+            ring.wipe("n2")
+        ring.heal()
+        ring.limit_bandwidth("us", mbit=mbit)
+        ring.world.held_down.clear()
+        ring.world.start("n2")
+        assert seconds_to_receive(ring, ["n2"], size // 50_000) <= 16 / 0.7
+        assert ring.world.network.counts["bytes"] <= 1.3 * size
+        assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
+
+
+@pytest.mark.parametrize("change", ["join", "leave"])
+def test_a_ring_change_keeps_to_a_low_transfer_limit(change):
+    limit, received = 100_000, []
+    nodes = 3 if change == "join" else 4
+    with server_ring(nodes, partitions=32, transfer_arcs=4, transfer_bytes_per_s=limit) as ring:
+        fill(ring.client(), 200, 10_000)
+        world = ring.world
+
+        def sample():
+            nodes = [host.node for host in world.hosts.values() if host.node]
+            received.append([each.stats["copied_bytes"] for each in nodes])
+            assert all(len(each.exchange.copies.by_partition) <= 4 for each in nodes)
+            world.at(world.now_ms + 1_000, sample)
+
+        sample()
+        ring.change([{"verb": change, "node": ring.add_node() if change == "join" else "n4"}])
+        steps = zip(received, received[2:], strict=False)
+        most = max(b - a for old, new in steps for a, b in zip(old, new, strict=False))
+        assert limit < most <= 2.6 * limit
+
+
+def test_hints_beyond_the_queue_are_found_on_disk_among_those_of_other_targets():
+    with server_ring(sites={"eu": 1, "us": 2}, n=1, exchange_ms=10**7) as ring:
+        ring.cut_off("us")
+        ring.advance(10)
+        fill(ring.client(site="eu"), 3 * QUEUE_MAX, 1)
+        hints = node(ring, "n1").hints
+        assert [len(index.queue) for index in hints.pending.values()] == [QUEUE_MAX] * 2
+        node(ring, "n1").throttle.paused = True
+        ring.kill("n3")
+        waiting = hints.counts()["n3"]
+        ring.heal()
+        ring.advance(4)
+        assert hints.counts() == {"n3": waiting}
+        hints.check()
+
+
+def test_writes_that_outrun_the_link_are_reported_and_do_not_flood_it():
+    with server_ring(sites={"eu": 1, "us": 1}, n=1) as ring:
+        kv, n1, network = ring.client(site="eu"), node(ring, "n1"), ring.world.network
+        ring.limit_bandwidth("us", mbit=4)
+        for second in range(20):
+            for tenth in range(10):
+                kv.put_many({f"{second}.{tenth}.{i}": bytes(15_000) for i in range(10)})
+                ring.advance(0.09)
+        assert list(n1.hint_delivery.growing()) == ["n2"]
+        assert max(network._free_ms.values()) - ring.world.now_ms < 4_000
+        assert n1.detector.usable("n2")
+        ring.limit_bandwidth("us", mbit=1_000)
+        ring.advance(10)
+        assert not n1.hints.pending
+        assert not n1.hint_delivery.growing()
+
+
+def test_a_removed_node_with_an_old_disk_learns_the_table_and_hands_over_its_rows():
+    with dynamo.sim.Ring(nodes=4, partitions=4) as ring:
+        fill(ring.client(), 20, 1)
+        ring.advance(1)
+        snapshot = ring.world.hosts["n4"].disk.snapshot()
+        for _ in range(3):
+            ring.kill("n4")
+            ring.start("n4")
+            ring.advance(2)
+        ring.kill("n4")
+        ring.advance(4)
+        ring.remove("n4")
+        ring.world.take_back("n4", snapshot, told=False)
+        ring.world.held_down.clear()
+        ring.world.start("n4")
+        ring.advance(30)
+        assert node(ring, "n4").replica.empty
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda ring: ring.slow("n1", network=-1),
+        lambda ring: ring.slow("n1", disk="1"),
+        lambda ring: ring.slow("n1", loss=20),
+        lambda ring: ring.limit_bandwidth("n1", mbit=float("nan")),
+    ],
+)
+def test_an_invalid_impairment_is_rejected(call):
+    with dynamo.sim.Ring() as ring, pytest.raises(dynamo.ConfigurationError, match="must be"):
+        call(ring)
