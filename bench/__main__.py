@@ -11,13 +11,15 @@ from pathlib import Path
 from bench import arguments, listing
 from bench.common import machine
 from bench.compare import suite as compare
-from bench.faults import outage, overload, reunion
+from bench.faults import bad_node, outage, overload, reunion
 from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
+from bench.peers import slow_member
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
 from bench.scale import scatter
 from bench.scale import suite as scale
+from bench.sites import drain
 from bench.sites import suite as sites
 from dynamo import DynamoError
 from dynamo.bench.engine.pool import Progress, WorkerFailed
@@ -34,7 +36,8 @@ OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
-    "hot": hot_keys, "sites": sites, "scatter": scatter,
+    "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
+    "slow-member": slow_member, "drain": drain,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

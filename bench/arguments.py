@@ -11,13 +11,15 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bench.compare import suite as compare
-from bench.faults import outage, overload, reunion
+from bench.faults import bad_node, impairments, outage, overload, reunion
 from bench.load import hot_keys
 from bench.load.measure import Setup
 from bench.micro import client_overhead, components
+from bench.peers import slow_member
 from bench.peers import suite as peers
 from bench.scale import scatter
 from bench.scale import suite as scale
+from bench.sites import drain
 from bench.sites import suite as sites
 from dynamo.storage import ENGINES
 
@@ -210,12 +212,31 @@ def _fault_commands(command: Callable[..., Command]) -> None:
     add("--only", str, f"use only this data set: {', '.join(sites.DATA_SETS)}")
 
 
+def _partial_failure_commands(command: Callable[..., Command]) -> None:
+    about = "measure every kind of call while one node is slow or partly connected"
+    add = command("bad-node", about, bad_node.Config, f"--rate --seconds {OUTPUT}")
+    add("--sizes", listed(number(3, 12)), "numbers of nodes")
+    add("--only", str, f"use only this fault: {', '.join(bad_node.FAULTS)}".replace("%", "%%"))
+
+    about = "compare latency over time with etcd and NATS while one member is slow"
+    add = command("slow-member", about, slow_member.Config, f"--rate --seconds --timeout {OUTPUT}")
+    add("--stores", listed(pattern("(dynamo|etcd|nats)", "dynamo,etcd", str)), "stores to measure")
+    add("--fault", tuple(impairments.OF_A_PROCESS), "how the member is slow")
+
+    about = "measure how fast hints drain over links with limited bandwidth"
+    add = command("drain", about, drain.Config, f"--size --seconds {OUTPUT}")
+    link = pattern(r"([1-9]\d{0,4})/(\d{1,3})", "10/200", lambda *each: tuple(map(int, each)))
+    add("--links", listed(link), "links, each as Mbit/s and the round trip in ms, such as 10/200")
+    add("--nodes", number(1, 3), "nodes in each site")
+
+
 def parse(argv: list[str] | None) -> Namespace:
     about = "Benchmark dynamo on this machine. To measure a running ring, use `dynamo bench`."
     parser = ArgumentParser(prog="python -m bench", description=about, epilog=EXITS)
     command = partial(Command, parser.add_subparsers(dest="command", required=True))
     _load_commands(command)
     _fault_commands(command)
+    _partial_failure_commands(command)
     common = "--nodes --durability --processes --in-flight --size --seconds --repeats --timeout"
     about = "compare write throughput on one key with that on separate keys"
     add = command("hot", about, hot_keys.Config, f"{common} {OUTPUT}")

@@ -40,6 +40,7 @@ class RunningStore:
     any_replica: Spec = field(default_factory=dict)  # driver options for possibly stale reads
     pids: list[int] = field(default_factory=list)
     ring: Ring | None = None
+    leader: int = 0  # its index in `pids`
 
 
 class StoreLauncher(Protocol):

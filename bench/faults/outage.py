@@ -63,7 +63,7 @@ async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
     victim, rng, measured = ring.nodes[-1], random.Random(config.seed), {"heals_s": []}
     async with ring.async_client(timeout=config.timeout_s, merge=max) as kv:
         await for_each(range(config.keys), lambda n: kv.put(key_of(n), b"v" * config.size))
-        traffic = Traffic(kv, config.keys, config.size, config.timeout_s)
+        traffic = Traffic(kv.get, kv.put, config.keys, config.size, config.timeout_s)
         async with traffic.running(config.rate):
             traffic.mark("load")
             await asyncio.sleep(min(5.0, config.seconds))

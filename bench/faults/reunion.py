@@ -71,7 +71,7 @@ async def _scenario(ring: Ring, config: Config, progress: Progress) -> Json:
     victim, points = ring.nodes[-1], []
     changed = random.Random(2).sample(range(config.keys), max(1, int(config.keys * config.changed)))
     async with ring.async_client(timeout=TIMEOUT_S, merge=max) as kv:
-        traffic = Traffic(kv, config.keys, config.size, TIMEOUT_S)
+        traffic = Traffic(kv.get, kv.put, config.keys, config.size, TIMEOUT_S)
         progress("Rebuilding Merkle trees", 0.1)
         trees = await tree_rebuild.measure(ring, traffic)
         capacity = await traffic.capacity(PROBE_S)

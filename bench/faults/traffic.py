@@ -8,7 +8,7 @@ import math
 import random
 import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import dynamo
@@ -27,8 +27,17 @@ COLUMNS = ("measurement", "result", "comparison")  # of every scenario's table
 class Traffic:
     """Half reads and half overwrites. The client needs a merge function for siblings."""
 
-    def __init__(self, kv: dynamo.AsyncClient, keys: int, size: int, timeout_s: float) -> None:
-        self._kv, self._keys, self._value, self._timeout_s = kv, keys, b"w" * size, timeout_s
+    def __init__(
+        self,
+        get: Callable[[str], Awaitable[object]],
+        put: Callable[[str, bytes], Awaitable[object]],
+        keys: int,
+        size: int,
+        timeout_s: float,
+        failure: type[Exception] = dynamo.DynamoError,
+    ) -> None:
+        self._get, self._put, self._failure = get, put, failure
+        self._keys, self._value, self._timeout_s = keys, b"w" * size, timeout_s
         self._rng = random.Random(1)
         self.began, self.ops = time.monotonic(), OpLog()
         self.marks: list[Json] = []
@@ -41,8 +50,8 @@ class Traffic:
     async def _execute(self, kind: int) -> int:
         key = key_of(self._rng.randrange(self._keys))
         try:
-            await (self._kv.get(key) if kind == READ else self._kv.put(key, self._value))
-        except dynamo.DynamoError:
+            await (self._get(key) if kind == READ else self._put(key, self._value))
+        except self._failure:
             return ERROR
         return OK
 

@@ -88,7 +88,8 @@ class Etcd:
 
             group.await_true("etcd", led)
             spec = EtcdDriver.spec(address=f"{HOST}:{leaders[0]}", timeout_s=options["timeout_s"])
-            yield RunningStore(spec, GUARANTEE, {"serializable": True}, group.pids)
+            leader = clients.index(leaders[0])
+            yield RunningStore(spec, GUARANTEE, {"serializable": True}, group.pids, leader=leader)
 
 
 def is_leader(port: int) -> bool:

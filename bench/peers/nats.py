@@ -56,7 +56,9 @@ class Nats:
             group.await_true("nats", lambda: all(map(_listens, clients)))
             leader = asyncio.run(_create([f"nats://{HOST}:{port}" for port in clients]))
             spec = NatsDriver.spec(port=clients[leader], timeout_s=options["timeout_s"])
-            yield RunningStore(spec, guarantee(durability), {"direct": True}, group.pids)
+            yield RunningStore(
+                spec, guarantee(durability), {"direct": True}, group.pids, leader=leader
+            )
 
 
 def _listens(port: int) -> bool:

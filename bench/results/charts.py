@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
+from bench.peers.slow_member import ROLES
 from bench.peers.suite import EMBEDDED, RATIOS
 from dynamo.bench.results import plots
 from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
@@ -16,6 +17,7 @@ from dynamo.bench.results.summary import Json, failed_of
 def of_results(results: list[Json]) -> list[list[Plot]]:
     """Return each result's plots. The staleness of all runs is plotted with the first of them."""
     single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage)}
+    single["slow-member"] = slow_member
     pictures, runs = [], []
     for result in results:
         if (kind := result["bench"]) == "run" and "workload" in result:
@@ -237,3 +239,20 @@ def outage(result: Json) -> Plot:
     top.set_title("Node failure and network partitions")
     draw_marks([top, middle], {"repeats": [result]})
     return Plot("outage", result["about"], figure)
+
+
+def slow_member(result: Json) -> Plot:
+    """Each store's p99 over time, with a slow leader and with a slow follower."""
+    figure, axes = canvas(len(ROLES), 5.4, sharex=True, sharey=True)
+    names = {"dynamo": "dynamo", "etcd": "etcd", "nats": "NATS"}
+    for axis, role in zip(axes, ROLES, strict=True):
+        for row in [row for row in result["rows"] if row["role"] == role]:
+            times, p99 = zip(*((x["at_s"] + 0.5, x["p99_ms"]) for x in row["series"]), strict=True)
+            tint = colour(list(names).index(row["store"]))
+            axis.plot(times, p99, color=tint, label=names[row["store"]])
+        plain_ms(axis, "p99 [ms]")
+        axis.set_title(f"One slow {role}: {result['config']['fault']}")
+        axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    axes[-1].set_xlabel("time [s]")
+    draw_marks(list(axes), {"repeats": result["rows"][:1]})
+    return Plot("slow-member", f"In dynamo, the leader is the primary. {result['about']}.", figure)

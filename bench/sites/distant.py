@@ -29,12 +29,19 @@ class DistantSites(Ring):
 
     def _add_process(self, entry: NodeEntry) -> NodeProcess:
         process = super()._add_process(entry)
-        self.link.send(f"open {entry.peer_port}")
+        self.link.send(f"open {entry.peer_port} {self._direction(entry)}")
         for other in self._entries.values():
-            if other.site != entry.site:
+            if other.name != entry.name and self._is_distant(entry, other):
                 self._route(entry, other)
                 self._route(other, entry)
         return process
+
+    def _is_distant(self, one: NodeEntry, other: NodeEntry) -> bool:
+        return one.site != other.site
+
+    def _direction(self, target: NodeEntry) -> str:
+        """The direction of the link that carries the messages to a node."""
+        return f"to-{target.site}"
 
     def _route(self, source: NodeEntry, target: NodeEntry) -> None:
         routes = self.path / source.name / "remote"
@@ -61,13 +68,17 @@ class DistantSites(Ring):
 
 @contextmanager
 def distant_sites(
-    rtt_s: float, nodes: int = 3, durability: str = "fsync", **options: Any
+    rtt_s: float,
+    nodes: int = 3,
+    durability: str = "fsync",
+    kind: type[DistantSites] = DistantSites,
+    **options: Any,
 ) -> Iterator[DistantSites]:
     """Run the first site of a ring whose second site will be `rtt_s` away."""
     paths = os.pathsep.join(filter(None, [str(PRELOAD), os.environ.get("PYTHONPATH")]))
     with (
         closing(Link(rtt_s)) as link,
         patch.dict(os.environ, PYTHONPATH=paths),
-        DistantSites(link, nodes, durability, options) as ring,
+        kind(link, nodes, durability, options) as ring,
     ):
         yield ring

@@ -1,9 +1,13 @@
-"""The link between two sites: a TCP proxy that delays, counts and can hold back all bytes.
+"""A link between nodes: a TCP proxy that delays, limits, counts, holds back or drops traffic.
 
 It runs as a separate process, so that the load does not add to the delay. Its argument is the
 one-way delay in seconds. It reads one command per line, and responds to each with the byte counts:
 
-    open PORT    forward HOST:PORT to that port of 127.0.0.1
+    open PORT D  forward HOST:PORT to that port of 127.0.0.1, as part of the direction D
+    delay S      change the delay
+    rate N       carry at most N bytes per second in each direction, or any number for 0
+    loss SHARE   drop this share of the ZeroMQ messages
+    drop D       drop all messages in the direction D, and none in the others
     cut          deliver nothing, including bytes that are in flight
     heal         deliver again, starting with the held bytes, as TCP does after an outage
     count        only respond
@@ -14,9 +18,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import subprocess
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -27,11 +33,38 @@ from dynamo.core.base.messages import KINDS
 
 HOST = "127.1.0.1"
 TOTAL = "total"
-CHUNK_BYTES = 1 << 16
+CHUNK_BYTES = 1 << 18
+CHUNK_S = 0.002  # on a limited link, a chunk takes at most this long
 CHUNKS_MAX = 1_024  # in flight, per connection and direction
 GREETING_BYTES, LONG, COMMAND = 64, 2, 4  # of ZMTP 3, the protocol of ZeroMQ
 FRAME_HEAD_BYTES = 8
+LOSSY = ("in", "out", "clients")  # the directions in which messages can be dropped
 _decode_body = msgspec.msgpack.Decoder(tuple[bytes, str, int, int, list[msgspec.Raw]]).decode
+
+
+class Splitter:
+    """Splits one direction of a connection into ZeroMQ messages."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray()
+        self._greeting = GREETING_BYTES  # the bytes of it that are still to come
+
+    def feed(self, data: bytes) -> Iterator[tuple[bytes, int]]:
+        """Yield each complete part, and where its frame starts, or 0 for ZeroMQ's own parts."""
+        if self._greeting:
+            part, data = data[: self._greeting], data[self._greeting :]
+            self._greeting -= len(part)
+            yield part, 0
+        buffer = self._buffer
+        buffer += data
+        while len(buffer) >= 2:
+            flags = buffer[0]
+            start = 9 if flags & LONG else 2
+            end = start + int.from_bytes(buffer[1:start], "big")
+            if len(buffer) < end:
+                return
+            yield bytes(buffer[:end]), 0 if flags & COMMAND else start
+            del buffer[:end]
 
 
 class MessageCounter:
@@ -39,63 +72,74 @@ class MessageCounter:
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
-        self._buffer = bytearray()
-        self._at = GREETING_BYTES
+        self._splitter = Splitter()
 
     def feed(self, data: bytes) -> None:
-        buffer = self._buffer
-        buffer += data
-        while len(buffer) >= self._at + 2:
-            flags = buffer[self._at]
-            start = self._at + (9 if flags & LONG else 2)
-            end = start + int.from_bytes(buffer[self._at + 1 : start], "big")
-            if len(buffer) < end:
-                return
-            if not flags & COMMAND:
-                for message in _decode_body(buffer[start + FRAME_HEAD_BYTES : end])[-1]:
-                    self._counts[KINDS[msgspec.msgpack.decode(message)[0]].__name__] += len(message)
-            del buffer[:end]
-            self._at = 0
+        for part, start in self._splitter.feed(data):
+            for message in _decode_body(part[start + FRAME_HEAD_BYTES :])[-1] if start else ():
+                self._counts[KINDS[msgspec.msgpack.decode(message)[0]].__name__] += len(message)
 
 
 class Proxy:
     def __init__(self, delay_s: float) -> None:
-        self._delay_s = delay_s
+        self._settings = {"delay": delay_s, "rate": 0.0, "loss": 0.0}
+        self._dropped = ""
+        self._free: dict[str, float] = {}  # direction -> when its queue is empty
         self._is_up = asyncio.Event()
         self._is_up.set()
         self._by_type = True
         self._counts: Counter[str] = Counter()
+        self._rng = random.Random(1)
 
     async def serve(self) -> None:
         while line := await asyncio.to_thread(sys.stdin.readline):
             match line.split():
-                case ["open", port]:
-                    await asyncio.start_server(partial(self._forward, int(port)), HOST, int(port))
+                case ["open", port, *direction]:
+                    forward = partial(self._forward, int(port), "".join(direction))
+                    await asyncio.start_server(forward, HOST, int(port), limit=CHUNK_BYTES)
                 case ["cut"]:
                     self._is_up.clear()
                 case ["heal"]:
                     self._is_up.set()
                 case ["quiet"]:
                     self._by_type = False
+                case ["drop", direction]:
+                    self._dropped = direction
+                case [name, value]:
+                    self._settings[name] = float(value)
             print(json.dumps(self._counts), flush=True)
 
     async def _forward(
-        self, port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+        self, port: int, direction: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         with suppress(OSError, asyncio.CancelledError):
             far_reader, far_writer = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(self._carry(reader, far_writer), self._carry(far_reader, writer))
+            await asyncio.gather(
+                self._carry(reader, far_writer, direction),
+                self._carry(far_reader, writer, f"{direction} back"),
+            )
         writer.close()
 
-    async def _carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _carry(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, direction: str
+    ) -> None:
         """Carry one direction. A chunk's delay does not hold up the chunks behind it."""
         chunks: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(CHUNKS_MAX)
         delivery = asyncio.create_task(self._deliver(chunks, writer))
-        now = asyncio.get_running_loop().time
+        now, settings = asyncio.get_running_loop().time, self._settings
+        splitter = Splitter() if direction.partition(" ")[0] in LOSSY else None
         with suppress(OSError):
-            while data := await reader.read(CHUNK_BYTES):
-                await chunks.put((now() + self._delay_s, data))
-        await chunks.put((now() + self._delay_s, b""))
+            while data := await reader.read(int(settings["rate"] * CHUNK_S) or CHUNK_BYTES):
+                if splitter is not None:
+                    loss = 1.0 if direction == self._dropped else settings["loss"]
+                    parts = splitter.feed(data)
+                    data = b"".join(x for x, at in parts if not at or self._rng.random() >= loss)
+                sent = max(now(), self._free.get(direction, 0))
+                if settings["rate"]:
+                    sent = self._free[direction] = sent + len(data) / settings["rate"]
+                if data:
+                    await chunks.put((sent + settings["delay"], data))
+        await chunks.put((now() + settings["delay"], b""))
         await delivery
 
     async def _deliver(
@@ -104,7 +148,8 @@ class Proxy:
         messages, now = MessageCounter(self._counts), asyncio.get_running_loop().time
         while True:
             due, data = await chunks.get()
-            await asyncio.sleep(due - now())
+            if due > now():
+                await asyncio.sleep(due - now())
             await self._is_up.wait()
             if not data:
                 writer.close()

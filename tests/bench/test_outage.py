@@ -43,7 +43,7 @@ def test_the_defaults_match_the_documentation() -> None:
 
 
 def test_the_series_includes_failures_at_their_timeout() -> None:
-    traffic = Traffic(None, 10, 1, timeout_s=2.0)
+    traffic = Traffic(None, None, 10, 1, timeout_s=2.0)
     rows = [("ok", 0.5, 0.51)] * 9 + [("ok", 2.5, 2.51), ("error", 0.5, 0.5), ("error", 1.5, 3.6)]
     traffic.began, traffic.ops = 0.0, ops_of([("read", how, at, at, end) for how, at, end in rows])
     shown = [(each["at_s"], each["failed"], each["p99_ms"]) for each in traffic.series()]
@@ -55,10 +55,8 @@ def test_an_unexpected_exception_is_raised() -> None:
         async def get(self, key: str) -> None:
             raise ZeroDivisionError
 
-        put = None
-
     async def some() -> None:
-        await Traffic(Broken(), 10, 1, 1.0).capacity(5.0)
+        await Traffic(Broken().get, None, 10, 1, 1.0).capacity(5.0)
 
     with pytest.raises((ZeroDivisionError, TypeError)):
         asyncio.run(some())
