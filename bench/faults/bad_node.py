@@ -22,16 +22,16 @@ from bench.common.monitor import addresses_of, owners_of, status
 from bench.faults import impairments
 from bench.load.hot_keys import Stores
 from bench.sites.distant import DistantSites, distant_sites
-from bench.sites.link import HOST
+from bench.sites.link import HOST, Link
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.document import document
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.results.report import Report, Table, Verdict, compose, digits, others_busy
 from dynamo.bench.results.summary import Json
 from dynamo.bench.target import PRODUCTION
+from dynamo.core.cluster.ring import Member, OwnershipTable
 from dynamo.embedded.layout import NodeEntry
 
-BAD = "n1"
 FAULTS = (
     *("slow network", "slow disk", "slow CPU", "20% loss", "cannot send", "cannot receive"),
     *("stalls", "none"),
@@ -54,13 +54,19 @@ class Config:
 
 
 class OneNodeBehindLink(DistantSites):
-    """The link carries BAD's messages to its peers ("out"), theirs to it ("in"), and clients'."""
+    """The link carries the messages from the node `bad` ("out"), those to it, and its clients'."""
+
+    def __init__(self, link: Link, nodes: int, durability: str, options: dict[str, Any]) -> None:
+        members = [Member(f"n{number + 1}", HOST, 1, 1) for number in range(nodes)]
+        table = OwnershipTable(members, 3, options["partitions"])
+        self.bad = Counter(x.current[0] for x in table.ownerships).most_common(1)[0][0]
+        super().__init__(link, nodes, durability, options)
 
     def _is_distant(self, one: NodeEntry, other: NodeEntry) -> bool:
-        return BAD in (one.name, other.name)
+        return self.bad in (one.name, other.name)
 
     def _direction(self, target: NodeEntry) -> str:
-        return "in" if target.name == BAD else "out"
+        return "in" if target.name == self.bad else "out"
 
 
 @contextmanager
@@ -70,9 +76,9 @@ def _link_setting(ring: DistantSites, name: str, value: object, usual: object) -
     ring.link.send(f"{name} {usual}")
 
 
-def _fault(ring: DistantSites, fault: str) -> AbstractContextManager[object]:
+def _fault(ring: OneNodeBehindLink, fault: str) -> AbstractContextManager[object]:
     if fault in impairments.OF_A_PROCESS:
-        return impairments.OF_A_PROCESS[fault](ring._process(BAD).pid)
+        return impairments.OF_A_PROCESS[fault](ring._process(ring.bad).pid)
     settings = {
         "slow network": ("delay", DELAY_S, 0),
         "20% loss": ("loss", 0.2, 0),
@@ -117,8 +123,7 @@ def _load(url: str, port: int, rate: float, start: float, end: float) -> list[Ca
 
 
 def _summary(calls: list[Call], start: float, end: float) -> Json:
-    calls = [call for call in calls if start <= call[0] and call[0] + call[1] < end + 1]
-    calls = [call for call in calls if call[0] < end]
+    calls = [call for call in calls if start <= call[0] < end]
     errors = Counter(f"{kind}: {error}" for _, _, kind, error in calls if error)
     p99_ms = Latencies.of([seconds for _, seconds, _, _ in calls]).at(99)
     return {"calls": len(calls), "errors": dict(errors), "p99_ms": p99_ms}
@@ -129,10 +134,10 @@ def _measure(config: Config, nodes: int, fault: str) -> Json:
         distant_sites(0, nodes, kind=OneNodeBehindLink, **PRODUCTION) as ring,
         ProcessPoolExecutor(1, get_context("spawn")) as worker,
     ):
-        port = addresses_of(ring)[BAD].port
+        port = addresses_of(ring)[ring.bad].port
         ring.link.send(f"open {port} clients")
         ring.link.send("quiet")
-        share = sum(owners[0] == BAD for owners in owners_of(ring)) / PRODUCTION["partitions"]
+        primaries = sum(owners[0] == ring.bad for owners in owners_of(ring))
         start = time.monotonic() + LEAD_S
         faulty = start + config.seconds
         end = faulty + DETECTION_S + config.seconds
@@ -140,11 +145,13 @@ def _measure(config: Config, nodes: int, fault: str) -> Json:
         time.sleep(faulty - time.monotonic())
         with _fault(ring, fault):
             calls = load.result()
-            outliers = status(ring).get(ring.nodes[-1], {}).get("outliers", {})
+            replies = status(ring).values()
+    outliers = {name: x for reply in replies for name, x in reply["outliers"].items()}
     return {
         "nodes": nodes,
         "fault": fault,
-        "primary_share": share,
+        "bad": ring.bad,
+        "primary_share": primaries / PRODUCTION["partitions"],
         "healthy": _summary(calls, start + min(1, config.seconds / 2), faulty - 0.1),
         "faulty": _summary(calls, faulty + DETECTION_S, end),
         "avoided": {name: outlier["why"] for name, outlier in outliers.items()},

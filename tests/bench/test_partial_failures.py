@@ -34,7 +34,7 @@ def test_real_clients_avoid_a_primary_that_cannot_send(capsys):
     words = ["bad-node", "--only", "cannot send", "--sizes", "3", "--seconds", "1", "--rate", "40"]
     (row,) = run(capsys, words)["rows"]
     assert row["primary_share"] == 1
-    assert list(row["avoided"]) == ["n1"]
+    assert list(row["avoided"]) == [row["bad"]]
 
 
 @pytest.mark.thorough

@@ -15,7 +15,9 @@ from typing import Any
 
 import pytest
 
+from bench.faults.impairments import paused_repeatedly
 from dynamo.admin.connection import Topology
+from dynamo.admin.health.checks import hints
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
@@ -166,6 +168,42 @@ def survey_of(replies: Replies) -> Survey:
 
 def finding_texts(replies: Replies) -> list[str]:
     return [each.what for each in speed(CheckInput(survey_of(replies), Membership({}, {}, [])))]
+
+
+@pytest.mark.parametrize(
+    ("for_ms", "least_ms", "expected"),
+    [(10_000, 1, ["clients avoid n2"]), (9_999, 1, []), (10_000, 40, [])],
+    ids=["slow", "briefly slow", "distant"],
+)
+def test_a_node_that_clients_keep_avoiding_is_reported(for_ms, least_ms, expected) -> None:
+    replies = healthy_replies(3)
+    for name in "n1", "n3":
+        replies[name]["outliers"] = {"n2": {"why": "its disk is slow", "for_ms": for_ms}}
+        replies[name]["links"]["n2"] = [least_ms, least_ms, 30, 0, 0, least_ms]
+    assert finding_texts(replies) == expected
+
+
+def test_writes_that_outrun_a_link_degrade_the_ring() -> None:
+    replies = {name: reply | {"hints": {}} for name, reply in healthy_replies(3).items()}
+    for name in "n1", "n2":
+        replies[name]["hints_growing"] = {"n3": 250_000}
+    (finding,) = hints(CheckInput(survey_of(replies), Membership({}, {}, [])))
+    assert finding.level == "degraded"
+    assert finding.message.startswith(
+        "writes for n3 arrive faster than they can be delivered: hints drain at "
+    )
+
+
+@pytest.mark.thorough
+def test_status_names_a_real_node_that_stalls_and_why(capsys: Out) -> None:
+    with local(nodes=3, durability="memory") as ring:
+        deadline, said = time.monotonic() + 120, ""
+        with paused_repeatedly(0.3, 0.3, ring._process("n2").pid):
+            while "Clients avoid n2: " not in said:
+                assert time.monotonic() < deadline, said
+                main(["status", "--url", ring.url])
+                said = capsys.readouterr().out
+        assert ", slow" in said
 
 
 def probed_at_random(rng: random.Random, runs_ms: int, stands_ms: int) -> list[int]:

@@ -27,6 +27,7 @@ Sources: RFC 6817 (LEDBAT); Kumar et al., "Swift", 2020.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import NamedTuple
 
 from dynamo.core.base import messages as m
@@ -60,7 +61,7 @@ class Window:
     def __init__(self, now_ms: int) -> None:
         self.size = WINDOW_BYTES_FIRST
         self.in_flight = 0
-        self.requests: dict[tuple[str, int], _Request] = {}  # by kind and number, oldest first
+        self.requests: OrderedDict[tuple[str, int], _Request] = OrderedDict()  # by kind and number
         self.counts: dict[str, int] = {}  # of the requests, by kind
         self.timed_out: dict[tuple[str, int], int] = {}  # the latest -> when each was sent
         self.round_trip_ms = 0.0  # a moving average

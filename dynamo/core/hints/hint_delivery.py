@@ -34,6 +34,7 @@ Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import NamedTuple
 
 from dynamo.core.base import messages as m
@@ -111,7 +112,7 @@ class HintDelivery:
         self._seq = context.request_id_base | RequestIds.HINTS
         self._now_ms = 0
         self._seen = (-1, -1)  # the ring state that `to_reroute` was computed from
-        self._in_flight: dict[int, Delivery] = {}  # request -> delivery
+        self._in_flight: OrderedDict[int, Delivery] = OrderedDict()  # request -> delivery
         self._progress: dict[str, Progress] = {}  # by target
         self._send_ms = NEVER_MS  # when the next hint may be sent
 

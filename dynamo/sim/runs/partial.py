@@ -31,7 +31,7 @@ BAD_NODES = {
 
 
 def _with_server_timeouts(seed: int, profile: str, **settings: Any) -> Draw:
-    config = Config(partitions=16, timeout_ms_max=1_000, background_timeout_ms=4_000)
+    config = Config(partitions=8, timeout_ms_max=1_000, background_timeout_ms=4_000)
     return replace(
         generate(seed, (), profile),
         config=replace(config, **settings),
