@@ -8,6 +8,7 @@ from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, check_member, send_change
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.health.findings import WAIT_COMMAND
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.client.formatting import duration_text, join_words
@@ -66,12 +67,15 @@ def await_hint_delivery(
 
 
 def check_safe_to_stop(survey: Survey, name: str) -> None:
-    """Raise Refused if a partition would fall below W live replicas in the site of `name`."""
+    """Raise Refused if a partition would fall below W live replicas, or R synced ones."""
     site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
     survey = survey.by_site().get(site, survey)
     before = survey.partitions_without_quorum(survey.ring.w)
     affected = {*survey.partitions_without_quorum(survey.ring.w, without=[name])} - {*before}
-    if not affected or not survey.serves_clients:
+    if not survey.serves_clients:
+        return
+    if not affected:
+        _check_stays_readable(survey, name)
         return
     part = 100 * len(affected) / len(survey.ring.owners)
     away = [other for other in survey.unavailable if other != name]
@@ -86,3 +90,17 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
         hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
         "with --force",
     )
+
+
+def _check_stays_readable(survey: Survey, name: str) -> None:
+    unread = survey.unreadable_partitions
+    affected = {*unread(survey.ring.r, without=[name])} - {*unread(survey.ring.r)}
+    syncing = [x for x, lacking in survey.unsynced().items() if not lacking.isdisjoint(affected)]
+    if syncing:
+        part = 100 * len(affected) / len(survey.ring.owners)
+        raise Refused(
+            f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
+            f"R={survey.r} synced replicas, because "
+            f"{join_words(syncing)} {'is' if len(syncing) == 1 else 'are'} still syncing",
+            hint=f"Run {suggest.from_node(WAIT_COMMAND)} first, or override with --force",
+        )

@@ -341,6 +341,21 @@ class Survey(NamedTuple):
             if owners and len({*owners} - gone) < resolve_level(level, 0, len(owners))
         ]
 
+    def unsynced(self) -> dict[str, set[int]]:
+        """The partitions that each responding node has not synced, if it has any."""
+        return {name: {*x["unsynced"]} for name, x in self.replies.items() if x.get("unsynced")}
+
+    def unreadable_partitions(self, level: int, without: Iterable[str] = ()) -> list[int]:
+        """Like `partitions_without_quorum`, counting only synced replicas, as a read does."""
+        gone, unsynced = {*self.unavailable, *without}, self.unsynced()
+        return [
+            partition
+            for partition, owners in enumerate(self.ring.owners)
+            if owners
+            and sum(x not in gone and partition not in unsynced.get(x, ()) for x in owners)
+            < resolve_level(level, 0, len(owners))
+        ]
+
     # --- ownership --------------------------------------------------------------------------------
 
     def shares(self) -> dict[str, tuple[float, float]]:

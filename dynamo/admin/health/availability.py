@@ -1,6 +1,6 @@
 """Predict the share of keys that could not be read or written if some nodes failed now.
 
-A read of a key that was written before the failure needs R of its replicas. A write needs any W
+A read of a key that was written before the failure needs R synced replicas. A write needs any W
 nodes, because fallback nodes store hints. Keys are assumed to be spread evenly over the partitions.
 Each site's clients depend only on the nodes of that site.
 """
@@ -120,6 +120,6 @@ def _availability(
     writes = [resolve_level(level("w", w) if w else ring.w, 0, size) for size in sizes]
     writers = {*ring.nodes} - {*failed, *survey.unavailable, *survey.disk_full}
     writers -= {*survey.directory_errors}
-    unreadable = len(survey.partitions_without_quorum(read_level, failed)) / len(ring.owners)
+    unreadable = len(survey.unreadable_partitions(read_level, failed)) / len(ring.owners)
     unwritable = sum(len(writers) < needed for needed in writes) / len(ring.owners)
     return BucketAvailability(bucket, reads, max(writes), unreadable, unwritable, site)

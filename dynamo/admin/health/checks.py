@@ -37,6 +37,7 @@ from dynamo.admin.health.node_checks import (
     clocks,
     directories,
     duplicate_names,
+    failing_nodes,
     links,
     nodes,
     requests,
@@ -494,4 +495,12 @@ CHECKS = (
 
 def findings(inputs: CheckInput) -> dict[str, list[Finding]]:
     """Run all checks and return their findings by check name."""
-    return {check.name: list(check.run(inputs)) for check in CHECKS}
+    by_check = {check.name: list(check.run(inputs)) for check in CHECKS}
+    failing = failing_nodes(inputs) if by_check["keys"] else set()
+
+    def without_false_claim(finding: Finding) -> Finding:
+        is_affected = not failing.isdisjoint(finding.nodes) if finding.nodes else bool(failing)
+        is_false = is_affected and finding.effect.startswith("all keys are readable")
+        return finding._replace(effect="") if is_false else finding
+
+    return {name: list(map(without_false_claim, found)) for name, found in by_check.items()}

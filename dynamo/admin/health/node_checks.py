@@ -129,6 +129,30 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
             CRITICAL,
             nodes=tuple(away),
         )
+    elif len(survey.sides()) < 2 and not survey.is_starting:
+        yield from _too_few_synced(survey, gone)
+
+
+def _too_few_synced(survey: Survey, gone: str) -> Iterator[Finding]:
+    """Report the keys whose replicas are up, but do not count toward a read yet."""
+    if not (unread := survey.unreadable_partitions(survey.ring.r)):
+        return
+    names = [name for name, lacking in survey.unsynced().items() if not lacking.isdisjoint(unread)]
+    down = {
+        x: None for name in names for x, y in survey.replies[name]["peers"].items() if y == "down"
+    }
+    fix = suggest.from_node(WAIT_COMMAND)
+    if down:
+        fix = f"bring back {join_words(down)}, or the network to them, then {fix}"
+    yield Finding(
+        f"{gone}{100 * len(unread) / len(survey.ring.owners):.0f} % of the keys have fewer than "
+        f"R={survey.r} synced replicas, because {join_words(names)} may have lost writes",
+        fix,
+        "reads of these keys fail until the replicas have synced; all keys are writable",
+        CRITICAL,
+        not down,
+        nodes=tuple(names),
+    )
 
 
 def describe_unavailable(survey: Survey) -> str:
@@ -226,13 +250,14 @@ def _quorum_fix(survey: Survey) -> str:
     return f"{first}dynamo node start -c FILE for {join_words(away)}, then {wait}"
 
 
-def _failing_sites(inputs: CheckInput) -> list[str]:
-    """Return the sites of a multi-site ring that may be unable to serve some keys."""
-    return [
+def failing_nodes(inputs: CheckInput) -> set[str]:
+    """Return the nodes of the sites that may be unable to serve some keys."""
+    return {
         name
-        for name, site in inputs.survey.by_site().items()
-        if name and (not site.replies or any(site_availability(inputs._replace(survey=site))))
-    ]
+        for site in inputs.survey.by_site().values()
+        if not site.replies or any(site_availability(inputs._replace(survey=site)))
+        for name in site.ring.nodes
+    }
 
 
 def nodes(inputs: CheckInput) -> Iterator[Finding]:
@@ -247,7 +272,7 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             DEGRADED,
             nodes=tuple(chain(*sides)),
         )
-    failing = _failing_sites(inputs)
+    failing = failing_nodes(inputs)
     for name in survey.ring.nodes:
         state, responds = survey.state(name), name in survey.replies and name not in locked_out
         if (state == "up" and responds) or (len(sides) > 1 and responds):
@@ -286,7 +311,7 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             what,
             fix,
             "missed writes are stored as hints"
-            if survey.ring.site_of(name) in failing
+            if name in failing
             else "all keys are readable and writable, and missed writes are stored as hints",
             level,
             goes,

@@ -194,6 +194,7 @@ class Inspection:
             "hint_bytes": self._hints.sizes(),
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
+            "unsynced": self._unsynced(),
             "behind": self.behind(),
             "deleted": self._callbacks.deleted(),
             "pending": len(self._operations.pending),
@@ -203,6 +204,17 @@ class Inspection:
             "lag": self._site_lag.report(),
             "stats": dict(sorted(replica.stats.items())),
         }
+
+    def _unsynced(self) -> list[int]:
+        """Return the partitions that this node serves reads of, but without counting toward R."""
+        identity = self._replica.identity
+        if self._exchange.ready and self._replica.trust.confirmed and not identity.has_work:
+            return []
+        return [
+            partition
+            for partition, ownership in enumerate(self._table.ownerships)
+            if self._name in ownership.readers and not identity.counts_toward_r(partition)
+        ]
 
     def settings(self) -> dict[str, int]:
         """Return the settings that should match on all nodes."""

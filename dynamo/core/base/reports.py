@@ -168,6 +168,7 @@ class Status(Identity):
     hint_bytes: dict[str, int]
     keys: int
     counting: NotRequired[int]
+    unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R
     behind: NotRequired[Behind]
     deleted: Tombstones
     pending: int
