@@ -279,6 +279,8 @@ class RowChecker(Checker):
         for name, other in world.hosts.items():
             if other.forsaken or not world.census.inside(name):
                 continue
+            if other.node is None and world.clones.serve(name):
+                continue  # its clone took part in the sweep, so it quarantines its rows (Y5)
             for obj in other.disk.held(storage_key):
                 left = dvv.newly_superseded(clock_of(obj), mine)
                 if left:
