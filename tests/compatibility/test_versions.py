@@ -55,6 +55,7 @@ ADDED = {
     "ASK_ID": [0], "ID_IS": [0, 1],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0],
     "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0],
+    "PING": [{}, [], False], "PONG": [0, {}, [0, 0, 0]],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.
 ITEMS = {
@@ -98,7 +99,7 @@ def test_items_of_the_ring_gain_fields_only_at_the_end():
 
 
 def test_frame_encoding_is_unchanged():
-    frame = frames.encode_frame(b"cluster1", "n1", 3, 1234, [m.Ping(7)])
+    frame = frames.encode_frame(b"cluster1", "n1", 3, 1234, [[41, 7]])  # the first release's
     assert frame.hex() == PING
 
 

@@ -107,7 +107,7 @@ class Forwarded(Message, tag=40):
 # --- peer -> peer: failure detection --------------------------------------------------------------
 
 
-class Ping(Message, tag=41, omit_defaults=True):
+class Ping(Message, tag=41):
     """A probe. Nodes before 0.6.0 ignore the fields after `seq` (see `outliers`)."""
 
     seq: int  # negative in a round of outlier detection
@@ -116,7 +116,7 @@ class Ping(Message, tag=41, omit_defaults=True):
     has_stalled: bool = False
 
 
-class Pong(Message, tag=42, omit_defaults=True):
+class Pong(Message, tag=42):
     seq: int
     wall_ms: int = 0  # 0 if the sender does not report its clock
     slow: dict[str, tuple[str, int]] = {}  # as in `Ping`

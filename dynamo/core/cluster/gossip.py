@@ -228,7 +228,7 @@ class Gossip:
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
         self._send(receiver, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL))
-        if self._cluster.has_departed(self._cluster.name):
+        if self._cluster.confirmed and self._cluster.has_departed(self._cluster.name):
             self._send_hashes(receiver)  # see `on_buckets`
 
     def announce_address(self) -> None:
@@ -297,7 +297,8 @@ class Gossip:
             self._send_hashes(sender)
 
     def on_buckets(self, sender: str, message: m.Buckets, sent_at_ms: int) -> None:
-        if not self._accepts_from(sender, message.promise, message.life, message.level):
+        is_accepted = self._accepts_from(sender, message.promise, message.life, message.level)
+        if not is_accepted:
             # A departed node needs the table to hand over its rows. If its disk was rolled back,
             # its other messages are dropped until it has learned its latest boot from this reply.
             is_readable = message.promise == self._settings
@@ -323,7 +324,8 @@ class Gossip:
         whole = len(sent) == len(differing)
         if not whole:  # a new node needs this node's address to continue
             items.append(self._own_record())
-        self._send_items(sender, LAST if whole else PART, items, sent)
+        last = LAST if is_accepted else NEWS  # LAST would confirm an empty node (G5)
+        self._send_items(sender, last if whole else PART, items, sent)
 
     def on_items(self, sender: str, message: m.Items, sent_at_ms: int) -> None:
         items = message.items
