@@ -85,12 +85,12 @@ def _measure(config: Config, mbit: int, rtt_ms: int) -> Json:
     size = min(mbit * 1e6 / 8 * config.seconds or BACKLOG_BYTES_MAX / 2, BACKLOG_BYTES_MAX)
     replicas = min(config.nodes, PRODUCTION.get("n", 3))
     keys = max(1, int(size / config.size / replicas))
-    with distant_sites(0, config.nodes, **PRODUCTION | {"partitions": 64, "n": replicas}) as ring:
+    options = PRODUCTION | {"partitions": 64, "n": replicas}
+    with distant_sites(rtt_ms / 1_000, config.nodes, **options) as ring:
         ring.link.send("quiet")
         for _ in range(config.nodes):
             ring.add_node(site=SECOND)
         ring.set_replicas(replicas, site=SECOND)
-        ring.link.send(f"delay {rtt_ms / 2_000}")
         ring.link.send(f"rate {mbit * 1e6 / 8}")
         with ring.client_in(FIRST) as kv:
             idle_ms = Latencies.of(_call_for(kv, min(6.0, config.seconds))).at(99)

@@ -259,6 +259,16 @@ def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt)
         assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
 
 
+def test_the_window_doubles_in_each_round_trip_after_an_outage():
+    with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.2, partitions=32) as ring:
+        ring.cut_off("us")  # hints time out until the site is marked down
+        fill(ring.client(site="eu"), 400, 20_000)
+        ring.advance(12)
+        assert total(ring, "hints_unanswered")
+        ring.heal()
+        assert seconds_to_receive(ring, ["n2"], 400) <= 15 * 0.2
+
+
 @pytest.mark.parametrize("change", ["join", "leave"])
 def test_a_ring_change_keeps_to_a_low_transfer_limit(change):
     limit, received = 100_000, []

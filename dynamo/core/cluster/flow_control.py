@@ -110,6 +110,13 @@ class Window:
             self._decreased_ms = now_ms
             self.size = max(WINDOW_BYTES_MIN, self.size * 3 // 5)
 
+    def on_timeout(self, request: _Request, now_ms: int) -> None:
+        """Shrink the window. After an outage, which says nothing about the link, start again."""
+        if self.responded_ms > request.sent_ms:
+            self.decrease(request, now_ms)
+        else:
+            self.size, self._decreased_ms = WINDOW_BYTES_MIN, -1
+
 
 class BackgroundSender:
     """Sends background requests. Callers wait for `ready_at_ms`, and report each response."""
@@ -136,7 +143,7 @@ class BackgroundSender:
             if request.due_ms > now_ms:
                 break
             self._release(window, key)
-            window.decrease(request, now_ms)
+            window.on_timeout(request, now_ms)
             window.latest_ms = now_ms - request.sent_ms
             window.timed_out[key], window.used_ms = request.sent_ms, now_ms
             if len(window.timed_out) > TIMED_OUT_KEPT:

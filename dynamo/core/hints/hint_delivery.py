@@ -27,7 +27,7 @@ A fallback node that has delivered a hint in its own site then sends it to the o
 put's coordinator may have lost its disk before it did, and `site_lag` would not know.
 
 Deliveries are limited by the target's window (see `flow_control`), and by `hint_batch`. A step
-sends at most `STEP_HINTS` to each target, and fewer while client requests are queuing.
+sends each target about `STEP_BYTES` or `STEP_HINTS`, and fewer while client requests are queuing.
 
 Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 """
@@ -57,7 +57,7 @@ from dynamo.core.values.records import HintRow
 # Maximum hints and bytes rerouted per step.
 REROUTE_ROWS = 64
 REROUTE_BYTES = 1 << 20
-STEP_HINTS = 64
+STEP_HINTS, STEP_BYTES = 64, 128 << 10
 LISTED_ROWS = 128  # hints read from disk per step and target, to find its keys
 BACKLOG_HINTS, BACKLOG_BYTES = 256, 256 << 10  # either makes a backlog
 TREND_MS = 5_000
@@ -221,10 +221,11 @@ class HintDelivery:
         config, progress = self._config, self._progress[hint_target]
         progress.update_trend(now_ms, index.count)
         has_more = len(index.queue) < STEP_HINTS and self._list(hint_target, index)
+        bytes_max = progress.bytes + STEP_BYTES
         for _ in range(max(1, int(STEP_HINTS / self._throttle.backoff))):
             if len(progress.keys) >= config.hint_batch or progress.bytes >= config.hint_batch_bytes:
                 return  # resumes after a response or a timeout
-            if not index.queue:
+            if not index.queue or progress.bytes >= bytes_max:
                 break
             if (ready_ms := self._sender.ready_at_ms(hint_target, HINTS)) > now_ms:
                 self._send_ms = min(self._send_ms, ready_ms)
