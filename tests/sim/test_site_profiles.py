@@ -33,6 +33,7 @@ from dynamo.sim.runs.profiles import PROFILES, short
         ),
     ],
 )
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seeds_min", [4, pytest.param(10, marks=pytest.mark.slow)])
 def test_seeds_are_clean_and_reach_the_states_of_their_profile(
     profile: str, states: list[str], seeds_min: int
