@@ -285,5 +285,5 @@ def test_sites_and_their_lag_are_shown(page):
         expect(region(page, "Ring ownership in us").get_by_role("link")).to_have_count(3)
         assert_fits(page)
         follow(page, "Nodes")
-        members = page.get_by_role("table", name="Members").get_by_role("row")
+        members = page.get_by_role("group", name="Members").get_by_role("row")
         expect(members.filter(has_text="n6")).to_contain_text("· us")
