@@ -5,6 +5,7 @@ Both need a steady load and a single known fault, so each has its own profile (s
 
 from __future__ import annotations
 
+from dynamo.client.errors import WrongType
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS
@@ -44,7 +45,8 @@ class LatencyChecker(Checker):
             self._healthy.append(op.ended_ms - op.started_ms)
         elif op.started_ms >= self._fault_ms + DETECTION_MS:
             self._faulty.append(op.ended_ms - op.started_ms)
-            if op.error is not None:
+            # Saving a session that another client has just revoked is rejected in any ring.
+            if op.error is not None and not isinstance(op.error, WrongType):
                 self.oracle.accuse("I27", op.key, f"one bad node made a request fail: {op.error}")
 
     def at_rest(self) -> None:
