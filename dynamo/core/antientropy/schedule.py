@@ -156,11 +156,18 @@ class WalkSchedule:
             self._waiting.append(walk)
         elif walk.is_complete:
             self._end(walk, now_ms)
+        elif self._waits_for_hints(walk):
+            self._peers[walk.peer].differing[walk.partition] = walk.immediate
         elif self._free_ms(walk.peer, walk.partition, now_ms) > now_ms:
             walk.due_ms = now_ms
             self._waiting.append(walk)
         else:
             self.ask(walk, now_ms)
+
+    def _waits_for_hints(self, walk: TreeWalk) -> bool:
+        """Whether a backlog was announced after a walk began, and would deliver the same rows."""
+        is_urgent = walk.partition in self._sync_status.unsynced
+        return not is_urgent and self._sender.repair_wait_ms(walk.peer) > 0
 
     def _end(self, walk: TreeWalk, now_ms: int) -> None:
         """Finish a walk. Unless it skipped something, this node now has all the peer's rows."""
