@@ -91,7 +91,7 @@ class ResponseHandler:
                 else:
                     op.coordinator = node.name
                     if op.has_token:
-                        self._retries.on_success(op)
+                        self._retries.return_token()
                     self._operations.end(now_ms, op, response=message)
                     if op.kind is m.Ring and self._is_newer(op):
                         self._updates.learn(now_ms, node, message, tag)  # a scan needs its nodes

@@ -178,9 +178,9 @@ class Retries:
             op.asked, op.tries = [], 1
         self._router.route(now_ms, op)
 
-    def on_success(self, op: Op) -> None:
+    def return_token(self) -> None:
         """Return the token of a retry that was served, because it did not add to an overload."""
-        self.budget.refill(op.has_token)
+        self.budget.refill(1)
 
     def _skips_retry(self) -> bool:
         """Whether to skip a retry because the retry budget is exhausted."""
