@@ -10,6 +10,7 @@ import pytest
 
 import dynamo
 import dynamo.sim
+from dynamo.core.hints.hint_delivery import STEP_BYTES, HintDelivery
 from dynamo.core.hints.hint_index import QUEUE_MAX
 from dynamo.sim.runs.partial import BAD_NODES
 from dynamo.sim.runs.simulation import draw, run
@@ -127,6 +128,20 @@ def test_no_node_is_avoided_if(disturb):
         disturb(ring)
         assert work(ring, kv, 10) == ["n1"]
         assert not total(ring, "outliers_found")
+
+
+@pytest.mark.parametrize("fault", [{"network": 0.02}, {"disk": 0.03}], ids=["network", "disk"])
+def test_a_ring_that_is_slow_as_a_whole_causes_few_extra_attempts(fault):
+    with server_ring() as ring:
+        kv = ring.client()
+        work(ring, kv, 0.5)
+        for name in ring.nodes:
+            ring.slow(name, **fault)
+        for i in range(50):
+            kv.put(f"k{i}", i)
+            assert kv.get(f"k{i}") == i
+        assert kv.metrics()["retries"] + kv.metrics()["hedges"] <= 10
+        assert total(ring, "probe_rounds") <= 3 * 13 * ring.now, "about ten per node and second"
 
 
 def test_a_node_that_cannot_send_rejects_an_increment_before_applying_it():
@@ -267,6 +282,24 @@ def test_the_window_doubles_in_each_round_trip_after_an_outage():
         assert total(ring, "hints_unanswered")
         ring.heal()
         assert seconds_to_receive(ring, ["n2"], 400) <= 15 * 0.2
+
+
+def test_a_step_sends_a_bounded_number_of_hinted_bytes(monkeypatch):
+    sizes, run_step = [], HintDelivery.run
+
+    def measured(delivery, now_ms):
+        before = len(delivery._in_flight)
+        run_step(delivery, now_ms)
+        sizes.append((len(delivery._in_flight) - before) * 50_000)
+
+    with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.002) as ring:
+        ring.cut_off("us")
+        ring.advance(10)
+        fill(ring.client(site="eu"), 300, 50_000)
+        monkeypatch.setattr(HintDelivery, "run", measured)
+        ring.heal()
+        assert seconds_to_receive(ring, ["n2"], 300) < 10
+    assert STEP_BYTES <= max(sizes) < STEP_BYTES + 50_000
 
 
 @pytest.mark.parametrize("change", ["join", "leave"])
