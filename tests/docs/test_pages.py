@@ -14,6 +14,7 @@ from dynamo.cli import manual
 from tests.support import wheel
 from tests.support.links import broken_links, links
 from tests.support.pages import (
+    COMMANDS_TIMEOUT_S,
     DOCS,
     NEEDS_RING,
     PAGES,
@@ -84,7 +85,7 @@ def test_the_examples_of_a_page_run(
 
 @pytest.mark.thorough
 @pytest.mark.net
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 @pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
 def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> None:
     """The internals are for contributors, who have a checkout. All other pages use the wheel."""
@@ -108,7 +109,7 @@ def test_the_index_links_to_a_task_whose_examples_all_run(task: str) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.net
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 @pytest.mark.parametrize("task", TASKS)
 def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path) -> None:
     page, section = task_text(task)

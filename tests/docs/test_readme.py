@@ -11,7 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import COMMANDS, README, ROOT, blocks, commands, programs, run, type_in
+from tests.support.pages import (
+    COMMANDS,
+    COMMANDS_TIMEOUT_S,
+    README,
+    ROOT,
+    blocks,
+    commands,
+    programs,
+    run,
+    type_in,
+)
 
 
 @pytest.fixture(scope="module")
@@ -27,7 +37,7 @@ def test_the_examples_run(readme: str, tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.net
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 def test_remaining_commands_run_in_sequence(readme: str, tmp_path: Path) -> None:
     shown = commands(readme)[2:]
     assert not any(block.mark for block in shown), "each of them runs"

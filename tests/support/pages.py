@@ -34,6 +34,9 @@ FENCE = re.compile(r"```(\w*)$")
 MARK = re.compile(r"<!-- (slow|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
 COMMANDS = ("sh", "bash", "shell", "console")
+# Only for commands that hang. Linux shares the CPU between sessions, and all of a page's nodes are
+# in one, so a page that takes one minute alone can take six beside other tests.
+COMMANDS_TIMEOUT_S = 900
 GENERATED = [DOCS / "reference" / f"{name}.md" for name in ("python", "commands", "json")]
 
 
@@ -121,10 +124,10 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
         start_new_session=True,
     )
     try:
-        printed, _ = shell.communicate(timeout=280)
+        printed, _ = shell.communicate(timeout=COMMANDS_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         os.killpg(shell.pid, signal.SIGKILL)  # kill the whole group: nodes keep the pipe open
-        printed, _ = shell.communicate()
+        printed = f"{shell.communicate()[0]}\nTimed out after {COMMANDS_TIMEOUT_S} seconds."
     assert shell.returncode == 0, printed
     return printed
 
