@@ -15,6 +15,7 @@ from base64 import b64encode
 from collections.abc import Collection
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import click
 import pytest
@@ -29,6 +30,7 @@ from dynamo.admin.health.verdict import verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.suggest import shell_word
 from dynamo.admin.survey import Survey
+from dynamo.cli.change import tasks
 from dynamo.cli.command_table import COMMANDS, SECTIONS
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.guesses import GUESSES
@@ -622,6 +624,17 @@ def test_progress_prints_lines_to_a_pipe_unless_silent(
     with progress(10, "loading", silent=True) as bar:
         bar.advance(4)
     assert capsys.readouterr().err == ""
+
+
+def test_the_progress_of_a_task_follows_its_total(capsys, monkeypatch):
+    def await_task(connection, name, timeout, show_report):
+        for done, total in (5, 992), (1_000, 1_024):
+            show_report({"task": name, "state": "running", "arcs_done": done, "arcs": total})
+
+    monkeypatch.setattr("dynamo.cli.common.progress.LINE_EVERY_S", 0.0)
+    monkeypatch.setattr(tasks, "await_task", await_task)
+    tasks._await_with_progress(Mock(progress=progress), "c1")
+    assert "c1: partitions in place: 1,000 of 1,024 (" in capsys.readouterr().err
 
 
 def test_command_decorator_passes_the_shell_and_appends_common_options(

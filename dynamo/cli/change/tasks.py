@@ -261,6 +261,7 @@ def _await_with_progress(shell: Shell, name: str) -> Task:
         nonlocal bar, last_blocker
         step, done, total = task_progress(task)
         bar = bar or stack.enter_context(shell.progress(total, step))
+        bar.total = total  # it grows if the contact had not yet learned of every partition
         if done != bar.done:
             bar.advance(done - bar.done)
         blocker = next(iter(task.get("waiting", ())), "")

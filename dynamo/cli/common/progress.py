@@ -103,7 +103,7 @@ class _Bar(ProgressDisplay):
 
     def advance(self, n: int = 1) -> None:
         super().advance(n)
-        self._bar.update(self._task, completed=self.done)
+        self._bar.update(self._task, completed=self.done, total=self.total)
 
     def rename(self, what: str) -> None:
         super().rename(what)
