@@ -130,7 +130,7 @@ def test_no_node_is_avoided_if(disturb):
         assert not total(ring, "outliers_found")
 
 
-@pytest.mark.parametrize("fault", [{"network": 0.02}, {"disk": 0.03}], ids=["network", "disk"])
+@pytest.mark.parametrize("fault", [{"network": 0.03}, {"disk": 0.03}], ids=["network", "disk"])
 def test_a_ring_that_is_slow_as_a_whole_causes_few_extra_attempts(fault):
     with server_ring() as ring:
         kv = ring.client()
@@ -141,7 +141,21 @@ def test_a_ring_that_is_slow_as_a_whole_causes_few_extra_attempts(fault):
             kv.put(f"k{i}", i)
             assert kv.get(f"k{i}") == i
         assert kv.metrics()["retries"] + kv.metrics()["hedges"] <= 10
-        assert total(ring, "probe_rounds") <= 3 * 13 * ring.now, "about ten per node and second"
+
+
+@pytest.mark.parametrize("delay", [0.03, 0.08])
+def test_probe_rounds_end_in_a_ring_that_stays_slow_as_a_whole(delay):
+    with server_ring() as ring:
+        kv = ring.client()
+        for name in ring.nodes:
+            ring.slow(name, network=delay)
+        work(ring, kv, 8)
+        rounds = total(ring, "probe_rounds")
+        work(ring, kv, 10)
+        assert total(ring, "probe_rounds") == rounds > 0
+        ring.slow("n1", network=1)
+        assert work(ring, kv, 10)[-1] != "n1", "a node that is slower still is avoided"
+        assert "n1" in node(ring, "n2").detector.outliers
 
 
 def test_a_node_that_cannot_send_rejects_an_increment_before_applying_it():

@@ -44,7 +44,7 @@ JITTER_MS = 35  # so that rounds do not keep step with a CPU quota's period
 TARGETS_MAX = 6
 WATCH_MS = 4_000  # rounds continue this long after the last sign of trouble
 ROUND_TIMEOUT_MS, ROUND_TIMEOUT_MS_MAX = 300, 1_500
-# A client request that has waited this long starts rounds, or also counts as a stall.
+# A client request that waited this much longer than usual starts rounds, or also counts as a stall.
 DELAYED_MS, STALLED_MS = 25, 250
 HANDOVER_MS_MAX = 1_000
 
@@ -77,6 +77,7 @@ class Outliers:
         self._watched: dict[str, int] = {}  # node -> when its rounds end
         self._alerts: dict[str, None] = {}  # for the next round: nodes that others should probe
         self._has_stalled = False
+        self._usual_wait_ms = 0.0  # of client requests: a moving average that rises quickly
         self._since: dict[str, tuple[int, int]] = {}  # outlier -> since when; when it is announced
         self.due_ms = NEVER_MS
 
@@ -96,10 +97,22 @@ class Outliers:
             self._alerts[name] = None
             self._watch(name, has_stalled)
 
-    def on_delayed_request(self, waited_ms: int) -> None:
-        """Record that a client's request waited at least `DELAYED_MS` for this node."""
-        self._has_stalled = self._has_stalled or waited_ms >= STALLED_MS
-        self.suspect(self._me)
+    def on_request(self, waited_ms: int) -> None:
+        """Record how long a client's request waited for this node.
+
+        A delay that has become usual starts no rounds. If this node alone is slow, its peers
+        continue those that the first delays started.
+        """
+        usual_ms = self._usual_wait_ms
+        self._usual_wait_ms += (waited_ms - usual_ms) / (8 if waited_ms > usual_ms else 32)
+        if waited_ms >= DELAYED_MS + 2 * usual_ms:
+            self._has_stalled = self._has_stalled or waited_ms >= STALLED_MS + 2 * usual_ms
+            self.suspect(self._me)
+
+    def on_replica_timeouts(self, names: list[str]) -> None:
+        """Record the replicas that a write is waiting for. Several do not indicate an outlier."""
+        if len(local := [name for name in names if name in self._peers]) == 1:
+            self.suspect(local[0])
 
     def _watch(self, name: str, has_stalled: bool) -> None:
         now_ms = self._turn.now_ms

@@ -264,8 +264,7 @@ class Fanout:
         if overdue or not state.outstanding:
             self._stats["owners_silent"] += 1
             op.retry_at_ms |= dict.fromkeys(overdue, now_ms + self._config.replica_timeout_ms)
-            for name in overdue:
-                self._outliers.suspect(name)
+            self._outliers.on_replica_timeouts(overdue)
             self.send_hints(op, overdue)
         if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.awaited)):
             self._respond(op)
