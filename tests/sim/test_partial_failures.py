@@ -10,7 +10,9 @@ import pytest
 
 import dynamo
 import dynamo.sim
-from dynamo.core.hints.hint_delivery import STEP_BYTES, HintDelivery
+from dynamo.core.base.throttle import PAUSE_MS, RepairThrottle
+from dynamo.core.cluster.flow_control import HINTS
+from dynamo.core.hints.hint_delivery import BUSY_DIVISOR, STEP_BYTES, HintDelivery
 from dynamo.core.hints.hint_index import QUEUE_MAX
 from dynamo.sim.runs.partial import BAD_NODES
 from dynamo.sim.runs.simulation import draw, run
@@ -298,8 +300,11 @@ def test_the_window_doubles_in_each_round_trip_after_an_outage():
         assert seconds_to_receive(ring, ["n2"], 400) <= 15 * 0.2
 
 
-def test_a_step_sends_a_bounded_number_of_hinted_bytes(monkeypatch):
+@pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "with clients"])
+def test_a_step_sends_a_bounded_number_of_hinted_bytes(monkeypatch, is_busy):
     sizes, run_step = [], HintDelivery.run
+    limit = STEP_BYTES // BUSY_DIVISOR if is_busy else STEP_BYTES
+    monkeypatch.setattr(RepairThrottle, "is_busy", lambda throttle, now_ms: is_busy)
 
     def measured(delivery, now_ms):
         before = len(delivery._in_flight)
@@ -313,7 +318,33 @@ def test_a_step_sends_a_bounded_number_of_hinted_bytes(monkeypatch):
         monkeypatch.setattr(HintDelivery, "run", measured)
         ring.heal()
         assert seconds_to_receive(ring, ["n2"], 300) < 10
-    assert STEP_BYTES <= max(sizes) < STEP_BYTES + 50_000
+    assert limit <= max(sizes) < limit + 50_000
+
+
+def test_a_backlog_pauses_after_a_client_request():
+    with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.02) as ring:
+        ring.cut_off("us")
+        ring.advance(10)
+        kv, n1 = ring.client(site="eu"), node(ring, "n1")
+        fill(kv, 600, 5_000)
+        ring.heal()
+        while len(n1.hint_delivery._in_flight) < 20:
+            ring.advance(0.001)
+        now_ms = n1.turn.now_ms
+        n1.throttle.record_queue_delay(0, now_ms)
+        n1.sender.windows["n2"].size = 1 << 20
+        n1.sender.windows["n2"].next_ms = now_ms
+        assert n1.sender.ready_at_ms("n2", HINTS) == now_ms + PAUSE_MS
+        assert seconds_to_receive(ring, ["n2"], 600) < 10
+
+
+@pytest.mark.parametrize(("every_ms", "paused_ms"), [(1, 200), (3, 200), (20, 100)])
+def test_pauses_for_clients_take_at_most_a_fifth_of_the_time(every_ms, paused_ms):
+    throttle, paused = RepairThrottle(1_000, 0), 0
+    for now_ms in range(1_000):
+        throttle.record_queue_delay(-1 if now_ms % every_ms else 0, now_ms)
+        paused += throttle.resume_ms > now_ms
+    assert paused_ms <= paused <= paused_ms + 6
 
 
 @pytest.mark.parametrize("change", ["join", "leave"])

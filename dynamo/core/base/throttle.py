@@ -29,6 +29,9 @@ PACE_BURST_MS = 20
 BUSY_MS = 100  # a node counts as busy for this long after a client request
 BACKOFF_THRESHOLD_MS = 2.0  # queuing delay up to which there is no backoff
 BACKOFF_MAX = 16.0
+# Transfers pause after a client request, because its replicas' responses and the client's next call
+# soon follow. Pauses take at most one part in `PAUSE_COST` of the time, apart from a short burst.
+PAUSE_MS, PAUSE_COST, PAUSE_BURST_MS = 2, 5, 20
 
 
 class TokenBucket:
@@ -84,6 +87,8 @@ class RepairThrottle:
         self._last_request_ms = now_ms - BUSY_MS
         self._wait_ms = 0.0
         self.paused = False
+        self.resume_ms = now_ms  # when the pause for the latest client request ends
+        self._pause_paid_ms = now_ms  # when enough time has passed for all pauses so far
 
     @property
     def rate(self) -> int:
@@ -97,6 +102,10 @@ class RepairThrottle:
         """Record this step's longest client queuing delay, or -1 if there were no requests."""
         if wait_ms >= 0:
             self._last_request_ms = now_ms
+            if self._pause_paid_ms < now_ms + PAUSE_BURST_MS:
+                added_ms = now_ms + PAUSE_MS - max(now_ms, self.resume_ms)
+                self._pause_paid_ms = max(now_ms, self._pause_paid_ms) + PAUSE_COST * added_ms
+                self.resume_ms = now_ms + PAUSE_MS
         else:
             wait_ms = 0
         self._wait_ms += (wait_ms - self._wait_ms) / 16

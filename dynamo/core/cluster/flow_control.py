@@ -12,8 +12,9 @@ A response is late if it takes half a round trip or `QUEUE_MS` longer than a pro
 more. A busy CPU at either end delays responses too, and has the same effect. Requests are spaced
 over the round trip, because a whole window in one frame would be acknowledged all at once.
 
-Each kind of transfer may always have one request in flight, so none can starve. Timeouts follow the
-observed round trip, which keeps a request that is merely queued from being sent again.
+Each kind of transfer may always have one request in flight, so none can starve. Further requests
+wait briefly after a client request (see `throttle`). Timeouts follow the observed round trip, which
+keeps a request that is merely queued from being sent again.
 
 Anti-entropy would send the same rows as a backlog of hints, so it waits for that to drain. The
 sender of the backlog announces it to the target with BACKLOG, and the target asks its other peers
@@ -33,7 +34,7 @@ from typing import NamedTuple
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.throttle import TokenBucket
+from dynamo.core.base.throttle import RepairThrottle, TokenBucket
 from dynamo.core.cluster.failure_detector import FailureDetector
 
 HINTS, REPAIR, MOVE, HANDOVER = "hints", "repair", "move", "handover"
@@ -126,6 +127,7 @@ class BackgroundSender:
         self._turn = context.turn
         self._outbox = context.outbox
         self._detector = context.component(FailureDetector)
+        self._throttle = context.component(RepairThrottle)
         self.windows: dict[str, Window] = {}
         # `transfer_bytes_per_s`. The limit of anti-entropy can change at runtime (see `throttle`).
         rate, now_ms = context.config.transfer_bytes_per_s, context.started_ms
@@ -175,7 +177,7 @@ class BackgroundSender:
             return at_ms
         if window.in_flight >= window.size:
             return max(at_ms, next(iter(window.requests.values())).due_ms)
-        return max(at_ms, int(window.next_ms))
+        return max(at_ms, int(window.next_ms), self._throttle.resume_ms)
 
     def page_bytes(self, peer: str, kind: str) -> int:
         """How many bytes of rows one request may carry or ask for."""

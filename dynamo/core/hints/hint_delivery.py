@@ -27,7 +27,7 @@ A fallback node that has delivered a hint in its own site then sends it to the o
 put's coordinator may have lost its disk before it did, and `site_lag` would not know.
 
 Deliveries are limited by the target's window (see `flow_control`), and by `hint_batch`. A step
-sends each target about `STEP_BYTES` or `STEP_HINTS`, and fewer while client requests are queuing.
+sends each target about `STEP_BYTES` or `STEP_HINTS`, and fewer while there are client requests.
 
 Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 """
@@ -58,6 +58,7 @@ from dynamo.core.values.records import HintRow
 REROUTE_ROWS = 64
 REROUTE_BYTES = 1 << 20
 STEP_HINTS, STEP_BYTES = 64, 128 << 10
+BUSY_DIVISOR = 4  # steps are this much smaller while there are client requests
 LISTED_ROWS = 128  # hints read from disk per step and target, to find its keys
 BACKLOG_HINTS, BACKLOG_BYTES = 256, 256 << 10  # either makes a backlog
 TREND_MS = 5_000
@@ -221,8 +222,9 @@ class HintDelivery:
         config, progress = self._config, self._progress[hint_target]
         progress.update_trend(now_ms, index.count)
         has_more = len(index.queue) < STEP_HINTS and self._list(hint_target, index)
-        bytes_max = progress.bytes + STEP_BYTES
-        for _ in range(max(1, int(STEP_HINTS / self._throttle.backoff))):
+        divisor = max(self._throttle.backoff, BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1)
+        bytes_max = progress.bytes + STEP_BYTES / divisor
+        for _ in range(max(1, int(STEP_HINTS / divisor))):
             if len(progress.keys) >= config.hint_batch or progress.bytes >= config.hint_batch_bytes:
                 return  # resumes after a response or a timeout
             if not index.queue or progress.bytes >= bytes_max:
