@@ -2,16 +2,22 @@
 
 One site is cut off while the other takes writes. Each link gets a backlog that takes it `seconds`,
 up to `BACKLOG_BYTES_MAX`. A first run without delay or limit measures what the CPU allows.
+
+Real sites do not share a CPU. On Linux, the first site and its client therefore run on one half of
+the cores, and the second site and the link on the other.
 """
 
 from __future__ import annotations
 
+import os
 import random
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from bench.common.bulk import key_of
-from bench.common.monitor import status
+from bench.common.monitor import pids_of, status
 from bench.sites.distant import FIRST, SECOND, DistantSites, distant_sites
 from bench.sites.link import TOTAL
 from dynamo import Client
@@ -33,6 +39,29 @@ class Config:
     nodes: int = 1
     size: int = 20_000
     seconds: float = 12.0
+
+
+def _pin(pid: int, cores: list[int]) -> None:
+    for thread in os.listdir(f"/proc/{pid}/task"):
+        with suppress(ProcessLookupError):
+            os.sched_setaffinity(int(thread), cores)
+
+
+@contextmanager
+def _separate_cores(ring: DistantSites) -> Iterator[None]:
+    cores = sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
+    if len(cores) < 2:
+        yield
+        return
+    first, second = cores[: len(cores) // 2], cores[len(cores) // 2 :]
+    for name, pid in zip(ring.nodes, pids_of(ring), strict=True):
+        _pin(pid, first if name in ring.sites[FIRST] else second)
+    _pin(ring.link.pid, second)
+    _pin(os.getpid(), first)
+    try:
+        yield
+    finally:
+        _pin(os.getpid(), cores)
 
 
 def _call_for(kv: Client, seconds: float) -> list[float]:
@@ -92,7 +121,7 @@ def _measure(config: Config, mbit: int, rtt_ms: int) -> Json:
             ring.add_node(site=SECOND)
         ring.set_replicas(replicas, site=SECOND)
         ring.link.send(f"rate {mbit * 1e6 / 8}")
-        with ring.client_in(FIRST) as kv:
+        with _separate_cores(ring), ring.client_in(FIRST) as kv:
             idle_ms = Latencies.of(_call_for(kv, min(6.0, config.seconds))).at(99)
             _create_backlog(ring, kv, config, keys)
             measured = _drain(ring, kv, keys)

@@ -175,6 +175,7 @@ class Link:
             text=True,
             process_group=0,
         )
+        self.pid = self._process.pid
 
     def send(self, command: str) -> Counter[str]:
         """Run a command, and return the bytes delivered so far: the TOTAL, and by message type."""
