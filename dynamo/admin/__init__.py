@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from dynamo.admin.buckets import BucketInfo
     from dynamo.admin.client import AdminClient, connect
-    from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
+    from dynamo.admin.errors import AdminError, Refused, TaskEnded, Unfinished, Unhealthy
     from dynamo.admin.health.availability import AvailabilityReport, BucketAvailability
     from dynamo.admin.health.report import HealthFinding, HealthReport
     from dynamo.admin.operations import ChangePlan, ChangeTask, RepairResult
@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AdminClient",
+    "AdminError",
     "AvailabilityReport",
     "BucketAvailability",
     "BucketInfo",
@@ -56,7 +57,7 @@ __all__ = [
 _MODULES = {
     "buckets": ("BucketInfo",),
     "client": ("AdminClient", "connect"),
-    "errors": ("Refused", "TaskEnded", "Unfinished", "Unhealthy"),
+    "errors": ("AdminError", "Refused", "TaskEnded", "Unfinished", "Unhealthy"),
     "health.availability": ("AvailabilityReport", "BucketAvailability"),
     "health.report": ("HealthFinding", "HealthReport"),
     "operations": ("ChangePlan", "ChangeTask", "RepairResult"),

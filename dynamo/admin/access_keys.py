@@ -18,6 +18,7 @@ def require_key(connection: AdminConnection) -> ClientKey:
             "managing access keys requires an admin key: set DYNAMO_KEY to its file, or add "
             "?key=FILE to the URL. A ring created with authentication has an admin.key",
             then="dynamo config init DIR --secure",
+            code="needs_key",
         )
     return key
 

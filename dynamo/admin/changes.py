@@ -91,7 +91,7 @@ def choose_contact(connection: AdminConnection) -> ContactNode:
             return serving[0]
     for view in views.values():
         if view.get("closed"):
-            raise Refused(view["closed"])
+            raise Refused(view["closed"], code="wrong_state")
     if views:
         raise Unhealthy(
             "no node returned membership details; the nodes may be running an older version"
@@ -140,7 +140,9 @@ def send_change(
     accepted, reply = response
     if not accepted:
         raise Refused(
-            str(reply.get("error", "refused")), then=suggest.from_node(str(reply.get("try", "")))
+            str(reply.get("error", "refused")),
+            then=suggest.from_node(str(reply.get("try", ""))),
+            code=reply.get("code", "refused"),
         )
     return cast(reports.Reply, reply)
 
@@ -148,14 +150,16 @@ def send_change(
 def check_member(members: Collection[str], name: str) -> None:
     """Raise Refused unless `name` is a member."""
     if name not in members:
-        raise Refused(f"there is no member {name!r}; members: {join_words(members)}")
+        raise Refused(
+            f"there is no member {name!r}; members: {join_words(members)}", code="not_found"
+        )
 
 
 def check_site(sites: Collection[str], name: str) -> None:
     """Raise Refused unless `name` is one of the ring's sites."""
     if name not in sites:
         listed = f"sites: {join_words(sites)}" if sites else "sites need 0.5.0 on every member"
-        raise Refused(f"there is no site {name!r}; {listed}")
+        raise Refused(f"there is no site {name!r}; {listed}", code="not_found")
 
 
 def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
@@ -173,6 +177,7 @@ def site_names(connection: AdminConnection, contact: ContactNode) -> list[str]:
         "sites and changes of the replication factor or scatter width need 0.5.0 or later on "
         "every member",
         then=suggest.command("version"),
+        code="old_version",
     )
 
 
@@ -181,7 +186,7 @@ def check_known(contact: ContactNode, name: str) -> None:
     if name not in contact.members:
         close = get_close_matches(name, contact.members, 1)
         guess = f"did you mean {close[0]}?" if close else f"known: {', '.join(contact.members)}"
-        raise Refused(f"unknown node {name!r}; {guess}")
+        raise Refused(f"unknown node {name!r}; {guess}", code="not_found")
 
 
 # --- stage, plan and commit -----------------------------------------------------------------------
@@ -229,12 +234,16 @@ def describe_change(change: reports.StagedChange) -> str:
 
 
 def stage_change(
-    connection: AdminConnection, contact: ContactNode, change: Mapping[str, Any]
-) -> list[reports.StagedChange]:
-    """Stage one change, and return all staged changes."""
+    connection: AdminConnection,
+    contact: ContactNode,
+    change: Mapping[str, Any],
+    if_needed: bool = False,
+) -> reports.StageResult:
+    """Stage one change. With `if_needed`, one that has already been committed is skipped."""
     if change.get("site") or change.get("verb") in ("replicas", "scatter-width"):
         site_names(connection, contact)  # an older node would ignore the site of a join
-    return send_change(connection, contact, reports.STAGE, change)["staged"]
+    body = {**change, "if_needed": True} if if_needed else change
+    return send_change(connection, contact, reports.STAGE, body)
 
 
 def staged_for(
@@ -271,6 +280,7 @@ def fetch_plan(
             f"the ring or the staged changes have changed since plan {expected_id}: nothing was "
             "committed",
             then=suggest.command("cluster plan"),
+            code="stale_plan",
         )
     return plan
 

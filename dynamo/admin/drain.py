@@ -23,7 +23,9 @@ def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, i
     check_member(survey.ring.nodes, name)
     if name not in survey.replies:
         raise Refused(
-            f"{name} is not responding, so it cannot be drained", then=suggest.command("status")
+            f"{name} is not responding, so it cannot be drained",
+            then=suggest.command("status"),
+            code="node_down",
         )
     hints = sum(survey.replies[name]["hints"].values())
     return ContactNode(name, survey.ring.nodes[name]), hints
@@ -89,6 +91,7 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
         f"W={survey.w} live replicas{site and f' in site {site}'}{because}",
         hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
         "with --force",
+        code="unsafe",
     )
 
 
@@ -103,4 +106,5 @@ def _check_stays_readable(survey: Survey, name: str) -> None:
             f"R={survey.r} synced replicas, because "
             f"{join_words(syncing)} {'is' if len(syncing) == 1 else 'are'} still syncing",
             hint=f"Run {suggest.from_node(WAIT_COMMAND)} first, or override with --force",
+            code="unsafe",
         )

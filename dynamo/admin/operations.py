@@ -20,6 +20,7 @@ from dynamo.admin.tasks import (
     check_done,
     fetch_task,
     list_tasks,
+    running_task,
     task_nodes,
     task_progress,
 )
@@ -99,11 +100,19 @@ class RingOperations:
 
     # --- staging ----------------------------------------------------------------------------------
 
-    def join(self, name: str, *, weight: int | None = None, site: str | None = None) -> None:
+    def join(
+        self,
+        name: str,
+        *,
+        weight: int | None = None,
+        site: str | None = None,
+        if_needed: bool = False,
+    ) -> None:
         """Stage adding a running node. `weight` is its relative share of the data, by default 1.
 
         `site` is an existing or new site, and is required if the ring has several. Waits up to 5 s
-        for the ring to discover a node that has just started.
+        for the ring to discover a node that has just started. With `if_needed`, this and the other
+        changes do nothing if the ring is already in the requested state.
         """
         _check_names(name)
         if weight is not None:
@@ -111,14 +120,16 @@ class RingOperations:
         if site is not None:
             _check_site(site)
         change = changes.membership_change("join", name, weight=weight, site=site)
-        self._stage(change, new_node=name)
+        self._stage(change, if_needed, new_node=name)
 
-    def leave(self, name: str) -> None:
+    def leave(self, name: str, *, if_needed: bool = False) -> None:
         """Stage decommissioning a running node, which hands off its data and leaves the ring."""
         _check_names(name)
-        self._stage(changes.membership_change("leave", name))
+        self._stage(changes.membership_change("leave", name), if_needed)
 
-    def remove(self, name: str, *, force: bool = False, discard: bool = False) -> None:
+    def remove(
+        self, name: str, *, force: bool = False, discard: bool = False, if_needed: bool = False
+    ) -> None:
         """Stage removing a node that is permanently down. Its replicas are rebuilt from the others.
 
         `force` removes it even if too few replicas remain, which may lose acknowledged writes.
@@ -126,9 +137,19 @@ class RingOperations:
         """
         _check_names(name)
         _check_flags(force=force, discard=discard)
-        self._stage(changes.membership_change("remove", name, force=force, discard=discard))
+        self._stage(
+            changes.membership_change("remove", name, force=force, discard=discard), if_needed
+        )
 
-    def replace(self, name: str, by: str, *, force: bool = False, discard: bool = False) -> None:
+    def replace(
+        self,
+        name: str,
+        by: str,
+        *,
+        force: bool = False,
+        discard: bool = False,
+        if_needed: bool = False,
+    ) -> None:
         """Stage moving all partitions of a node to the new node `by`.
 
         The old node leaves if it is up. Otherwise it is removed, with `force` and `discard` as in
@@ -137,15 +158,15 @@ class RingOperations:
         _check_names(name, by)
         _check_flags(force=force, discard=discard)
         change = changes.membership_change("replace", name, by=by, force=force, discard=discard)
-        self._stage(change, new_node=by)
+        self._stage(change, if_needed, new_node=by)
 
-    def reweight(self, name: str, weight: int) -> None:
+    def reweight(self, name: str, weight: int, *, if_needed: bool = False) -> None:
         """Stage a new weight for a node, which sets its share of data relative to other nodes."""
         _check_names(name)
         _check_weight(weight)
-        self._stage(changes.membership_change("reweight", name, weight=weight))
+        self._stage(changes.membership_change("reweight", name, weight=weight), if_needed)
 
-    def replicas(self, count: int, *, site: str | None = None) -> None:
+    def replicas(self, count: int, *, site: str | None = None, if_needed: bool = False) -> None:
         """Stage a new replication factor. `site` is required if the ring has several sites.
 
         A count of 0 retires the site. Its nodes remain members until they leave.
@@ -157,9 +178,11 @@ class RingOperations:
             raise ConfigurationError(
                 f"count must be a whole number from {least} to {most}, not {count!r}"
             )
-        self._stage(changes.replicas_change(count, site))
+        self._stage(changes.replicas_change(count, site), if_needed)
 
-    def scatter_width(self, width: int | None, *, site: str | None = None) -> None:
+    def scatter_width(
+        self, width: int | None, *, site: str | None = None, if_needed: bool = False
+    ) -> None:
         """Stage a limit on the number of peers that share data with each node. None removes it.
 
         `site` is required if the ring has several sites.
@@ -171,25 +194,26 @@ class RingOperations:
             raise ConfigurationError(
                 f"width must be a whole number from 1 to {most}, or None, not {width!r}"
             )
-        self._stage(changes.scatter_width_change(width, site))
+        self._stage(changes.scatter_width_change(width, site), if_needed)
 
-    def remove_site(self, site: str, *, force: bool = False) -> None:
+    def remove_site(self, site: str, *, force: bool = False, if_needed: bool = False) -> None:
         """Stage removing all nodes of a site that is permanently down.
 
         This requires `force`, because writes that have not reached another site are lost.
         """
         _check_site(site)
         _check_flags(force=force)
-        self._stage(changes.membership_change("remove", "", site=site, force=force))
+        self._stage(changes.membership_change("remove", "", site=site, force=force), if_needed)
 
-    def _stage(self, change: reports.StagedChange, new_node: str = "") -> None:
+    def _stage(self, change: reports.StagedChange, if_needed: bool, new_node: str = "") -> None:
+        _check_flags(if_needed=if_needed)
         connection = self._connection
         with connection.suggestions():
             if new_node:
                 contact = changes.await_discovery(connection, new_node)
             else:
                 contact = changes.choose_contact(connection)
-            changes.stage_change(connection, contact, change)
+            changes.stage_change(connection, contact, change, if_needed)
 
     def clear(self, name: str | None = None) -> None:
         """Discard all staged changes, or only any for the node or site `name`."""
@@ -255,19 +279,47 @@ class RingOperations:
                     "the plan abandons replicas, which may lose acknowledged writes: nothing was "
                     "committed",
                     hint="Review plan.data_loss, and pass allow_data_loss=True",
+                    code="needs_confirmation",
                 )
             if current.get("lowered") and not allow_data_loss:
                 raise Refused(
                     "the plan lowers a replication factor, so fewer failures will lose data: "
                     "nothing was committed",
                     hint="Review plan.lowered, and pass allow_data_loss=True",
+                    code="needs_confirmation",
                 )
             task_id = changes.commit_plan(connection, contact, current)["task"]
             if timeout is None:
                 return _change_task(fetch_task(connection, task_id))
-            task = await_task(connection, task_id, timeout, lambda x: report(task_progress(x)))
-            check_done(task)
-            return _change_task(task)
+            return self._await(task_id, timeout, report)
+
+    def apply(
+        self,
+        wait: Seconds,
+        *,
+        allow_data_loss: bool = False,
+        progress: ProgressCallback | None = None,
+    ) -> ChangeTask | None:
+        """Commit all staged changes, and wait as `commit` does. It is safe to call again.
+
+        If nothing is staged, this waits for the latest running task, or returns None.
+        """
+        timeout, connection, report = _seconds("wait", wait), self._connection, _callback(progress)
+        try:
+            plan = self.plan()
+        except Refused as refusal:
+            if refusal.code != "nothing_staged":
+                raise
+        else:
+            return self.commit(plan, wait, allow_data_loss=allow_data_loss, progress=progress)
+        with connection.suggestions():
+            task_id = running_task(connection, changes.choose_contact(connection))
+            return self._await(task_id, timeout, report) if task_id else None
+
+    def _await(self, task_id: str, timeout: float, report: ProgressCallback) -> ChangeTask:
+        task = await_task(self._connection, task_id, timeout, lambda x: report(task_progress(x)))
+        check_done(task)
+        return _change_task(task)
 
     def tasks(self) -> list[ChangeTask]:
         """Return the running and recent tasks, newest first."""

@@ -71,7 +71,9 @@ def _rows(connection: AdminConnection, holder: KeyHolder) -> Iterator[reports.As
         query = reports.ASIDE.about(cursor)
         page = connection.transport.status({name: holder.address}, query, timeout).get(name)
         if page is None or "rows" not in page:
-            raise Refused(f"{name} did not respond within {timeout:g} s: try again")
+            raise Refused(
+                f"{name} did not respond within {timeout:g} s: try again", code="node_down"
+            )
         yield from page["rows"]
         cursor = page["next"]
         more = bool(cursor)

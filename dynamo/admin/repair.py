@@ -47,7 +47,8 @@ def select_partitions(survey: Survey, partition_ids: range | None, node: str | N
     if partition_ids is not None and partition_ids[-1] >= len(owners):
         raise Refused(
             f"there is no partition {partition_ids[-1]}: "
-            f"this ring has partitions 0..{len(owners) - 1}"
+            f"this ring has partitions 0..{len(owners) - 1}",
+            code="not_found",
         )
     return [
         partition

@@ -155,6 +155,11 @@ def _still_running(task_id: str) -> Unfinished:
     )
 
 
+def running_task(connection: AdminConnection, contact: ContactNode) -> str:
+    """Return the id of the latest task that is running, or ""."""
+    return next((x["task"] for x in list_tasks(connection, contact) if x["state"] == RUNNING), "")
+
+
 def check_done(task: reports.Task) -> None:
     """Raise TaskEnded if a task that has ended was aborted or superseded."""
     if task["state"] != "done":

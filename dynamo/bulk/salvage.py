@@ -115,7 +115,7 @@ def salvage_store(
     ((name, path),) = stores.items()
     target = into.absolute()
     if target.exists() or target.is_symlink():
-        raise Refused(f"{into} already exists: choose a new directory")
+        raise Refused(f"{into} already exists: choose a new directory", code="already_exists")
     if path.resolve() in target.resolve().parents:
         raise Refused(f"{into} is inside the source directory, which must not be modified")
     make_directory(target.parent)
@@ -170,7 +170,8 @@ def open_stores(
     except StoreLocked as error:
         reason = str(error).partition(". ")[0]
         raise Refused(
-            f"{reason}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`"
+            f"{reason}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`",
+            code="node_up",
         ) from None
     finally:
         shutil.rmtree(scratch, ignore_errors=True)

@@ -96,8 +96,7 @@ class FakeStore:
                 self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
         except Unwanted as refusal:
-            report = {"error": refusal.error, "try": refusal.advice}
-            return m.Changed(0, 0, msgspec.json.encode(report))
+            return m.Changed(0, 0, msgspec.json.encode(refusal.report()))
         self._properties[name] = made
         return m.Changed(0, 1, msgspec.json.encode(buckets.bucket_report(name, made)))
 

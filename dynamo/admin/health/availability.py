@@ -101,7 +101,7 @@ def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:
     zone, known = item.removeprefix(ZONE), sorted({*zones.values()} - {""})
     if zone not in known:
         listed = f"zones: {join_words(known)}" if known else "no member has a zone"
-        raise Refused(f"there is no zone {zone!r}; {listed}")
+        raise Refused(f"there is no zone {zone!r}; {listed}", code="not_found")
     return [name for name in zones if zones[name] == zone]
 
 

@@ -29,6 +29,7 @@ from dynamo.admin.changes import (
     staged_for,
 )
 from dynamo.admin.errors import Refused
+from dynamo.admin.tasks import running_task
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import DRY_RUN, YES, confirm, print_staged
 from dynamo.cli.common.shared import Shell, alias, command, group
@@ -47,6 +48,9 @@ FORCE = click.option(
 )
 DISCARD = click.option(
     "--discard", is_flag=True, help="Ignore the removed node's data if it ever comes back."
+)
+IF_NEEDED = click.option(
+    "--if-needed", is_flag=True, help="Succeed without a change if there is nothing to do."
 )
 PLAN_DIGITS_MIN = 4
 
@@ -96,15 +100,24 @@ def cluster() -> None:
     callback=_site_name,
     help="The node's site, which may be new. Required if the ring has several sites.",
 )
+@IF_NEEDED
 @DRY_RUN
-def join(shell: Shell, node: str, weight: int | None, site: str | None, dry_run: bool) -> None:
+def join(
+    shell: Shell, node: str, weight: int | None, site: str | None, if_needed: bool, dry_run: bool
+) -> None:
     """Stage adding NODE to the ring.
 
     First start the node with a file from `dynamo config init --join`, or with `dynamo node start
     --join`. If it has only just started, the command waits for the ring to discover it.
     """
     contact = _contact_for_join(shell, node, dry_run)
-    _stage(shell, contact, membership_change("join", node, weight=weight, site=site), dry_run)
+    _stage(
+        shell,
+        contact,
+        membership_change("join", node, weight=weight, site=site),
+        if_needed,
+        dry_run,
+    )
 
 
 @command(
@@ -115,13 +128,20 @@ def join(shell: Shell, node: str, weight: int | None, site: str | None, dry_run:
     """,
 )
 @NODE
+@IF_NEEDED
 @DRY_RUN
-def leave(shell: Shell, node: str, dry_run: bool) -> None:
+def leave(shell: Shell, node: str, if_needed: bool, dry_run: bool) -> None:
     """Stage decommissioning NODE, which hands off its data and leaves the ring.
 
     The node must be up. If it is permanently down, use `remove` or `replace`.
     """
-    _stage(shell, choose_contact(shell.connection), membership_change("leave", node), dry_run)
+    _stage(
+        shell,
+        choose_contact(shell.connection),
+        membership_change("leave", node),
+        if_needed,
+        dry_run,
+    )
 
 
 @command(
@@ -141,10 +161,18 @@ def leave(shell: Shell, node: str, dry_run: bool) -> None:
 )
 @FORCE
 @DISCARD
+@IF_NEEDED
 @DRY_RUN
 @YES
 def remove(
-    shell: Shell, node: str, site: str | None, force: bool, discard: bool, dry_run: bool, yes: bool
+    shell: Shell,
+    node: str,
+    site: str | None,
+    force: bool,
+    discard: bool,
+    if_needed: bool,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Stage removing NODE, or a whole site, which is permanently down.
 
@@ -159,7 +187,7 @@ def remove(
     else:
         _preview(shell, contact, node, force, discard, yes or dry_run)
     change = membership_change("remove", node, site=site, force=force, discard=discard)
-    _stage(shell, contact, change, dry_run)
+    _stage(shell, contact, change, if_needed, dry_run)
 
 
 @command(
@@ -176,6 +204,7 @@ def remove(
 )
 @FORCE
 @DISCARD
+@IF_NEEDED
 @DRY_RUN
 @YES
 def replace(
@@ -185,6 +214,7 @@ def replace(
     by: str,
     force: bool,
     discard: bool,
+    if_needed: bool,
     dry_run: bool,
     yes: bool,
 ) -> None:
@@ -202,7 +232,7 @@ def replace(
     if force or discard:
         _preview(shell, contact, node, force, discard, yes or dry_run)
     change = membership_change("replace", node, by=newcomer or by, force=force, discard=discard)
-    _stage(shell, contact, change, dry_run)
+    _stage(shell, contact, change, if_needed, dry_run)
 
 
 @command(
@@ -213,11 +243,12 @@ def replace(
 )
 @NODE
 @click.argument("weight", type=WEIGHT)
+@IF_NEEDED
 @DRY_RUN
-def reweight(shell: Shell, node: str, weight: int, dry_run: bool) -> None:
+def reweight(shell: Shell, node: str, weight: int, if_needed: bool, dry_run: bool) -> None:
     """Stage a new WEIGHT for NODE, which sets its share of data relative to other nodes."""
     change = membership_change("reweight", node, weight=weight)
-    _stage(shell, choose_contact(shell.connection), change, dry_run)
+    _stage(shell, choose_contact(shell.connection), change, if_needed, dry_run)
 
 
 @command(
@@ -229,8 +260,9 @@ def reweight(shell: Shell, node: str, weight: int, dry_run: bool) -> None:
     """,
 )
 @click.argument("counts", metavar="N|SITE=N...", nargs=-1, required=True)
+@IF_NEEDED
 @DRY_RUN
-def replicas(shell: Shell, counts: tuple[str, ...], dry_run: bool) -> None:
+def replicas(shell: Shell, counts: tuple[str, ...], if_needed: bool, dry_run: bool) -> None:
     """Stage a new replication factor N for the ring, or for each given SITE.
 
     A ring with several sites requires SITE. A count of 0 retires the site: its nodes hand off their
@@ -250,9 +282,7 @@ def replicas(shell: Shell, counts: tuple[str, ...], dry_run: bool) -> None:
         described = join_words(map(describe_change, changes))
         shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
         return
-    for change in changes[:-1]:
-        stage_change(shell.connection, contact, change)
-    _stage(shell, contact, changes[-1], dry_run)
+    _print_staged(shell, [stage_change(shell.connection, contact, x, if_needed) for x in changes])
 
 
 def _parse_count(text: str) -> tuple[str | None, int]:
@@ -282,8 +312,11 @@ def _parse_count(text: str) -> tuple[str | None, int]:
     callback=_site_name,
     help="The site to change. Required if the ring has several sites.",
 )
+@IF_NEEDED
 @DRY_RUN
-def scatter_width(shell: Shell, width: str, site: str | None, dry_run: bool) -> None:
+def scatter_width(
+    shell: Shell, width: str, site: str | None, if_needed: bool, dry_run: bool
+) -> None:
     """Stage a limit on the number of PEERS that share data with each node.
 
     A large ring then has few replica sets and primaries, so concurrent writes need less CPU time,
@@ -294,7 +327,7 @@ def scatter_width(shell: Shell, width: str, site: str | None, dry_run: bool) -> 
             f"expected a number of peers from 1 to {SCATTER_WIDTH_MAX}, or off, not {width!r:.50}"
         )
     change = scatter_width_change(None if width == "off" else int(width), site)
-    _stage(shell, choose_contact(shell.connection), change, dry_run)
+    _stage(shell, choose_contact(shell.connection), change, if_needed, dry_run)
 
 
 def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
@@ -329,19 +362,27 @@ def _preview_site(shell: Shell, contact: ContactNode, site: str, force: bool, ye
     confirm(shell, site, yes, f"The site {site} will be removed permanently when this is committed")
 
 
-def _stage(shell: Shell, contact: ContactNode, change: reports.StagedChange, dry_run: bool) -> None:
+def _stage(
+    shell: Shell, contact: ContactNode, change: reports.StagedChange, if_needed: bool, dry_run: bool
+) -> None:
     """Stage one change and list all staged changes. A dry run only describes the change."""
     if dry_run:
         if change["node"]:
             check_known(contact, change["node"])
         shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
-    staged = stage_change(shell.connection, contact, change)
-    if shell.json:
+    _print_staged(shell, [stage_change(shell.connection, contact, change, if_needed)])
+
+
+def _print_staged(shell: Shell, results: list[reports.StageResult]) -> None:
+    staged = results[-1]["staged"]
+    if all(result.get("unchanged") for result in results):
+        shell.print_result(results[-1], "The ring is already in this state.", "")
+    elif shell.json:
         shell.emit({"staged": staged})
-        return
-    print_staged(shell, staged)
-    shell.notify(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
+    else:
+        print_staged(shell, staged)
+        shell.notify(f"\nNothing has changed yet. Next: {suggest.command('cluster plan')}")
 
 
 # --- plan, commit, clear --------------------------------------------------------------------------
@@ -394,21 +435,36 @@ def plan(shell: Shell) -> None:
 )
 @click.argument("plan", metavar="[PLAN]", default="")
 @click.option("--wait", is_flag=True, help="Wait for the task, as `dynamo tasks --wait` does.")
+@IF_NEEDED
 @DRY_RUN
 @YES
-def commit(shell: Shell, plan: str, wait: bool, dry_run: bool, yes: bool) -> int | None:
+def commit(
+    shell: Shell, plan: str, wait: bool, if_needed: bool, dry_run: bool, yes: bool
+) -> int | None:
     """Apply the staged changes as a background task.
 
     PLAN is the id printed by `plan`, or a prefix of it. If the ring has changed since that plan,
     nothing is applied. A plan that may lose data is shown first and must be confirmed by typing the
     node names. One that lowers a replication factor is also shown and must be confirmed.
+
+    With --if-needed and no PLAN, it is not an error if nothing is staged, and --wait then waits for
+    a task that is still running.
     """
     from dynamo.cli.change import planview
+    from dynamo.cli.change.tasks import follow_task
 
     if plan and len(plan) < PLAN_DIGITS_MIN:
         raise click.UsageError(f"{plan!r} is too short: give at least {PLAN_DIGITS_MIN} digits")
     contact = choose_contact(shell.connection)
-    report = fetch_plan(shell.connection, contact, plan)
+    try:
+        report = fetch_plan(shell.connection, contact, plan)
+    except Refused as refusal:
+        if plan or not if_needed or refusal.code != "nothing_staged":
+            raise
+        if wait and not dry_run and (task := running_task(shell.connection, contact)):
+            return follow_task(shell, task)
+        shell.print_result({"plan": "", "staged": []}, "Nothing is staged.", "")
+        return None
     is_risky = report.get("loss") or report.get("lowered")
     if not shell.json and (dry_run or (not yes and (not plan or is_risky))):
         planview.draw(shell, report)

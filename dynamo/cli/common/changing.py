@@ -26,12 +26,15 @@ def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
         raise Refused(
             f"{what}: confirmation is required, but the command is not running interactively",
             hint="Add --yes",
+            code="needs_confirmation",
         )
     sys.stdout.flush()
     print(f"{what}. To continue, type {escaped(word)}: ", end="", file=sys.stderr, flush=True)
     typed = sys.stdin.readline()
     if typed.strip() != word:
-        raise Refused("the confirmation did not match: nothing was changed")
+        raise Refused(
+            "the confirmation did not match: nothing was changed", code="needs_confirmation"
+        )
 
 
 def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:

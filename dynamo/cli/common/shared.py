@@ -24,6 +24,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import AdminError
 from dynamo.cli.common import key_types, show
 from dynamo.cli.common.guesses import unknown_command
 from dynamo.client.errors import QuorumUnavailable
@@ -180,6 +181,7 @@ def error_json(error: Exception) -> dict[str, Any]:
     then = getattr(error, "then", "")
     return {
         "error": type(error).__name__,
+        **({"code": error.code} if isinstance(error, AdminError) else {}),
         "message": error_text(error),
         "maybe_applied": bool(getattr(error, "maybe_applied", False)),
     } | ({"try": then} if then else {})

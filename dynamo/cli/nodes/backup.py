@@ -164,4 +164,5 @@ def _check_stopped(settings: Settings, config: Path) -> None:
         raise Refused(
             f"{settings.name} is running (process {pid}): stop it before restoring its data",
             then=suggest.command("node stop", c=config),
+            code="node_up",
         )

@@ -336,6 +336,7 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
         raise Refused(
             f"{join_words(there)} already {verb} and may belong to a node with data",
             hint="Choose another directory, or overwrite with --force",
+            code="already_exists",
         )
 
 

@@ -38,7 +38,10 @@ def metrics(shell: Shell, node: str | None) -> None:
         raise shell.connection.unreachable(nodes)
     report = next(iter(replies.values()))
     if "metrics" not in report:
-        raise Refused(f"{next(iter(replies))} runs an older version that does not report metrics")
+        raise Refused(
+            f"{next(iter(replies))} runs an older version that does not report metrics",
+            code="old_version",
+        )
     if shell.json:
         shell.emit(report)
         return

@@ -43,7 +43,8 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         raise Refused(
             f"{settings.name} is running, but its process is not visible. It may still be "
             "starting, belong to another user, or be in another container: try again, or stop it "
-            "there"
+            "there",
+            code="node_up",
         )
     if not force:
         _check(shell, settings)
@@ -79,6 +80,7 @@ def _check(shell: Shell, settings: Settings) -> None:
         raise Refused(
             f"{settings.name} requires an access key to check whether stopping it is safe",
             hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
+            code="needs_key",
         )
     if shell.url is None:
         listed = [f"{member.host}:{member.client_port}" for member in settings.members]

@@ -180,7 +180,9 @@ def add(shell: Shell, key: Key, value: str, kind: str, bucket: str | None, **opt
     """
     content = parse_value(value, kind)
     if not shell.bucket(bucket).add(key, content, **options):
-        raise Refused(f"{key_text(key)} already has a value; nothing was changed")
+        raise Refused(
+            f"{key_text(key)} already has a value; nothing was changed", code="already_exists"
+        )
     if shell.json:
         shell.emit({"key": key_json(key), "added": True})
     else:

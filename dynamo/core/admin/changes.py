@@ -81,6 +81,7 @@ from dynamo.core.cluster.membership_ops import (
     check_op,
     check_sites_supported,
     check_width_supported,
+    is_done,
     op_of,
     requested_ops,
     reuse_name,
@@ -145,7 +146,7 @@ class ChangeHandler:
         try:
             ok, reply = 1, self._dispatch(message.verb, message.body)
         except Refusal as refusal:
-            ok, reply = 0, {"error": refusal.error, "try": refusal.advice}
+            ok, reply = 0, refusal.report()
         outbox = self._outbox
         outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(reply))))
 
@@ -161,7 +162,7 @@ class ChangeHandler:
             )
         closed = self._cluster.closed
         if closed and command not in ("drain", "aside") and not self._cluster.draining:
-            raise Refusal(closed[1])
+            raise Refusal(closed[1], code="wrong_state")
         return handler(arguments)
 
     def state(self, name: str) -> str:
@@ -172,9 +173,11 @@ class ChangeHandler:
 
     # --- staging ----------------------------------------------------------------------------------
 
-    def _stage(self, body: Body) -> reports.Staged:
-        cluster = self._cluster
+    def _stage(self, body: Body) -> reports.StageResult:
+        cluster, if_needed = self._cluster, bool(body.get("if_needed"))
         ops = requested_ops(body, cluster, self.state)
+        done = [op.node for op in ops if if_needed and is_done(op, cluster)]
+        ops = [op for op in ops if op.node not in done]
         for op in ops:
             reuse_name(op.node if op.kind == "join" else op.by, cluster)
             check_op(op, cluster, self.state)
@@ -185,7 +188,12 @@ class ChangeHandler:
                 check_sites_supported(cluster, op.effects())
         for op in ops:
             self._put_staged(op.node, op.kind, op.parts)
-        return self._all_staged()
+        # A request replaces what is staged for its node, which would otherwise undo it.
+        self._unstage([x for x in done if x in cluster.staged and cluster.staged[x].kind])
+        staged = self._all_staged()["staged"]
+        return (
+            {"staged": staged, "unchanged": True} if if_needed and not ops else {"staged": staged}
+        )
 
     def _clear(self, body: Body) -> reports.Staged:
         name = body.get("node", "")
@@ -197,7 +205,9 @@ class ChangeHandler:
         elif name:
             waiting = [op.node for op in staged_ops(self._cluster)[0] if self._site_of(op) == name]
             if not waiting:
-                raise Refusal(f"nothing is staged for {name}", "dynamo cluster plan")
+                raise Refusal(
+                    f"nothing is staged for {name}", "dynamo cluster plan", code="not_found"
+                )
         self._unstage(waiting)
         return self._all_staged()
 
@@ -230,14 +240,15 @@ class ChangeHandler:
 
     def _nothing_staged(self, stale: list[str]) -> Refusal:
         """Build the refusal for an empty plan, pointing to any running task."""
-        why = f" ({stale[0]})" if stale else ""
+        why, advice = f" ({stale[0]})" if stale else "", "dynamo cluster join NODE"
         running = [
             n for n, progress in task_progress(self._cluster).items() if progress.state == "running"
         ]
         if running and not stale:
             name = task_id(running[-1])
-            return Refusal(f"nothing is staged: {name} is in progress", f"dynamo tasks {name}")
-        return Refusal(f"nothing is staged{why}", "dynamo cluster join NODE")
+            why, advice = f": {name} is in progress", f"dynamo tasks {name}"
+        code: reports.ErrorCode = "wrong_state" if stale else "nothing_staged"
+        return Refusal(f"nothing is staged{why}", advice, code=code)
 
     def _plan(self, body: Body) -> reports.Plan:
         ops, stale, decision = self._decision()
@@ -263,6 +274,7 @@ class ChangeHandler:
             raise Refusal(
                 "the ring has changed since that plan was made: review the new plan",
                 "dynamo cluster plan",
+                code="stale_plan",
             )
         for op in ops:
             check_op(op, self._cluster, self.state)
@@ -321,7 +333,7 @@ class ChangeHandler:
             return number, self._cluster.tasks[number]
         close = get_close_matches(asked_for, list(ids), 1)
         guess = f"; did you mean {close[0]}?" if close else ""
-        raise Refusal(f"unknown task {asked_for!r}{guess}", "dynamo tasks")
+        raise Refusal(f"unknown task {asked_for!r}{guess}", "dynamo tasks", code="not_found")
 
     def _abort(self, body: Body) -> reports.Committed:
         number, task = self._task(body)
@@ -337,12 +349,13 @@ class ChangeHandler:
                     else "to undo it, stage and commit the opposite"
                 ),
                 advice,
+                code="already_done" if advice else "wrong_state",
             )
         undone, kept = self._previous_statuses(task)
         settings = self._previous_settings(task, undone, kept)
         if not undone and not settings:
             why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
-            raise Refusal(f"{name} cannot be rolled back{why}")
+            raise Refusal(f"{name} cannot be rolled back{why}", code="wrong_state")
         decision = restore(self._cluster, self._config, undone, settings)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._record_decision(decision, [(ABORT, name)])
@@ -397,7 +410,11 @@ class ChangeHandler:
         number, task = self._task(body)
         name = task_id(number)
         if task.state != ABORTED:
-            raise Refusal(f"{name} was not aborted, so there is nothing to resume", "dynamo tasks")
+            raise Refusal(
+                f"{name} was not aborted, so there is nothing to resume",
+                "dynamo tasks",
+                code="wrong_state",
+            )
         ops = [op for op in map(op_of, task.entries) if op is not None]
         for op in ops:
             check_op(op, self._cluster, self.state)

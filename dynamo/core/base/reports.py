@@ -13,9 +13,31 @@ Field names are part of the protocol. In them, "arc" means partition and "home" 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 Reply = TypeVar("Reply")
+# Why an operation failed. Scripts depend on these values, and the manual's Admin API page has them.
+ErrorCode = Literal[
+    "already_done",
+    "already_exists",
+    "invalid_request",
+    "needs_confirmation",
+    "needs_key",
+    "node_down",
+    "node_up",
+    "not_found",
+    "not_ready",
+    "nothing_staged",
+    "old_version",
+    "refused",
+    "staging_conflict",
+    "stale_plan",
+    "task_ended",
+    "timeout",
+    "unhealthy",
+    "unsafe",
+    "wrong_state",
+]
 
 
 class Query(str, Generic[Reply]):
@@ -337,6 +359,12 @@ class Staged(TypedDict):
     """All changes awaiting a commit."""
 
     staged: list[StagedChange]
+
+
+class StageResult(Staged):
+    """All staged changes. `unchanged` is present if `if_needed` found nothing to do."""
+
+    unchanged: NotRequired[bool]
 
 
 class RingVersion(TypedDict):
@@ -724,7 +752,7 @@ EXCHANGE = Query[object]("exchange")
 
 # --- CHANGE operations ----------------------------------------------------------------------------
 
-STAGE = Query[Staged]("stage")
+STAGE = Query[StageResult]("stage")
 CLEAR = Query[Staged]("clear")
 PLAN = Query[Plan]("plan")
 COMMIT = Query[Committed]("commit")

@@ -196,7 +196,11 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         )
     # The first keys must be in every node's configuration file, or all access would be denied.
     if not cluster.keys:
-        raise Refusal("this ring does not use authentication", "dynamo config init DIR --secure")
+        raise Refusal(
+            "this ring does not use authentication",
+            "dynamo config init DIR --secure",
+            code="wrong_state",
+        )
     held = cluster.keys.get(name)
     publics: tuple[str, ...]
     allow: tuple[Grant, ...]
@@ -205,7 +209,7 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         publics, allow = (_unused(cluster, public),), _grants(body.get("allow"))
         _check_name(cluster, name, allow)
     elif held is None or not held.publics:
-        raise Refusal(f"{name} has no access key", "dynamo keys list")
+        raise Refusal(f"{name} has no access key", "dynamo keys list", code="not_found")
     elif action == "rotate":
         publics, allow = (_unused(cluster, public), held.publics[0]), held.allow
     elif action == "revoke old":
@@ -222,7 +226,9 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
 
 def _check_new(cluster: ClusterState, name: str, held: AccessKeyRecord | None) -> None:
     if held is not None and held.publics:
-        raise Refusal(f"{name} already has an access key", f"dynamo keys rotate {name}")
+        raise Refusal(
+            f"{name} already has an access key", f"dynamo keys rotate {name}", code="already_exists"
+        )
     if held is None and len(cluster.keys) >= NODES_MAX:  # revoked keys are kept
         raise Refusal(
             f"the limit of {NODES_MAX:,} access key names has been reached: reuse the name of a "
@@ -247,7 +253,10 @@ def _unused(cluster: ClusterState, public: Any) -> str:
         raise Refusal(f"a public key must have {PUBLIC_CHARS} characters")
     for name, key in sorted(cluster.keys.items()):
         if public in key.publics:
-            raise Refusal(f"{name} already has this access key: each holder needs its own")
+            raise Refusal(
+                f"{name} already has this access key: each holder needs its own",
+                code="already_exists",
+            )
     return public
 
 
@@ -284,4 +293,5 @@ def _check_last_admin(cluster: ClusterState, name: str) -> None:
         raise Refusal(
             f"{name} has the last admin key: create another one first",
             "dynamo keys new NAME --allow admin",
+            code="unsafe",
         )

@@ -155,7 +155,7 @@ def _decide(
 ) -> Decision:
     members = members_with(cluster, changed)
     if not members:
-        raise Refusal("cannot remove the last member of the ring")
+        raise Refusal("cannot remove the last member of the ring", code="unsafe")
     now, old = current_owners(cluster), target_owners(cluster)
     statuses = {**cluster.desired_statuses, **changed}
     staffed = {statuses[name].site or config.first_site for name in members}

@@ -53,12 +53,18 @@ PeerState = Callable[[str], str]
 
 
 class Refusal(Exception):
-    """A rejected operation, with the reason and a suggested command (or "")."""
+    """A rejected operation, with the reason, a suggested command (or "") and an error code."""
 
-    def __init__(self, error: str, advice: str = "") -> None:
+    def __init__(
+        self, error: str, advice: str = "", *, code: reports.ErrorCode = "invalid_request"
+    ) -> None:
         super().__init__(error)
         self.error = error
         self.advice = advice
+        self.code = code
+
+    def report(self) -> dict[str, str]:
+        return {"error": self.error, "try": self.advice, "code": self.code}
 
 
 class MembershipOp(NamedTuple):
@@ -226,7 +232,7 @@ def _site_removal(
     """Return the operations that remove every node of a site by force, and retire it."""
     known = [other.name for other in cluster.site_list()]
     if site not in known:
-        raise Refusal(f"unknown site {site!r}; the sites are {', '.join(known)}")
+        raise Refusal(f"unknown site {site!r}; the sites are {', '.join(known)}", code="not_found")
     if body.get("node"):
         raise Refusal("name either a node or a site to remove")
     if not body.get("force"):
@@ -234,6 +240,7 @@ def _site_removal(
             f"removing the site {site} abandons its replicas and its unsent writes, so it needs "
             "--force. If the site is running, retire it instead",
             f"dynamo cluster replicas {site}=0",
+            code="needs_confirmation",
         )
     names = cluster.sites.part(sorted(cluster.desired_statuses), site)
     ops = [
@@ -288,9 +295,34 @@ def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = 
         _check_known(op.node, cluster)
     elif op.node in cluster.records:
         raise Refusal(f"the node name {op.node} is reserved for changes of the site {op.site}")
-    _CHECKS[op.kind](op, cluster)
+    try:
+        _CHECKS[op.kind](op, cluster)
+    except Refusal as refusal:
+        if is_done(op, cluster):
+            refusal.code = "already_done"
+        raise
     if state is not None:
         _check_state(op, state)
+
+
+def is_done(op: MembershipOp, cluster: ClusterState) -> bool:
+    """Whether all that an operation asks for has been committed. Data may still be moving."""
+    if op.kind in SITE_SETTINGS:
+        is_known = op.site in cluster.sites.order
+        return is_known and site_setting(cluster, op.kind, op.site) == op.weight
+    held = cluster.desired_statuses.get(op.node)
+    if op.kind == "leave":
+        return op.node in _known(cluster) and cluster.status(op.node) != IN
+    if held is None:
+        return False
+    if op.kind in ("join", "reweight"):
+        is_in_site = op.kind == "reweight" or held.site == op.site
+        return held.status == IN and held.weight == op.weight and is_in_site
+    if op.kind == "replace" and cluster.status(op.by) != IN:
+        return False
+    if held.status == LEAVING:
+        return op.kind == "replace" and not op.unreachable
+    return held.status == LEFT or (held.status == REMOVED and not op.flags & ~held.flags)
 
 
 def _check_known(name: str, cluster: ClusterState) -> None:
@@ -299,12 +331,13 @@ def _check_known(name: str, cluster: ClusterState) -> None:
         return
     close = get_close_matches(name, list(known), 1)
     if close:
-        raise Refusal(f"unknown node {name!r}; did you mean {close[0]}?")
+        raise Refusal(f"unknown node {name!r}; did you mean {close[0]}?", code="not_found")
     shown = ", ".join(list(known)[:NAMES_SHOWN]) + ("..." if len(known) > NAMES_SHOWN else "")
     raise Refusal(
         f"unknown node {name!r}; the known nodes are {shown}. If it is running, check its log and "
         "theirs to see why it cannot connect",
         "dynamo config init --join FILE",
+        code="not_found",
     )
 
 
@@ -317,14 +350,22 @@ def _check_newcomer(name: str, cluster: ClusterState) -> None:
             f"{name} {how}, and its data directory cannot rejoin: to reuse the name, first start "
             f"{name} with an empty data directory",
             f"dynamo cluster join {name}",
+            code="wrong_state",
         )
     if name not in cluster.records:
-        raise Refusal(f"the address of {name} is unknown: it has never contacted the ring")
+        raise Refusal(
+            f"the address of {name} is unknown: it has never contacted the ring", code="not_found"
+        )
     releases = Releases(cluster)
     if cluster.turn.grouped and releases.level(name) < GROUPS:
-        raise Refusal(f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join")
+        raise Refusal(
+            f"this ring has key groups, so {name} needs {SINCE[GROUPS]} or later to join",
+            code="old_version",
+        )
     if releases.level(name) < (required := releases.required()):
-        raise Refusal(f"{name} needs {SINCE[required]} or later to join this ring")
+        raise Refusal(
+            f"{name} needs {SINCE[required]} or later to join this ring", code="old_version"
+        )
 
 
 def check_sites_supported(cluster: ClusterState, joining: Iterable[str] = ()) -> None:
@@ -342,11 +383,12 @@ def _check_supported(cluster: ClusterState, level: int, what: str, joining: Iter
     if releases.required() >= level:
         return
     if why := releases.why_unsupported(level, what, joining):
-        raise Refusal(why)
+        raise Refusal(why, code="old_version")
     if unknown := releases.unreported(joining):
         raise Refusal(
             f"{what} needs {SINCE[level]} or later on every node, and {cluster.name} does not know "
-            f"the version of {', '.join(unknown)}: start or remove any that are down"
+            f"the version of {', '.join(unknown)}: start or remove any that are down",
+            code="old_version",
         )
 
 
@@ -358,11 +400,12 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
     if not cluster.is_applicant(name):
         return
     if why := Releases(cluster).why_unsupported(NAME_REUSE, "reusing a node name"):
-        raise Refusal(why)
+        raise Refusal(why, code="old_version")
     if cluster.table.partitions_of(name) or any(name in goal.owners for goal in cluster.goals):
         raise Refusal(
             f"the partitions of the previous {name} are still moving to other nodes",
             "dynamo tasks --wait",
+            code="not_ready",
         )
     cluster.change(f"w/{name}", cluster.desired_statuses[name].reused())
     del cluster.applicants[name]
@@ -371,7 +414,11 @@ def reuse_name(name: str, cluster: ClusterState) -> None:
 def _check_join(op: MembershipOp, cluster: ClusterState) -> None:
     _check_newcomer(op.node, cluster)
     if cluster.status(op.node) == IN:
-        raise Refusal(f"{op.node} is already a member", f"dynamo cluster reweight {op.node}")
+        raise Refusal(
+            f"{op.node} is already a member",
+            f"dynamo cluster reweight {op.node}",
+            code="wrong_state",
+        )
     _check_site_unchanged(op.node, op.site or cluster.sites.first, cluster)
 
 
@@ -379,43 +426,58 @@ def _check_site_unchanged(name: str, site: str, cluster: ClusterState) -> None:
     """Refuse to move a node with replicas to another site, where they would count as its own."""
     has_replicas = cluster.is_member(name) or any(name in goal.owners for goal in cluster.goals)
     if has_replicas and name in cluster.desired_statuses and cluster.sites.of(name) != site:
-        raise Refusal(f"{name} is in the site {cluster.sites.of(name)}, and cannot move to {site}")
+        raise Refusal(
+            f"{name} is in the site {cluster.sites.of(name)}, and cannot move to {site}",
+            code="wrong_state",
+        )
 
 
 def _check_replicas(op: MembershipOp, cluster: ClusterState) -> None:
     if op.site not in cluster.sites.order and not op.weight:
-        raise Refusal(f"unknown site {op.site!r}", "dynamo status")
+        raise Refusal(f"unknown site {op.site!r}", "dynamo status", code="not_found")
     if cluster.factor(op.site).n == op.weight:
-        raise Refusal(f"the replication factor of the site {op.site} is already {op.weight}")
+        raise Refusal(
+            f"the replication factor of the site {op.site} is already {op.weight}",
+            code="wrong_state",
+        )
 
 
 def _check_width(op: MembershipOp, cluster: ClusterState) -> None:
     joining = [item.args[4:] for item in cluster.staged.values() if item.kind == "join"]
     if op.site not in cluster.sites.order and (op.site,) not in joining:
-        raise Refusal(f"unknown site {op.site!r}", "dynamo status")
+        raise Refusal(f"unknown site {op.site!r}", "dynamo status", code="not_found")
     if cluster.factor(op.site).scatter_width == op.weight:
         width = op.weight or "unlimited"
-        raise Refusal(f"the scatter width of the site {op.site} is already {width}")
+        raise Refusal(
+            f"the scatter width of the site {op.site} is already {width}", code="wrong_state"
+        )
 
 
 def _check_leave(op: MembershipOp, cluster: ClusterState) -> None:
     node, status = op.node, cluster.status(op.node)
     if status == OUT:
-        raise Refusal(f"{node} is not a member, so it does not need to leave: just stop it")
+        raise Refusal(
+            f"{node} is not a member, so it does not need to leave: just stop it",
+            code="wrong_state",
+        )
     if status == LEAVING:
-        raise Refusal(f"{node} is already leaving", "dynamo tasks")
+        raise Refusal(f"{node} is already leaving", "dynamo tasks", code="wrong_state")
     if status in (LEFT, REMOVED):
-        raise Refusal(f"{node} is no longer in the ring")
+        raise Refusal(f"{node} is no longer in the ring", code="wrong_state")
 
 
 def _check_remove(op: MembershipOp, cluster: ClusterState) -> None:
     node, status = op.node, cluster.status(op.node)
     if status == LEFT:
-        raise Refusal(f"{node} has already left the ring")
+        raise Refusal(f"{node} has already left the ring", code="wrong_state")
     # An operator may need to abandon a node's replicas after it was removed.
     late = bool(op.flags & FORCED) and not cluster.is_force_removed(node)
     if status == REMOVED and not late:
-        raise Refusal(f"{node} was already removed", f"dynamo cluster remove {node} --force")
+        raise Refusal(
+            f"{node} was already removed",
+            f"dynamo cluster remove {node} --force",
+            code="wrong_state",
+        )
 
 
 def _check_replace(op: MembershipOp, cluster: ClusterState) -> None:
@@ -426,19 +488,29 @@ def _check_replace(op: MembershipOp, cluster: ClusterState) -> None:
         raise Refusal(f"{node} cannot replace itself: start the new machine under a new name")
     _check_newcomer(by, cluster)
     if cluster.status(by) != OUT:
-        raise Refusal(f"{by} is already a member: the replacement for {node} must be a new node")
+        raise Refusal(
+            f"{by} is already a member: the replacement for {node} must be a new node",
+            code="wrong_state",
+        )
     if cluster.status(node) == OUT:
         raise Refusal(
-            f"{node} is not a member, so it cannot be replaced", f"dynamo cluster join {by}"
+            f"{node} is not a member, so it cannot be replaced",
+            f"dynamo cluster join {by}",
+            code="wrong_state",
         )
     if cluster.status(node) in (LEFT, REMOVED):
-        raise Refusal(f"{node} is no longer in the ring", f"dynamo cluster join {by}")
+        raise Refusal(
+            f"{node} is no longer in the ring", f"dynamo cluster join {by}", code="wrong_state"
+        )
     _check_site_unchanged(by, cluster.sites.of(node), cluster)
 
 
 def _check_reweight(op: MembershipOp, cluster: ClusterState) -> None:
     if cluster.status(op.node) != IN:
-        raise Refusal(f"cannot change the weight of {op.node}: it is not a member, or is leaving")
+        raise Refusal(
+            f"cannot change the weight of {op.node}: it is not a member, or is leaving",
+            code="wrong_state",
+        )
 
 
 _CHECKS = {
@@ -460,12 +532,14 @@ def _check_state(op: MembershipOp, state: PeerState) -> None:
             f"{node} is unreachable, so it cannot hand off its partitions: if it will not come "
             "back, remove it",
             f"dynamo cluster remove {node}",
+            code="node_down",
         )
     if op.kind == "remove" and up:
         raise Refusal(
             f"{node} is still running: let it leave so that it hands off its data, or stop it "
             "first",
             f"dynamo cluster leave {node}",
+            code="node_up",
         )
     if op.kind == "replace" and op.unreachable == up:
         now = "is now reachable" if up else "is now unreachable"
@@ -473,6 +547,7 @@ def _check_state(op: MembershipOp, state: PeerState) -> None:
             f"the state of {node} has changed since this was staged (it {now}): stage the change "
             "again",
             f"dynamo cluster replace {node} {op.by}",
+            code="stale_plan",
         )
 
 
@@ -496,7 +571,9 @@ def staged_ops(cluster: ClusterState) -> tuple[list[MembershipOp], list[str]]:
                 raise Refusal(f"this version does not support the operation {item.kind!r}")
             check_op(op, cluster)
             if op.by in taken:
-                raise Refusal(f"{op.by} is staged to replace {taken[op.by]}")
+                raise Refusal(
+                    f"{op.by} is staged to replace {taken[op.by]}", code="staging_conflict"
+                )
         except Refusal as refusal:
             stale.append(f"{item.kind} {node} is skipped: {refusal.error}")
             continue
@@ -516,7 +593,9 @@ def check_conflicts(op: MembershipOp, cluster: ClusterState) -> None:
     """Raise `Refusal` if an operation conflicts with those already staged."""
     if len(cluster.staged) >= NODES_MAX:
         raise Refusal(
-            f"{NODES_MAX:,} changes are staged: commit or clear them", "dynamo cluster plan"
+            f"{NODES_MAX:,} changes are staged: commit or clear them",
+            "dynamo cluster plan",
+            code="staging_conflict",
         )
     others = [other for other in staged_ops(cluster)[0] if other.node != op.node]
     for other in others:
@@ -524,11 +603,13 @@ def check_conflicts(op: MembershipOp, cluster: ClusterState) -> None:
             raise Refusal(
                 f"{other.by} is already staged to replace {other.node}",
                 f"dynamo cluster clear {other.node}",
+                code="staging_conflict",
             )
         if op.by and other.node == op.by:
             raise Refusal(
                 f"{op.by} already has a staged change ({other.kind})",
                 f"dynamo cluster clear {op.by}",
+                code="staging_conflict",
             )
     stay = {**cluster.desired_statuses, **statuses_after([*others, op], cluster)}
     if not any(desired.status == IN for desired in stay.values()):
@@ -536,6 +617,7 @@ def check_conflicts(op: MembershipOp, cluster: ClusterState) -> None:
             f"{op.node} is the last member and cannot leave or be removed: to shut down the "
             "ring, stop the node",
             "dynamo node stop",
+            code="unsafe",
         )
 
 

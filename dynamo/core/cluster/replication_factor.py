@@ -37,9 +37,10 @@ def check_decision(
                 f"the site {site} would have {n} replicas but no nodes: join nodes with --site "
                 f"{site}, or set its replication factor to 0",
                 f"dynamo cluster replicas {site}=0",
+                code="unsafe",
             )
     if not any(counts[site] for site in staffed):
-        raise Refusal("at least one site must keep replicas", "dynamo cluster clear")
+        raise Refusal("at least one site must keep replicas", "dynamo cluster clear", code="unsafe")
     if len(staffed) > SITES_MAX or sum(counts.values()) > REPLICAS_MAX:
         raise Refusal(f"a ring can have at most {SITES_MAX} sites and {REPLICAS_MAX} replicas")
     oldest = next((site.n for site in cluster.site_list() if site.n), config.n)
@@ -60,7 +61,7 @@ def _check_levels(cluster: ClusterState, config: Config, before: int, after: int
         else:
             continue
         replicas = "1 replica" if after == 1 else f"{after} replicas"
-        raise Refusal(f"{owner} has {problem} with {replicas}: {remedy}", command)
+        raise Refusal(f"{owner} has {problem} with {replicas}: {remedy}", command, code="unsafe")
 
 
 def _levels(cluster: ClusterState, config: Config) -> Iterator[tuple[str, int, int, str, str]]:

@@ -183,11 +183,14 @@ class QuarantinedKeys:
             raise Refusal(
                 f"this process is a duplicate of {me} and can only export its writes",
                 "dynamo quarantine > taken.jsonl, dynamo import taken.jsonl",
+                code="wrong_state",
             )
         if what not in ("forget", "offer"):
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
         if what == "offer" and self._marks.missed:
-            raise Refusal(f"{me} is still checking which keys were deleted: try again soon")
+            raise Refusal(
+                f"{me} is still checking which keys were deleted: try again soon", code="not_ready"
+            )
         done = self._resolve_batch(offer=what == "offer")
         self._cluster.turn.sync = True
         self.count = max(0, self.count - done)

@@ -52,7 +52,7 @@ def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str,
     before = hand.nodes[via].cluster.hash
     ok, reply = change(hand, via, what, **body)
     assert ok == 0, reply
-    assert sorted(reply) == ["error", "try"]
+    assert sorted(reply) == ["code", "error", "try"]
     assert hand.nodes[via].cluster.hash == before, "a refused request must change nothing"
     return reply["error"], reply["try"]
 
