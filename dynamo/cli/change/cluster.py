@@ -182,10 +182,10 @@ def remove(
     if bool(node) == bool(site):
         raise click.UsageError("specify either NODE or --site")
     contact = choose_contact(shell.connection)
-    if site:
-        _preview_site(shell, contact, site, force, yes or dry_run)
-    else:
+    if not site:
         _preview(shell, contact, node, force, discard, yes or dry_run)
+    elif not if_needed or site in site_names(shell.connection, contact):
+        _preview_site(shell, contact, site, force, yes or dry_run)
     change = membership_change("remove", node, site=site, force=force, discard=discard)
     _stage(shell, contact, change, if_needed, dry_run)
 
@@ -276,8 +276,9 @@ def replicas(shell: Shell, counts: tuple[str, ...], if_needed: bool, dry_run: bo
     changes = [replicas_change(count, site) for site, count in ordered]
     contact = choose_contact(shell.connection)
     known = [*site_names(shell.connection, contact), *(x.get("site") for x in contact.staged)]
-    for site in filter(None, by_site):
-        check_site(dict.fromkeys(filter(None, known)), site)
+    for site, count in by_site.items():
+        if site and (count or not if_needed):  # a retired site may be gone
+            check_site(dict.fromkeys(filter(None, known)), site)
     if dry_run:
         described = join_words(map(describe_change, changes))
         shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")

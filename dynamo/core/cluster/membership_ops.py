@@ -226,13 +226,19 @@ def site_setting(cluster: ClusterState, kind: str, site: str) -> int:
     return int(getattr(cluster.factor(site), SITE_SETTINGS[kind]))
 
 
+def _has_existed(site: str, cluster: ClusterState) -> bool:
+    """Whether a site has or had nodes."""
+    return any((x.site or cluster.sites.first) == site for x in cluster.desired_statuses.values())
+
+
 def _site_removal(
     site: str, body: dict[str, Any], cluster: ClusterState, state: PeerState
 ) -> list[MembershipOp]:
     """Return the operations that remove every node of a site by force, and retire it."""
     known = [other.name for other in cluster.site_list()]
-    if site not in known:
-        raise Refusal(f"unknown site {site!r}; the sites are {', '.join(known)}", code="not_found")
+    if site not in known and not (body.get("if_needed") and _has_existed(site, cluster)):
+        code: reports.ErrorCode = "already_done" if _has_existed(site, cluster) else "not_found"
+        raise Refusal(f"unknown site {site!r}; the sites are {', '.join(known)}", code=code)
     if body.get("node"):
         raise Refusal("name either a node or a site to remove")
     if not body.get("force"):
@@ -308,8 +314,8 @@ def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = 
 def is_done(op: MembershipOp, cluster: ClusterState) -> bool:
     """Whether all that an operation asks for has been committed. Data may still be moving."""
     if op.kind in SITE_SETTINGS:
-        is_known = op.site in cluster.sites.order
-        return is_known and site_setting(cluster, op.kind, op.site) == op.weight
+        is_set = site_setting(cluster, op.kind, op.site) == op.weight
+        return is_set and _has_existed(op.site, cluster)
     held = cluster.desired_statuses.get(op.node)
     if op.kind == "leave":
         return op.node in _known(cluster) and cluster.status(op.node) != IN
