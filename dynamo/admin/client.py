@@ -47,6 +47,9 @@ class AdminClient(RingOperations):
     Methods raise subclasses of DynamoError: ConnectionFailed if no node is reachable, AccessDenied
     if the access key lacks permission, and WrongRing if the ring has been recreated since the first
     call.
+
+    With `if_needed`, a membership change does nothing if the ring is already in the requested
+    state. Like any change, it still replaces one that is staged for the same node.
     """
 
     def status(self) -> RingStatus:

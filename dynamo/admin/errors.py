@@ -7,9 +7,27 @@ from dynamo.core.base.reports import ErrorCode
 
 
 class AdminError(DynamoError):
-    """The base class of admin errors. `code` identifies the cause, and never changes."""
+    """The base class of admin errors. `code` identifies the cause, and never changes:
 
-    code: ErrorCode
+    - `already_done`: the change has already been committed.
+    - `already_exists`: the name or file is in use.
+    - `invalid_request`: an argument or input is invalid.
+    - `needs_confirmation`: the call needs a confirmation, or an option that accepts its risk.
+    - `needs_key`: an access key is required.
+    - `node_down`, `node_up`: the node must be running, or must be stopped.
+    - `not_found`: the node, site, task or access key is unknown.
+    - `not_ready`: the same call will succeed later.
+    - `nothing_staged`: there is nothing to plan or commit.
+    - `old_version`: a node must be upgraded.
+    - `refused`: the node is too old to send a code. Such a node also cannot skip a finished change.
+    - `staging_conflict`: another staged change must be cleared or committed first.
+    - `stale_plan`: the ring has changed since the plan was made.
+    - `task_ended`, `timeout`, `unhealthy`: the codes of TaskEnded, Unfinished and Unhealthy.
+    - `unsafe`: too few nodes, replicas or admin keys would remain.
+    - `wrong_state`: the state of the node or task does not allow the change.
+    """
+
+    code: str
 
 
 class Refused(AdminError):
@@ -28,7 +46,7 @@ class Refused(AdminError):
     ) -> None:
         super().__init__(message, hint=hint)
         self.then = then
-        self.code = code
+        self.code: str = code
 
 
 class TaskEnded(AdminError):

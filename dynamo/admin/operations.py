@@ -111,8 +111,7 @@ class RingOperations:
         """Stage adding a running node. `weight` is its relative share of the data, by default 1.
 
         `site` is an existing or new site, and is required if the ring has several. Waits up to 5 s
-        for the ring to discover a node that has just started. With `if_needed`, this and the other
-        changes do nothing if the ring is already in the requested state.
+        for the ring to discover a node that has just started.
         """
         _check_names(name)
         if weight is not None:
@@ -302,7 +301,8 @@ class RingOperations:
     ) -> ChangeTask | None:
         """Commit all staged changes, and wait as `commit` does. It is safe to call again.
 
-        If nothing is staged, this waits for the latest running task, or returns None.
+        If nothing is staged, this waits for the latest running task, or returns None. With
+        `allow_data_loss`, it accepts the same risks as `commit`.
         """
         timeout, connection, report = _seconds("wait", wait), self._connection, _callback(progress)
         try:

@@ -15,7 +15,6 @@ from dynamo.admin import AdminError, Refused, TaskEnded, Unfinished, Unhealthy
 from dynamo.admin.progress import wait_until
 from dynamo.cli.group import dispatch
 from dynamo.core.base.reports import ErrorCode
-from tests.support.pages import DOCS
 
 
 def code_of(step, *arguments, **options):
@@ -39,10 +38,9 @@ def await_down(admin, names):
     assert wait_until(are_down, 60, 0.1)
 
 
-def test_the_manual_lists_every_code():
-    table = (DOCS / "operating" / "admin.md").read_text().partition("## Error codes")[2]
-    cells = " ".join(re.findall(r"^\| (`.*?) \|", table, re.MULTILINE))
-    assert sorted(re.findall(r"`(\w+)`", cells)) == sorted(get_args(ErrorCode))
+def test_every_code_is_explained():
+    terms = " ".join(re.findall(r"- (`.*?):", AdminError.__doc__))
+    assert sorted(re.findall(r"`(\w+)`", terms)) == sorted(get_args(ErrorCode))
 
 
 def test_a_code_survives_pickling():

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import Any, Generic, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 Reply = TypeVar("Reply")
-# Why an operation failed. Scripts depend on these values, and the manual's Admin API page has them.
+# Why an operation failed. Scripts depend on these values, which `AdminError` explains.
 ErrorCode = Literal[
     "already_done",
     "already_exists",
