@@ -43,6 +43,7 @@ def ring() -> Iterator[FakeRing]:
 
 # Sample values by parameter annotation. A new error needs an entry only for a new annotation.
 SAMPLES: dict[str, Any] = {
+    "ErrorCode": "unsafe",
     "str": "some text",
     "str | None": "a hint",
     "Any": b"key",
