@@ -228,6 +228,8 @@ def stage_and_clear(run: Any) -> None:
         run("cluster plan", exits.OK, exits.REFUSED)
         run("cluster clear --dry-run")
         run("cluster clear")
+    assert run("cluster join n1 --if-needed")["unchanged"]
+    run("cluster commit --if-needed")
 
 
 def change_while_a_node_is_down(run: Any) -> None:
