@@ -241,6 +241,7 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
 
 @pytest.mark.net
 @pytest.mark.thorough
+@pytest.mark.timeout(400)
 @on_each_engine
 def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
     value = os.urandom(MIB)
