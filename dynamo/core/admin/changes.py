@@ -180,7 +180,12 @@ class ChangeHandler:
         ops = [op for op in ops if op.node not in done]
         for op in ops:
             reuse_name(op.node if op.kind == "join" else op.by, cluster)
-            check_op(op, cluster, self.state)
+            try:
+                check_op(op, cluster, self.state)
+            except Refusal as refusal:
+                if is_done(op, cluster):
+                    refusal.code = "already_done"
+                raise
             check_conflicts(op, cluster)
             if op.kind == "scatter-width":
                 check_width_supported(cluster)

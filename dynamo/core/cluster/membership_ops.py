@@ -301,12 +301,7 @@ def check_op(op: MembershipOp, cluster: ClusterState, state: PeerState | None = 
         _check_known(op.node, cluster)
     elif op.node in cluster.records:
         raise Refusal(f"the node name {op.node} is reserved for changes of the site {op.site}")
-    try:
-        _CHECKS[op.kind](op, cluster)
-    except Refusal as refusal:
-        if is_done(op, cluster):
-            refusal.code = "already_done"
-        raise
+    _CHECKS[op.kind](op, cluster)
     if state is not None:
         _check_state(op, state)
 

@@ -44,7 +44,7 @@ JITTER_MS = 35  # so that rounds do not keep step with a CPU quota's period
 TARGETS_MAX = 6
 WATCH_MS = 4_000  # rounds continue this long after the last sign of trouble
 ROUND_TIMEOUT_MS, ROUND_TIMEOUT_MS_MAX = 300, 1_500
-# A client request that waited this much longer than usual starts rounds, or also counts as a stall.
+# A client request that waits this long, plus twice the usual wait, starts rounds or is a stall.
 DELAYED_MS, STALLED_MS = 25, 250
 HANDOVER_MS_MAX = 1_000
 

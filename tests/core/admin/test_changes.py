@@ -447,6 +447,19 @@ def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None
     assert "was not aborted" in refused(hand, "n1", "resume", task=again["task"])[0]
 
 
+def test_a_resume_that_would_repeat_only_part_of_a_task_is_not_reported_as_done() -> None:
+    hand = ManualRing(5, partitions=16)
+    for name in "n6", "n7":
+        introduce(hand, name)
+        stage(hand, "n1", "join", name)
+    task = commit(hand, "n1")["task"]
+    done(hand, "n1", "abort", task=task)
+    stage(hand, "n1", "join", "n6")
+    commit(hand, "n1")
+    assert change(hand, "n1", "stage", verb="join", node="n6")[1]["code"] == "already_done"
+    assert change(hand, "n1", "resume", task=task)[1]["code"] == "wrong_state"
+
+
 def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     """A move that has reached phase 2 completes; undoing it takes a separate move."""
     hand = ManualRing(5, partitions=64)
