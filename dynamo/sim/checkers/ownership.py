@@ -2,7 +2,8 @@
 
 - I10: a stored record never regresses, and its lists have at most N distinct nodes of each site.
   Switched versions form one chain, in which each starts from the owners that the previous one ended
-  with.
+  with. A version leaves the chain once every node that stored it has lost its disk or been forcibly
+  removed, because no member can learn of it then.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -21,7 +22,7 @@ from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.world_view import WorldView
-from dynamo.sim.hardware.machine import Host
+from dynamo.sim.hardware.machine import Disk, Host
 
 _decode = msgspec.msgpack.Decoder(list).decode
 
@@ -44,6 +45,8 @@ class OwnershipChecker(Checker):
         self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners
         # The owners of moves that ended within a step, with an upper bound for their versions.
         self._unseen: dict[tuple[int, tuple[str, ...]], int] = {}
+        # (partition, version) -> the nodes that stored it in any phase, and on which disk
+        self._stored: dict[tuple[int, int], dict[str, Disk]] = {}
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():
@@ -65,6 +68,7 @@ class OwnershipChecker(Checker):
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
+            self._stored.setdefault((int(key[2:]), new.ver), {})[host.name] = host.disk
             if before is not None and _decides_alone(host, old.readers):
                 self._note_unseen_switch(host, int(key[2:]), old, new)
             self._check_register(host, int(key[2:]), new)
@@ -83,6 +87,14 @@ class OwnershipChecker(Checker):
     def _last_switch(self, partition: int) -> tuple[int, tuple[str, ...]]:
         first = 0, self.world.census.first[partition]
         return max(self._chains.get(partition, {}).items(), default=first)
+
+    def _is_destroyed(self, partition: int, ver: int) -> bool:
+        """Return whether this version was stored, and no member has it any more."""
+        disks = self._stored.get((partition, ver), {})
+        return bool(disks) and all(
+            self.world.hosts[name].disk is not disk or self.world.census.forced(name)
+            for name, disk in disks.items()
+        )
 
     def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
         for names in (ownership.current, ownership.next):
@@ -116,6 +128,9 @@ class OwnershipChecker(Checker):
         if ver in chain:
             return
         last, owners = self._last_switch(partition)
+        while sorted(current) != sorted(owners) and self._is_destroyed(partition, last):
+            del chain[last]
+            last, owners = self._last_switch(partition)
         if ver < last or sorted(current) != sorted(owners):
             self.oracle.accuse(
                 "I10",
