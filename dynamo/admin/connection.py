@@ -47,6 +47,17 @@ class Topology(NamedTuple):
     owners: list[tuple[str, ...]]
     sites: tuple[Site, ...] = ()
 
+    @classmethod
+    def of(cls, ring: RingIs) -> Topology:
+        """Return the topology in a response that lists every site."""
+        from dynamo.client.calls.converged import unpack_owners
+
+        nodes = {name: Address(host, port) for name, host, port in ring.members}
+        shares = unpack_owners(ring.owners, list(nodes))
+        nodes = {name: nodes[name] for name in sorted(nodes, key=natural_order)}
+        settings = ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w
+        return cls(*settings, nodes, shares, tuple(ring.sites))
+
     @property
     def is_multi_site(self) -> bool:
         return len(self.sites) > 1
@@ -137,7 +148,6 @@ class AdminConnection:
 
         The result is not cached, because nodes may be replaced while a caller waits.
         """
-        from dynamo.client.calls.converged import unpack_owners
         from dynamo.client.protocol.ring_identity import RingId
 
         seeds = self.seeds()
@@ -153,11 +163,9 @@ class AdminConnection:
             self._ring_id = RingId(ring.cluster, self._pin.tag)
         if not _is_complete(ring):
             ring = self._complete_ring(seeds | self._known)
-        nodes = self._known = {name: Address(host, port) for name, host, port in ring.members}
-        shares = unpack_owners(ring.owners, list(nodes))
-        nodes = {name: nodes[name] for name in sorted(nodes, key=natural_order)}
-        settings = ring.cluster, ring.version, ring.n, ring.partitions, ring.r, ring.w
-        return Topology(*settings, nodes, shares, tuple(ring.sites))
+        topology = Topology.of(ring)
+        self._known = dict(topology.nodes)
+        return topology
 
     def _complete_ring(self, nodes: dict[str, Address]) -> RingIs:
         """Ask all these nodes, because the first to respond has not received the ring yet."""

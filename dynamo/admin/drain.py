@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
+from functools import partial
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, check_member, send_change
@@ -15,6 +17,7 @@ from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import reports
 
 DRAIN_S, POLL_S = 60.0, 0.1
+BRING_BACK = "Bring the other nodes back first (see {})"
 
 
 def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, int]:
@@ -69,42 +72,34 @@ def await_hint_delivery(
 
 
 def check_safe_to_stop(survey: Survey, name: str) -> None:
-    """Raise Refused if a partition would fall below W live replicas, or R synced ones."""
+    """Raise Refused if a partition would lose its read quorum or its write quorum."""
     site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
     survey = survey.by_site().get(site, survey)
-    before = survey.partitions_without_quorum(survey.ring.w)
-    affected = {*survey.partitions_without_quorum(survey.ring.w, without=[name])} - {*before}
-    if not survey.serves_clients:
-        return
-    if not affected:
-        _check_stays_readable(survey, name)
-        return
-    part = 100 * len(affected) / len(survey.ring.owners)
-    away = [other for other in survey.unavailable if other != name]
-    because = (
-        f", because {join_words(away)} {'is' if len(away) == 1 else 'are'} unavailable"
-        if away
-        else ""
+    ring, full = survey.ring, [*survey.disk_full, *survey.directory_errors]
+    quorums: tuple[tuple[str, Callable[[list[str]], list[int]], list[str]], ...] = (
+        (f"W={survey.w} live replicas", partial(survey.partitions_without_quorum, ring.w), full),
+        (f"W={survey.w} writable nodes", partial(survey.unwritable_partitions, ring.w), []),
+        (f"R={survey.r} synced replicas", partial(survey.unreadable_partitions, ring.r), []),
     )
-    raise Refused(
-        f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
-        f"W={survey.w} live replicas{site and f' in site {site}'}{because}",
-        hint=f"Bring the other nodes back first (see {suggest.command('status')}), or override "
-        "with --force",
-        code="unsafe",
-    )
-
-
-def _check_stays_readable(survey: Survey, name: str) -> None:
-    unread = survey.unreadable_partitions
-    affected = {*unread(survey.ring.r, without=[name])} - {*unread(survey.ring.r)}
-    syncing = [x for x, lacking in survey.unsynced().items() if not lacking.isdisjoint(affected)]
-    if syncing:
-        part = 100 * len(affected) / len(survey.ring.owners)
+    for needed, lacking, unable in quorums if survey.serves_clients else ():
+        if not (affected := {*lacking([*unable, name])} - {*lacking(unable)}):
+            continue
+        syncing = [x for x, ids in survey.unsynced().items() if not ids.isdisjoint(affected)]
+        cause, hint = "", "Add nodes or lower the quorum first"
+        for names, state, remedy in (
+            (syncing, "still syncing", f"Run {suggest.from_node(WAIT_COMMAND)} first"),
+            (full, "rejecting writes", "Free disk space first"),
+            (survey.unavailable, "unavailable", BRING_BACK.format(suggest.command("status"))),
+        ):
+            if names := [x for x in names if x != name]:
+                cause = (
+                    f", because {join_words(names)} {'is' if len(names) == 1 else 'are'} {state}"
+                )
+                hint = remedy
+        share = 100 * len(affected) / len(ring.owners)
         raise Refused(
-            f"stopping {name} now would leave {part:.0f} % of the keys with fewer than "
-            f"R={survey.r} synced replicas, because "
-            f"{join_words(syncing)} {'is' if len(syncing) == 1 else 'are'} still syncing",
-            hint=f"Run {suggest.from_node(WAIT_COMMAND)} first, or override with --force",
+            f"stopping {name} now would leave {share:.0f} % of the keys with fewer than "
+            f"{needed}{site and f' in site {site}'}{cause}",
+            hint=f"{hint}, or override with --force",
             code="unsafe",
         )

@@ -73,6 +73,15 @@ def send_repair_command(
     return confirmed
 
 
+def serve_unsynced(connection: AdminConnection, survey: Survey) -> tuple[list[str], list[str]]:
+    """Count the unsynced nodes that reads wait for. Return those that count now, and the rest."""
+    names = [name for site in survey.by_site().values() for name in site.awaited_by_reads()]
+    send_repair_command(connection, survey, {"do": "serve-unsynced"}, names)
+    after = survey._replace(replies=query_responding(connection, survey, reports.STATUS))
+    missing = [name for site in after.by_site().values() for name in site.awaited_by_reads()]
+    return [name for name in names if name in after.replies and name not in missing], missing
+
+
 def corrupt_keys(replies: dict[str, reports.Repair]) -> list[bytes]:
     """Return the quarantined full keys that no replica has been able to repair."""
     keys = {bytes.fromhex(key) for report in replies.values() for key in report.get("lost", ())}

@@ -244,6 +244,11 @@ class Survey(NamedTuple):
         ]
 
     @property
+    def awaiting_ring(self) -> list[str]:
+        """Nodes that serve nothing, because they started empty and have not reached a member."""
+        return [name for name, reply in self.replies.items() if reply.get("awaits_ring")]
+
+    @property
     def began_empty(self) -> list[str]:
         """Nodes that started with an unexpectedly empty data directory."""
         return [name for name, reply in self.replies.items() if reply.get("began_empty")]
@@ -321,16 +326,19 @@ class Survey(NamedTuple):
         return self.ring.w or quorum(self.ring.n)
 
     def partitions_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
-        """Partitions with fewer than `needed` live replicas, treating `without` as down."""
-        gone = {*self.unavailable, *without}
+        """Partitions with fewer than `needed` synced replicas, treating `without` as down."""
+        return [x for x, count in enumerate(self._synced_counts(without)) if count < needed]
+
+    def _synced_counts(self, without: Iterable[str]) -> list[int]:
+        """Count the replicas of each partition that a read would count."""
+        gone, unsynced = {*self.unavailable, *self.awaiting_ring, *without}, self.unsynced()
         return [
-            partition
+            sum(x not in gone and partition not in unsynced.get(x, ()) for x in owners)
             for partition, owners in enumerate(self.ring.owners)
-            if sum(name not in gone for name in owners) < needed
         ]
 
     def partitions_without_quorum(self, level: int, without: Iterable[str] = ()) -> list[int]:
-        """Like `partitions_below`, for a consistency level, where 0 means a majority.
+        """Partitions with too few live replicas for a consistency level, where 0 means a majority.
 
         The level is resolved per partition, because their replica counts differ while N changes.
         """
@@ -347,14 +355,32 @@ class Survey(NamedTuple):
 
     def unreadable_partitions(self, level: int, without: Iterable[str] = ()) -> list[int]:
         """Like `partitions_without_quorum`, counting only synced replicas, as a read does."""
-        gone, unsynced = {*self.unavailable, *without}, self.unsynced()
+        counts = self._synced_counts(without)
         return [
             partition
             for partition, owners in enumerate(self.ring.owners)
-            if owners
-            and sum(x not in gone and partition not in unsynced.get(x, ()) for x in owners)
-            < resolve_level(level, 0, len(owners))
+            if owners and counts[partition] < resolve_level(level, 0, len(owners))
         ]
+
+    def unwritable_partitions(self, level: int, without: Iterable[str] = ()) -> list[int]:
+        """Partitions for which too few nodes, including fallback nodes, can store a write.
+
+        A fallback node coordinates a write only if every replica is down.
+        """
+        gone = {*self.unavailable, *self.awaiting_ring, *without}
+        full = {*self.disk_full, *self.directory_errors}
+        count = len(self.ring.nodes.keys() - gone - full)
+        return [
+            partition
+            for partition, owners in enumerate(self.ring.owners)
+            if (owners and count < resolve_level(level, 0, len(owners)))
+            or set() < {*owners} - gone <= full
+        ]
+
+    def awaited_by_reads(self) -> list[str]:
+        """The unsynced replicas of the partitions that are unreadable at the default level."""
+        unread = self.unreadable_partitions(self.ring.r)
+        return [name for name, lacking in self.unsynced().items() if not lacking.isdisjoint(unread)]
 
     # --- ownership --------------------------------------------------------------------------------
 

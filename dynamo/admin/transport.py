@@ -12,11 +12,13 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast, overload
 
 import msgspec
 import zmq
+from zmq.utils.monitor import recv_monitor_message
 
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import messages as m
@@ -26,12 +28,13 @@ from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import is_name, shared_resolver
-from dynamo.net.tcp_probe import probe_ports
+from dynamo.net.tcp_probe import OPEN, REJECTED, probe_ports
 
 REQ = 1
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
+HANDSHAKE_ERRORS = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
 
 
 # By process id, so that each fork has its own.
@@ -180,7 +183,31 @@ class AdminTransport:
 
     def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
-        return probe_ports({name: str(address) for name, address in nodes.items()}, timeout)
+        outcomes = probe_ports({name: str(address) for name, address in nodes.items()}, timeout)
+        opened = {name: str(nodes[name]) for name, outcome in outcomes.items() if outcome == OPEN}
+        return outcomes | dict.fromkeys(
+            self._failed_handshakes(_resolve(opened), timeout), REJECTED
+        )
+
+    def _failed_handshakes(self, places: Mapping[str, str], timeout: float) -> list[str]:
+        """Return the nodes that end a handshake with an error. A hung one does not end it."""
+        # Without a key, a connection that is merely closed says nothing about authentication.
+        failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self._key else 0)
+        deadline, monitors = time.monotonic() + timeout, {}
+        with ExitStack() as opened:
+            for name, place in places.items():
+                socket = opened.enter_context(self._socket(place))
+                endpoint = f"inproc://probe-{os.urandom(8).hex()}"
+                events = failures | zmq.EVENT_HANDSHAKE_SUCCEEDED
+                monitors[name] = opened.enter_context(socket.get_monitor_socket(events, endpoint))
+                opened.callback(socket.disable_monitor)
+                socket.connect(f"tcp://{place}")
+            return [
+                name
+                for name, monitor in monitors.items()
+                if monitor.poll(_ms(deadline - time.monotonic()))
+                and recv_monitor_message(monitor)["event"] & failures
+            ]
 
     def request(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
@@ -216,8 +243,9 @@ class AdminTransport:
             while True:
                 for name, place in _resolve(left).items():
                     if place:
-                        socket = self._connect(place)
+                        socket = self._socket(place)
                         sockets[socket] = name
+                        socket.connect(f"tcp://{place}")
                         poller.register(socket, zmq.POLLIN)
                         socket.send(_frame(messages[name], self._tag))
                 may_come = len(sockets) + len(left)
@@ -233,14 +261,14 @@ class AdminTransport:
             for socket in sockets:
                 socket.close(linger=0)
 
-    def _connect(self, place: str) -> zmq.Socket[bytes]:
+    def _socket(self, place: str) -> zmq.Socket[bytes]:
         socket = _context().socket(zmq.DEALER)
+        socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.RECONNECT_IVL, 20)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
         socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
         if self._key is not None:
             self._key.set_on_socket(socket)
-        socket.connect(f"tcp://{place}")
         return socket
 
     @staticmethod

@@ -17,6 +17,7 @@ from contextlib import ExitStack
 from dynamo.net.resolver import is_name, shared_resolver
 
 OPEN, REFUSED, NO_RESPONSE, UNRESOLVED = "open", "refused", "silent", "nameless"
+REJECTED = "rejected"  # the port is open, but a ZeroMQ handshake fails (see `admin.transport`)
 
 PROBES_MAX = 64  # further addresses are not tried
 LOOKUP_AGE_MS = 10_000

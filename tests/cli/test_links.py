@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 import pytest
+import zmq
 
 from bench.faults.impairments import paused_repeatedly
 from dynamo.admin.connection import Topology
@@ -30,7 +31,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
-from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, UNRESOLVED, probe_ports
+from dynamo.net.key_files import ClientKey, KeyPair
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED, probe_ports
 from dynamo.server.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
 from tests.support.manual_ring import ManualRing
@@ -508,6 +510,7 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         ),
         (NO_RESPONSE, "its machine is unreachable", "ping 127.0.0.1"),
         (OPEN, "its port is open, but the process", "check its log"),
+        (REJECTED, "its port is open, but authentication fails", "copy the secret file"),
         (UNRESOLVED, "its host name does not resolve from here", "name resolution"),
     ],
 )
@@ -575,6 +578,21 @@ def test_a_connection_attempt_distinguishes_open_refused_and_silent() -> None:
         results = probe_ports({"a": there, "b": gone, "c": full}, 0.2)
         assert time.monotonic() - began < 2
     assert results == {"a": OPEN, "b": REFUSED, "c": NO_RESPONSE}
+
+
+def test_a_node_with_another_secret_is_distinguished_from_a_hung_one() -> None:
+    ours, theirs, client = (KeyPair(*(x.decode() for x in zmq.curve_keypair())) for _ in range(3))
+    with ExitStack() as opened:
+        context = opened.enter_context(zmq.Context())
+        host, _, port = opened.enter_context(listening(5)).partition(":")
+        nodes = {"hung": Address(host, int(port))}
+        for name, pair in {"same": ours, "other": theirs, "none": None}.items():
+            server = opened.enter_context(context.socket(zmq.ROUTER))
+            if pair is not None:
+                server.curve_server, server.curve_secretkey = True, pair.secret.encode()
+            nodes[name] = Address(host, server.bind_to_random_port(f"tcp://{host}"))
+        results = AdminTransport(ClientKey("admin", client, ours.public)).probe(nodes, 2)
+    assert results == {"hung": OPEN, "same": OPEN, "other": REJECTED, "none": REJECTED}
 
 
 # --- real nodes -----------------------------------------------------------------------------------

@@ -207,6 +207,7 @@ def monitor(run: Any) -> None:
 def maintain(run: Any) -> None:
     for line in (
         *("repair", "repair pause", "repair resume", "repair accept", "ring --svg ring.svg"),
+        "repair serve-unsynced",
         *("backup backup", "node compact n1", "node drain n1 --dry-run", "node drain n1"),
         *("node drain n1 --off", "keys new shop --allow read", "keys rotate shop", "keys list"),
         *("keys revoke shop", "config show -c ring/n1.toml", "tasks --wait", "cluster plan"),

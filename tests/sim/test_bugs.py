@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+import dynamo.admin
 import dynamo.client
 import dynamo.core
 import dynamo.sim
@@ -100,7 +101,7 @@ def test_every_judged_invariant_is_the_first_to_catch_some_bug() -> None:
 
 
 def modules() -> Iterator[ModuleType]:
-    for package in (dynamo.core, dynamo.client, dynamo.sim, dynamo.storage):
+    for package in (dynamo.admin, dynamo.core, dynamo.client, dynamo.sim, dynamo.storage):
         for module_info in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             if module_info.name.rpartition(".")[2] not in (
                 "aio",

@@ -50,6 +50,3 @@ class FakeSites(FakeRing):
         links = {peer: [ms, ms, 30, 0, 0, ms] for peer, ms in trips.items()}
         lag = {"sites": self.lag_ms, "own": {}, "members": [], "view": 1}
         return status | {"site": site, "links": links, "lag": lag} | self.more
-
-    def _buckets(self, name):
-        return {"buckets": []}

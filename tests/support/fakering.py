@@ -106,6 +106,9 @@ class FakeRing:
 
     # --- status responses -------------------------------------------------------------------------
 
+    def _buckets(self, name):
+        return {"buckets": []}
+
     def _status(self, name: str) -> dict[str, Any]:
         others = {n: x.state for n, x in self.nodes.items() if n != name and x.status != "out"}
         return {

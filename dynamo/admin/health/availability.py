@@ -79,11 +79,11 @@ def predict_availability(
         remaining = serving
     buckets = []
     for name, site in remaining.items():
-        buckets.append(_availability(site, name, failed, None, None, None))
+        buckets.append(bucket_availability(site, name, failed, None, None, None))
         for bucket in map(bucket_info, reply.get("buckets", ())):
             r, w = bucket.properties.r, bucket.properties.w
             if r or w:
-                buckets.append(_availability(site, name, failed, bucket.name, r, w))
+                buckets.append(bucket_availability(site, name, failed, bucket.name, r, w))
     lost = tuple(name for name in serving if name not in remaining)
     names = tuple(name for name in survey.ring.nodes if name in failed)
     return AvailabilityReport(names, tuple(survey.unavailable), tuple(buckets), lost)
@@ -105,7 +105,7 @@ def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:
     return [name for name in zones if zones[name] == zone]
 
 
-def _availability(
+def bucket_availability(
     survey: Survey,
     site: str,
     failed: set[str],
@@ -114,12 +114,9 @@ def _availability(
     w: int | str | None,
 ) -> BucketAvailability:
     ring = survey.ring
-    sizes = [len(owners) for owners in ring.owners if owners]
-    read_level = level("r", r) if r else ring.r
-    reads = resolve_level(read_level, 0, max(sizes))
-    writes = [resolve_level(level("w", w) if w else ring.w, 0, size) for size in sizes]
-    writers = {*ring.nodes} - {*failed, *survey.unavailable, *survey.disk_full}
-    writers -= {*survey.directory_errors}
+    size = max(map(len, ring.owners))
+    read_level, write_level = level("r", r) if r else ring.r, level("w", w) if w else ring.w
+    reads, writes = resolve_level(read_level, 0, size), resolve_level(write_level, 0, size)
     unreadable = len(survey.unreadable_partitions(read_level, failed)) / len(ring.owners)
-    unwritable = sum(len(writers) < needed for needed in writes) / len(ring.owners)
-    return BucketAvailability(bucket, reads, max(writes), unreadable, unwritable, site)
+    unwritable = len(survey.unwritable_partitions(write_level, failed)) / len(ring.owners)
+    return BucketAvailability(bucket, reads, writes, unreadable, unwritable, site)

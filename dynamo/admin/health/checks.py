@@ -390,9 +390,9 @@ def disks(inputs: CheckInput) -> Iterator[Finding]:
             f"{name} is rejecting writes: its disk is full",
             f"free disk space on {name}, and writes resume immediately; or move data off "
             f"{name} by adding a node: {suggest.command('cluster join', 'NODE')}",
-            "all keys are readable, clients write through the other nodes, and missed writes are "
-            "stored as hints",
-            DEGRADED,
+            level=DEGRADED,
+            if_serving="all keys are readable, clients write through the other nodes, and missed "
+            "writes are stored as hints",
             nodes=(name,),
         )
     for name in inputs.metrics:
@@ -498,9 +498,9 @@ def findings(inputs: CheckInput) -> dict[str, list[Finding]]:
     by_check = {check.name: list(check.run(inputs)) for check in CHECKS}
     failing = failing_nodes(inputs) if by_check["keys"] else set()
 
-    def without_false_claim(finding: Finding) -> Finding:
+    def with_effect(finding: Finding) -> Finding:
         is_affected = not failing.isdisjoint(finding.nodes) if finding.nodes else bool(failing)
-        is_false = is_affected and finding.effect.startswith("all keys are readable")
-        return finding._replace(effect="") if is_false else finding
+        is_serving = finding.if_serving and not is_affected
+        return finding._replace(effect=finding.if_serving) if is_serving else finding
 
-    return {name: list(map(without_false_claim, found)) for name, found in by_check.items()}
+    return {name: list(map(with_effect, found)) for name, found in by_check.items()}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+from dynamo.admin.buckets import bucket_info
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.membership import fetch_membership
@@ -26,6 +27,10 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
             )
         )
     inputs = CheckInput(survey, fetch_membership(connection, survey))
+    if survey.unavailable or survey.unsynced() or survey.disk_full:
+        # A bucket may need more nodes than the default levels do.
+        for reply in list(query_supported(connection, survey, reports.BUCKETS).values())[:1]:
+            inputs = inputs._replace(buckets=[*map(bucket_info, reply.get("buckets", ()))])
     if any(reply.get("corrupt") for reply in survey.replies.values()):
         # Find out whether the corrupt keys can still be repaired.
         return inputs._replace(repair=query_supported(connection, survey, reports.REPAIR))

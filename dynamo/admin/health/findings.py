@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
+from dynamo.admin.buckets import BucketInfo
 from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.client.formatting import duration_text
@@ -15,6 +16,7 @@ DEGRADED, CRITICAL = "degraded", "critical"
 LEVELS = (HEALTHY, CHANGING, RECOVERING, DEGRADED, CRITICAL)
 
 WAIT_COMMAND = "dynamo health --wait 60s"
+ALL_SERVED = "all keys are readable and writable"
 
 
 class Finding(NamedTuple):
@@ -22,7 +24,8 @@ class Finding(NamedTuple):
 
     The duration is kept in `since_s` so that `what` is stable between polls. `transient` marks a
     transient problem, and `why` gives the cause if it is known. `nodes` are the nodes that the
-    problem is about; it is empty for a problem of the ring as a whole.
+    problem is about; it is empty for a problem of the ring as a whole. `if_serving` replaces
+    `effect` if the sites of those nodes can serve every key; only it may claim that they can.
     """
 
     what: str
@@ -33,6 +36,7 @@ class Finding(NamedTuple):
     since_s: float | None = None
     why: str = ""
     nodes: tuple[str, ...] = ()
+    if_serving: str = ""
 
     @property
     def message(self) -> str:
@@ -55,6 +59,7 @@ class CheckInput(NamedTuple):
     hints: dict[str, reports.Hints] = {}  # noqa: RUF012
     transfers: dict[str, reports.Transfers] = {}  # noqa: RUF012
     groups: dict[str, reports.LargeGroups] = {}  # noqa: RUF012
+    buckets: Sequence[BucketInfo] = ()  # from one node
 
     def metric(self, node: str, name: str) -> float | None:
         """Return an unlabeled metric, or None if the node does not report it."""

@@ -114,8 +114,8 @@ def speed(inputs: CheckInput) -> Iterator[Finding]:
                 f"clients avoid {name}",
                 f"check the disk, CPU and network of {name} with iostat -x 1, vmstat 1 and "
                 f"{suggest.command('links')}. Clients return to it when it recovers",
-                SLOW_EFFECT.format(name),
-                DEGRADED,
+                level=DEGRADED,
+                if_serving=SLOW_EFFECT.format(name),
                 why=outlier["why"],
                 nodes=(name,),
             )
@@ -173,16 +173,16 @@ def _slow_node(name: str, late: bool) -> Finding:
             f"run vmstat 1 on the machine of {name}: st is CPU steal and wa is I/O wait. "
             f"Until this is fixed, {suggest.command('node drain', name)} keeps clients off "
             "the node",
-            means,
-            DEGRADED,
+            level=DEGRADED,
+            if_serving=means,
             nodes=(name,),
         )
     return Finding(
         f"{name} is slow for all peers: its responses are delayed or lost",
         f"check the network on the machine of {name}: ip -s link shows errors, and "
         f"{suggest.command('links')} shows round-trip times",
-        means,
-        DEGRADED,
+        level=DEGRADED,
+        if_serving=means,
         nodes=(name,),
     )
 
@@ -216,8 +216,8 @@ def _links(survey: Survey, names: list[str]) -> Iterator[tuple[tuple[str, str], 
             f"the link between {one} and {other} {what}{others}",
             f"check the network between them: run ping -c 100 from {one} to {other}, and "
             f"{suggest.command('links')}",
-            SLOW_EFFECT.format("both"),
-            DEGRADED,
+            level=DEGRADED,
+            if_serving=SLOW_EFFECT.format("both"),
             nodes=(one, other),
         )
         yield (one, other), finding

@@ -7,7 +7,9 @@ from itertools import chain, combinations
 from typing import Any
 
 from dynamo.admin import suggest
+from dynamo.admin.health.availability import bucket_availability
 from dynamo.admin.health.findings import (
+    ALL_SERVED,
     CHANGING,
     CRITICAL,
     DEGRADED,
@@ -26,10 +28,10 @@ from dynamo.admin.survey import (
     Survey,
     describe_partition,
 )
-from dynamo.client.formatting import duration_text, join_words, plural
+from dynamo.client.formatting import duration_text, join_words, key_text, plural
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.base.messages import FILLING, RETIRING
-from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, UNRESOLVED
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5
@@ -37,6 +39,7 @@ PROBE_CAUSES = {
     REFUSED: "its machine is reachable, but the process is not running",
     NO_RESPONSE: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
+    REJECTED: "its port is open, but authentication fails: it may have an outdated secret",
     UNRESOLVED: "its host name does not resolve from here",
 }
 # Nodes reject each other's gossip unless these settings match.
@@ -97,6 +100,8 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
             level=CRITICAL,
             nodes=tuple(away),
         )
+    elif not survey.is_starting and (finding := _awaiting_ring(survey, gone)):
+        yield finding
     elif live - len(full) < survey.w:
         yield Finding(
             f"no key can be written: the disks of {join_words(full)} are full",
@@ -124,33 +129,88 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             f"{gone}{share} of the keys have fewer than R={survey.r} replicas left",
             _quorum_fix(survey),
-            "reads of these keys fail unless they were written during the outage; all keys are "
-            "writable",
+            f"reads of these keys fail unless they were written during the outage{_writes(survey)}",
             CRITICAL,
             nodes=tuple(away),
         )
+    elif full and len(sides) < 2 and (unwritten := survey.unwritable_partitions(survey.ring.w)):
+        yield Finding(
+            f"{gone}{100 * len(unwritten) / len(survey.ring.owners):.0f} % of the keys cannot be "
+            "written: the disks of all their live replicas are full",
+            f"free disk space on {join_words(full)}: writes resume immediately",
+            level=CRITICAL,
+            nodes=tuple(full),
+        )
     elif len(survey.sides()) < 2 and not survey.is_starting:
-        yield from _too_few_synced(survey, gone)
+        yield from list(_too_few_synced(survey, gone)) or _strict_buckets(inputs, gone)
+
+
+def _strict_buckets(inputs: CheckInput, gone: str) -> Iterator[Finding]:
+    """Report the buckets whose own levels cannot be met, although the default ones can."""
+    survey = inputs.survey
+    for bucket in inputs.buckets:
+        r, w = bucket.properties.r, bucket.properties.w
+        lost = bucket_availability(survey, "", set(), bucket.name, r, w)
+        if share := lost.unreadable or lost.unwritable:
+            action = f"read at r={lost.r}" if lost.unreadable else f"written at w={lost.w}"
+            yield Finding(
+                f"{gone}{100 * share:.0f} % of the keys in bucket {key_text(bucket.name)} cannot "
+                f"be {action}",
+                _quorum_fix(survey) if gone else suggest.command("doctor"),
+                "buckets with the default levels are not affected",
+                CRITICAL,
+                not gone,
+                nodes=tuple(survey.unavailable),
+            )
+
+
+def _awaiting_ring(survey: Survey, gone: str) -> Finding | None:
+    """Report the keys that are unavailable while nodes have no ring state."""
+    names, ring = survey.awaiting_ring, survey.ring
+    failing = {*survey.unreadable_partitions(ring.r), *survey.unwritable_partitions(ring.w)}
+    if not (names and failing):
+        return None
+    return Finding(
+        f"{gone}{100 * len(failing) / len(ring.owners):.0f} % of the keys are unavailable, because "
+        f"{join_words(names)} started empty and cannot reach a node that has the ring's state",
+        "start another member or restore the network to one, and check that it is among the seeds; "
+        "see `dynamo docs disaster-recovery`",
+        level=CRITICAL,
+        nodes=tuple(names),
+    )
+
+
+def _writes(survey: Survey) -> str:
+    return "" if survey.unwritable_partitions(survey.ring.w) else "; all keys are writable"
 
 
 def _too_few_synced(survey: Survey, gone: str) -> Iterator[Finding]:
     """Report the keys whose replicas are up, but do not count toward a read yet."""
     if not (unread := survey.unreadable_partitions(survey.ring.r)):
         return
-    names = [name for name, lacking in survey.unsynced().items() if not lacking.isdisjoint(unread)]
+    names = survey.awaited_by_reads()
     down = {
         x: None for name in names for x, y in survey.replies[name]["peers"].items() if y == "down"
     }
     fix = suggest.from_node(WAIT_COMMAND)
     if down:
         fix = f"bring back {join_words(down)}, or the network to them, then {fix}"
+    crashed = all(survey.replies[name].get("durability") == "interval" for name in names)
+    crashed &= {*names}.isdisjoint(survey.began_empty)
+    if crashed and down and survey.ring.nodes.keys().isdisjoint(down):
+        fix += (
+            ". To serve reads sooner, which can miss the last writes before the crash: "
+            f"{suggest.command('repair serve-unsynced')}"
+        )
     yield Finding(
         f"{gone}{100 * len(unread) / len(survey.ring.owners):.0f} % of the keys have fewer than "
         f"R={survey.r} synced replicas, because {join_words(names)} may have lost writes",
         fix,
-        "reads of these keys fail until the replicas have synced; all keys are writable",
+        "reads of these keys fail until the replicas have synced, except with always_available"
+        + _writes(survey),
         CRITICAL,
         not down,
+        why='with durability = "interval", a crash can lose the latest writes' if crashed else "",
         nodes=tuple(names),
     )
 
@@ -211,6 +271,13 @@ def _upgrade_fix(names: list[str]) -> str:
     return f"upgrade and restart {join_words(names)}, then {suggest.from_node(WAIT_COMMAND)}"
 
 
+def _secret_fix(names: list[str]) -> str:
+    return (
+        f"copy the secret file of a working node to {join_words(names)}, and restart with it. If "
+        "the files are equal, check the [cluster] settings, and that no other program has the port"
+    )
+
+
 def _down_node_fix(survey: Survey, name: str) -> str:
     """What to do about a node that is down and does not respond."""
     address = survey.ring.nodes[name]
@@ -228,6 +295,7 @@ def _down_node_fix(survey: Survey, name: str) -> str:
             f"check whether its machine is up: ping {address.host}. If so, a firewall or route is "
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
+        REJECTED: _secret_fix([name]),
         UNRESOLVED: f"look up {address.host} on several machines, and fix name resolution. {lost}",
     }.get(survey.probes.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
 
@@ -241,6 +309,8 @@ def _quorum_fix(survey: Survey) -> str:
     for name in away:
         if refused := _refused_settings(survey, name):
             return f"set {refused[1]} for {name}, and restart it"
+    if rejected := [name for name in away if survey.probes.get(name) == REJECTED]:
+        return _secret_fix(rejected)
     first = ""
     if off := [name for name in away if survey.probes.get(name) == NO_RESPONSE]:
         first = f"restore the machines or network connections of {join_words(off)}; "
@@ -272,7 +342,6 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             DEGRADED,
             nodes=tuple(chain(*sides)),
         )
-    failing = failing_nodes(inputs)
     for name in survey.ring.nodes:
         state, responds = survey.state(name), name in survey.replies and name not in locked_out
         if (state == "up" and responds) or (len(sides) > 1 and responds):
@@ -310,14 +379,13 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             what,
             fix,
-            "missed writes are stored as hints"
-            if name in failing
-            else "all keys are readable and writable, and missed writes are stored as hints",
+            "missed writes are stored as hints",
             level,
             goes,
             survey.silent_s(name),
             absence_cause(survey, name),
             nodes=(name,),
+            if_serving=f"{ALL_SERVED}, and missed writes are stored as hints",
         )
 
 
@@ -331,10 +399,9 @@ def links(inputs: CheckInput) -> Iterator[Finding]:
                     f"{one} and {other} cannot reach each other, although other nodes reach both",
                     "check routes, firewalls and MTU between them; "
                     f"{suggest.command('links')} shows connectivity",
-                    "all keys are readable and writable, and writes between the two are stored "
-                    "as hints",
-                    DEGRADED,
+                    level=DEGRADED,
                     nodes=(one, other),
+                    if_serving=f"{ALL_SERVED}, and writes between the two are stored as hints",
                 )
 
 
@@ -347,8 +414,8 @@ def duplicate_names(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             duplicate.what,
             duplicate.fix,
-            "all keys are readable and writable on the other nodes",
-            DEGRADED,
+            level=DEGRADED,
+            if_serving=f"{ALL_SERVED} on the other nodes",
             nodes=(duplicate.name,),
         )
 
@@ -400,9 +467,9 @@ def changes(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             text,
             fix,
-            "all keys are readable and writable",
-            CHANGING,
-            True,
+            level=CHANGING,
+            transient=True,
+            if_serving=ALL_SERVED,
             nodes=inputs.membership.changing_nodes(),
         )
 

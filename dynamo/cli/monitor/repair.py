@@ -16,6 +16,7 @@ from dynamo.admin.repair import (
     run_repair,
     select_partitions,
     send_repair_command,
+    serve_unsynced,
 )
 from dynamo.admin.survey import (
     LOSS_FIX,
@@ -40,7 +41,7 @@ from dynamo.core.base import groups, reports
 
 SHOWN_MAX = 8
 
-VERBS = ("status", "pause", "resume", "accept")
+VERBS = ("status", "pause", "resume", "accept", "serve-unsynced")
 MIB = 1 << 20
 COLUMNS = (
     "NODE",
@@ -129,6 +130,11 @@ def repair(
     accept` acknowledges that keys lost from every replica are unrecoverable, which clears that
     finding.
 
+    `repair serve-unsynced` resumes reads in a site whose nodes crashed with `durability =
+    "interval"` and cannot reach another site to sync. Reads can then miss the writes of the last
+    interval before the crash. It lasts until a node has synced or restarts, and nodes that started
+    with an empty disk refuse it. Exits with 5 if some keys remain unreadable.
+
     `repair status` lists corrupt and lost keys, and each node's progress. IN SYNC is the age of its
     oldest successful sync, and DIFFER counts the keys that differed. PULLED, PUSHED and BYTES count
     what anti-entropy transferred. ROWS READ, LAST PASS and CORRUPT describe the scrub.
@@ -152,6 +158,8 @@ def repair(
         send_repair_command(
             shell.connection, survey, {"do": "rate", "bytes_per_s": round(rate * MIB)}
         )
+    if verb == "serve-unsynced":
+        return _serve_unsynced(shell, survey)
     if verb:
         return _accept(shell, survey) if verb == "accept" else _pause_or_resume(shell, survey, verb)
     return _repair(shell, survey, selected, bucket, scrub)
@@ -301,6 +309,24 @@ def _accept(shell: Shell, survey: Survey) -> int:
             shell.print(f"Accepted the loss of {describe_loss(gone[name])} on {name}.")
         if missing:
             shell.print(f"Not confirmed by {join_words(missing)}.")
+    return exits.UNHEALTHY if missing else exits.OK
+
+
+def _serve_unsynced(shell: Shell, survey: Survey) -> int:
+    done, missing = serve_unsynced(shell.connection, survey)
+    if shell.json:
+        shell.emit({"serving": done, "missing": missing})
+    elif not done and not missing:
+        shell.print("No reads are waiting for replicas to sync.")
+    else:
+        if done:
+            shell.print(f"Reads now count {join_words(done)}, which may lack the latest writes.")
+        if missing:
+            shell.print(
+                f"Reads still wait for {join_words(missing)}. A node cannot serve unsynced data if "
+                "it started empty, runs a release before 0.6.0, or has yet to sync with a node of "
+                "its own site."
+            )
     return exits.UNHEALTHY if missing else exits.OK
 
 

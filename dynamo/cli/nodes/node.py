@@ -107,7 +107,8 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop a node gracefully and wait for it to exit.
 
     Run it on the node's machine. Refuses with exit code 8 if some keys would have fewer than W live
-    replicas. Succeeds if the node is not running. Exits with 7 if the node does not stop in time.
+    replicas with free disk space, or fewer than R synced ones. Succeeds if the node is not running.
+    Exits with 7 if the node does not stop in time.
     """
     from dynamo.cli.nodes.stopping import stop as run
 

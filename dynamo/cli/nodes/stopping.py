@@ -71,7 +71,7 @@ def _print_result(shell: Shell, name: str, pid: int | None, took_s: float = 0.0)
 
 
 def _check(shell: Shell, settings: Settings) -> None:
-    """Refuse if some keys would be left with fewer than W live replicas.
+    """Refuse if some keys would lose their read or write quorum.
 
     The check is skipped for a single-node ring, an unresponsive node or an unreachable ring. An
     access key is required first, because a secured ring would look unreachable without one.

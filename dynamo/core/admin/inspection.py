@@ -195,6 +195,7 @@ class Inspection:
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
             "unsynced": self._unsynced(),
+            "awaits_ring": not self._cluster.confirmed,
             "behind": self.behind(),
             "deleted": self._callbacks.deleted(),
             "pending": len(self._operations.pending),
@@ -213,7 +214,7 @@ class Inspection:
         return [
             partition
             for partition, ownership in enumerate(self._table.ownerships)
-            if self._name in ownership.readers and not identity.counts_toward_r(partition)
+            if self._name in ownership.readers and not identity.serves_reads(partition)
         ]
 
     def settings(self) -> dict[str, int]:

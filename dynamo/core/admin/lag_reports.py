@@ -12,6 +12,8 @@ def combined(statuses: Mapping[str, reports.Status]) -> dict[tuple[str, str], in
 
     The bounds hold at the time when the first status was requested.
     """
+    if any(status.get("awaits_ring") for status in statuses.values()):
+        return {}  # that node has lost its disk, and does not even know its site
     lags = {name: status["lag"] for name, status in statuses.items() if "lag" in status}
     bounds: dict[tuple[str, str], int] = {}
     for name, lag in lags.items():
@@ -25,4 +27,5 @@ def combined(statuses: Mapping[str, reports.Status]) -> dict[tuple[str, str], in
             ]
         for source, target, age_ms in candidates:
             bounds[source, target] = min(bounds.get((source, target), age_ms), age_ms)
-    return bounds
+    unsynced = {site for lag in lags.values() for site in lag.get("unsynced", ())}
+    return {pair: age_ms for pair, age_ms in bounds.items() if pair[1] not in unsynced}

@@ -9,6 +9,7 @@ keys with no intact replica. CHANGE "repair" accepts:
 - {"do": "compare", "arcs": [ARC, ...]}: syncs these partitions, or all if "arcs" is omitted.
 - {"do": "read"}: scrubs every row at full speed.
 - {"do": "accept"}: acknowledges permanent data loss (see `lost_rows`).
+- {"do": "serve-unsynced"}: serves reads without waiting for other sites (see `sync_status`).
 
 Except for "accept", changes last until the node restarts, so a forgotten pause cannot let replicas
 diverge indefinitely. A pause does not affect partitions awaiting their initial sync (see
@@ -100,8 +101,12 @@ class RepairControl:
             self._scrub.hurry()
         elif what == "accept":
             self._lost_rows.accept()
+        elif what == "serve-unsynced":
+            if self._replica.identity.is_new:
+                raise Refusal(f"{self._me} started empty, so it would report keys as missing")
+            self._exchange.sync_status.serve_unsynced()
         else:
-            can = "pause, resume, rate, compare, read or accept"
+            can = "pause, resume, rate, compare, read, accept or serve-unsynced"
             raise Refusal(f"unknown repair action {what!r}: expected {can}")
         self._exchange.wake()
         return self._pace()

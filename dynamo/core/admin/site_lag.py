@@ -14,6 +14,9 @@ counts. When it changes, each node of the site reports no bound until anti-entro
 its rows (see `verification`). So does a node that has lost or refused a hint for another site,
 or has received rows from a removed node.
 
+A replica in the target site can lose a write after acknowledging it. No bound is therefore reported
+for a site while any of its members is unsynced. Syncing restores those writes (Z3).
+
 Invariant
   Z4  The bound is never too low. Bounds are combined only from all members of a site, with the
       same view; otherwise the last result ages. They are measured from the request, on the local
@@ -60,6 +63,7 @@ class SiteLag:
         self._own: Times = {}
         self._updated_step = -1
         self._heard: dict[str, tuple[int, Times]] = {}  # member -> its view and bounds
+        self._unsynced: dict[str, int] = {}  # member -> whether it last reported being unsynced
         self._known: dict[str, Times] = {}  # by source site
         self._complete: tuple[int, dict[str, int]] = (-1, {})  # cached by `table.changes`
 
@@ -123,7 +127,9 @@ class SiteLag:
 
     def on_ask(self, sender: str, message: m.AskLag, sent_at_ms: int) -> None:
         self._update_own()
-        self._outbox.append((sender, m.LagIs(message.req, self._view, self._ages(self._own))))
+        unsynced = int(bool(self._exchange.sync_status.unsynced) or not self._cluster.confirmed)
+        response = m.LagIs(message.req, self._view, self._ages(self._own), unsynced)
+        self._outbox.append((sender, response))
 
     # --- all sites --------------------------------------------------------------------------------
 
@@ -134,6 +140,7 @@ class SiteLag:
         members = self._cluster.member_names
         self._due_ms = now_ms + self._config.probe_ms * (1 + len(members) // PROBES_MAX)
         self._heard = {name: heard for name, heard in self._heard.items() if name in members}
+        self._unsynced = {name: 1 for name in members if self._unsynced.get(name)}
         if self._me not in members or len(self._cluster.sites.split(sorted(members))) == 1:
             return
         self._update_own()
@@ -153,6 +160,7 @@ class SiteLag:
             ages_ms, sites = message.ages_ms, self._cluster.sites.order
             times = {site: asked_ms - max(0, ages_ms[site]) for site in sites if site in ages_ms}
             self._record(sender, message.view, times)
+            self._unsynced[sender] = message.unsynced
 
     def _record(self, name: str, view: int, times: Times) -> None:
         """Store a member's bounds, and combine those of its site if all have the current view."""
@@ -167,6 +175,10 @@ class SiteLag:
                 at_ms = min(other[target] for _, other in heard)
                 known[target] = max(known.get(target, at_ms), at_ms)
 
+    def _unsynced_sites(self) -> list[str]:
+        flags = self._unsynced | {self._me: len(self._exchange.sync_status.unsynced)}
+        return sorted({self._cluster.sites.of(name) for name, flag in flags.items() if flag})
+
     def report(self, now_ms: int = 0) -> reports.Lag:
         """Return the bounds between sites. A caller between two steps must pass the time."""
         if len(self._cluster.sites.order) == 1:
@@ -178,9 +190,14 @@ class SiteLag:
             for site, times in self._known.items()
             if self._members(site)
         }
+        unsynced = self._unsynced_sites()
         return {
-            "sites": {site: self._ages(times, now_ms) for site, times in self._known.items()},
+            "sites": {
+                site: self._ages({x: ms for x, ms in times.items() if x not in unsynced}, now_ms)
+                for site, times in self._known.items()
+            },
             "own": self._ages(self._own, now_ms),
             "members": list(self._members(self._cluster.sites.of(self._me))),
             "view": self._view,
+            "unsynced": unsynced,
         }

@@ -238,6 +238,7 @@ class LagIs(Message, tag=92):
     req: int
     view: int
     ages_ms: dict[str, int]  # by site; a site is omitted while there is no bound
+    unsynced: int = 0  # the sender may have lost writes, and has not synced since
 
 
 # --- peer -> peer: cluster state ------------------------------------------------------------------

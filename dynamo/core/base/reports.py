@@ -141,13 +141,15 @@ class Lag(TypedDict):
 
     `sites` is this node's knowledge: source site -> target site -> bound. `own` covers only this
     node's writes, by target site, and is more recent. The `own` bounds of all `members` of a site
-    can be combined if their `view` is equal (see `site_lag`).
+    can be combined if their `view` is equal (see `site_lag`). No node's bound holds for the target
+    sites in `unsynced`.
     """
 
     sites: dict[str, dict[str, int]]
     own: dict[str, int]
     members: list[str]
     view: int
+    unsynced: NotRequired[list[str]]
 
 
 class Outlier(TypedDict):
@@ -191,6 +193,7 @@ class Status(Identity):
     keys: int
     counting: NotRequired[int]
     unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R
+    awaits_ring: NotRequired[bool]  # it started empty, and has not received the ring's state yet
     behind: NotRequired[Behind]
     deleted: Tombstones
     pending: int

@@ -148,9 +148,9 @@ class Ranges:
         page = self._pages.read(head, span)
         if self._replica.has_lost_rows:  # the store dropped unreadable rows during that read
             self._replica.handle_lost_rows()
-        counts = self._me in self._table.owners(
+        counts = self._me in self._table.owners(partition) and self._replica.identity.serves_reads(
             partition
-        ) and self._replica.identity.counts_toward_r(partition)
+        )
         return page if counts else None
 
     def on_list(self, sender: str, request: m.ListRange, sent_at_ms: int) -> None:

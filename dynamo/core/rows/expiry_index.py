@@ -8,12 +8,13 @@ Each entry (`ExpiryEntry`) is written in the same transaction as its row:
 means that the row is unchanged since startup. `ends_wall_ms` is when its last value expires, or 0
 if all are deleted. `since_wall_ms` is the time of the last write, for display.
 
-A store without such rows pays one check per new value. Memory use is three numbers per partition
-with entries.
+A store without such rows pays one check per new value. Memory use per partition grows with the
+number of different TTLs, and not with the number of rows.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from struct import Struct
 from typing import Any, NamedTuple
@@ -38,23 +39,51 @@ class ExpiryEntry(NamedTuple):
     ends_wall_ms: int
     since_wall_ms: int
 
+    @property
+    def rounded_end_ms(self) -> int:
+        """`ends_wall_ms`, rounded up by at most an eighth of the TTL."""
+        step_ms = 1 << max(0, (self.ends_wall_ms - self.since_wall_ms).bit_length() - 4)
+        return -(-self.ends_wall_ms // step_ms) * step_ms
+
 
 class PartitionIndex:
-    """A partition's entry count and lower bounds on its earliest expiry and oldest entry.
+    """A partition's entry count and lower bounds on its earliest expiry and earliest deletion.
 
     Removed entries affect the bounds until the next full pass.
     """
 
-    __slots__ = ("_next", "ends_wall_ms", "rows", "since_wall_ms")
+    __slots__ = ("_ends", "_next", "ends_wall_ms", "rows", "since_wall_ms")
 
     def __init__(self) -> None:
         self.rows = 0
+        self._ends: Counter[int] = Counter()  # entries by `rounded_end_ms`; 0 for earlier times
         self.ends_wall_ms = self.since_wall_ms = NEVER_MS
         self._next = (NEVER_MS, NEVER_MS)
 
+    def add(self, entry: ExpiryEntry) -> None:
+        """Count a new entry."""
+        if entry.rounded_end_ms not in self._ends:
+            for end_ms in [x for x in self._ends if 0 < x <= entry.since_wall_ms]:
+                self._ends[0] += self._ends.pop(end_ms)
+        self._ends[entry.rounded_end_ms] += 1
+        self.rows += 1
+        self.include(entry)
+
+    def remove(self, entry: ExpiryEntry) -> None:
+        """Stop counting an entry."""
+        end_ms = entry.rounded_end_ms if entry.rounded_end_ms in self._ends else 0
+        self._ends[end_ms] -= 1
+        if not self._ends[end_ms]:
+            del self._ends[end_ms]
+        self.rows -= 1
+
+    def dead_rows(self, wall_ms: int) -> int:
+        """Count the rows that are deleted or have expired."""
+        return sum(count for end_ms, count in self._ends.items() if end_ms <= wall_ms)
+
     def include(self, entry: ExpiryEntry) -> None:
         """Include an entry in the bounds."""
-        _, ends_ms, since_ms = entry
+        ends_ms, since_ms = entry.ends_wall_ms, max(entry.ends_wall_ms, entry.since_wall_ms)
         self.ends_wall_ms = min(self.ends_wall_ms, ends_ms)
         self.since_wall_ms = min(self.since_wall_ms, since_ms)
         self._next = (min(self._next[0], ends_ms), min(self._next[1], since_ms))
@@ -89,11 +118,10 @@ class ExpiryIndex:
         return ExpiryEntry(*rest) if boot == self._boot else ExpiryEntry(self._began_ms, *rest[1:])
 
     def _count(self, storage_key: bytes, entry: ExpiryEntry) -> None:
-        partition = self.partitions.setdefault(
-            partition_of_storage_key(storage_key), PartitionIndex()
-        )
-        partition.rows += 1
-        partition.include(entry)
+        number = partition_of_storage_key(storage_key)
+        if number not in self.partitions:
+            self.partitions[number] = PartitionIndex()
+        self.partitions[number].add(entry)
 
     # --- updates on each row change
 
@@ -104,23 +132,22 @@ class ExpiryIndex:
             if self.partitions:
                 self.drop(storage_key)
             return
-        known = self.partitions and self._store.get(EXPIRY, storage_key)
+        known = self.entry(storage_key) if self.partitions else None
         # A client may request any TTL, so cap the times to fit into `_ENTRY`.
         entry = ExpiryEntry(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
         self._store.put(EXPIRY, storage_key, _ENTRY.pack(self._boot, *entry))
         if known:
-            self.partitions[partition_of_storage_key(storage_key)].include(entry)
-        else:
-            self._count(storage_key, entry)
+            self.partitions[partition_of_storage_key(storage_key)].remove(known)
+        self._count(storage_key, entry)
 
     def drop(self, storage_key: bytes) -> None:
         """Remove the entry of a row that was purged or has a permanent value again."""
         number = partition_of_storage_key(storage_key)
         partition = self.partitions.get(number)
-        if partition is None or self._store.get(EXPIRY, storage_key) is None:
+        if partition is None or (entry := self.entry(storage_key)) is None:
             return
         self._store.delete(EXPIRY, storage_key)
-        partition.rows -= 1
+        partition.remove(entry)
         if not partition.rows:
             del self.partitions[number]
 
@@ -174,10 +201,6 @@ class ExpiryIndex:
 
     def rows(self) -> int:
         return sum(partition.rows for partition in self.partitions.values())
-
-    def since_wall_ms(self) -> int:
-        """A lower bound on the oldest entry's write time, or 0 if there are none."""
-        return min((partition.since_wall_ms for partition in self.partitions.values()), default=0)
 
     def check(self) -> None:
         """Verify the entry counts. Reads every entry."""

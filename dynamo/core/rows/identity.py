@@ -60,6 +60,8 @@ class ReplicaIdentity:
         self._to_resync: dict[int, None] = {}  # partitions that became unsynced in this step
         self.has_work = False  # `_to_resync` has entries, or the first new data was just stored
         self.trust = DiskTrust()
+        # Unsynced partitions that count toward R at an operator's request (see `sync_status`).
+        self.served_unsynced: set[int] = set()
         self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self.retired_actors = RetiredActors(context.store)
         self._open()
@@ -94,6 +96,7 @@ class ReplicaIdentity:
         """
         self.new_incarnation()
         self.trust.has_new_actors = True
+        self.served_unsynced.clear()
         self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 
@@ -168,10 +171,17 @@ class ReplicaIdentity:
         """Return whether this replica's responses for the partition count toward R."""
         return self.trust.confirmed and bool(self._synced[partition >> 3] & 1 << (partition & 7))
 
+    def serves_reads(self, partition: int) -> bool:
+        """Like `counts_toward_r`, with an operator's override. Votes and purges must not use it."""
+        return self.counts_toward_r(partition) or (
+            partition in self.served_unsynced and self.trust.confirmed
+        )
+
     def mark_unsynced(self, partition: int) -> None:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""
         self._synced[partition >> 3] &= ~(1 << (partition & 7))
         self._to_resync[partition] = None
+        self.served_unsynced.discard(partition)
         self.has_work = self.turn.awake = True
 
     @property
@@ -180,6 +190,7 @@ class ReplicaIdentity:
         return bytes(self._synced)
 
     def set_synced(self, partition: int, synced: bool) -> None:
+        self.served_unsynced.discard(partition)
         if synced and partition not in self._to_resync:  # an earlier sync does not count
             self._synced[partition >> 3] |= 1 << (partition & 7)
         else:
@@ -188,7 +199,7 @@ class ReplicaIdentity:
 
     def resync(self, partition: int) -> None:
         """Mark a partition as unsynced and queue it for anti-entropy."""
-        if self.synced(partition):
+        if self.synced(partition) or partition in self.served_unsynced:
             self.set_synced(partition, False)
         self._to_resync[partition] = None
 
@@ -200,6 +211,7 @@ class ReplicaIdentity:
     def forget_all(self) -> None:
         """Clear the sync state of every partition."""
         self._to_resync.clear()
+        self.served_unsynced.clear()
         self._synced = bytearray(len(self._synced))
         self._store.put(META, b"synced", bytes(self._synced))
 

@@ -81,7 +81,7 @@ class Replica:
 
     def counts_toward_r(self, partition: int, storage_key: bytes, stored: bytes) -> bool:
         """Whether `stored` counts toward R. The absence of a quarantined row does not."""
-        return self.identity.counts_toward_r(partition) and (
+        return self.identity.serves_reads(partition) and (
             stored != b"" or storage_key not in self.missing
         )
 

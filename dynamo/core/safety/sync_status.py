@@ -77,6 +77,17 @@ class SyncStatus:
         for partition in list(self.unsynced):
             self._check_synced(partition)
 
+    def serve_unsynced(self) -> None:
+        """Count partitions toward R that wait only for other sites, until the node restarts.
+
+        They stay unsynced for every other purpose, so they cast no votes and still sync later.
+        """
+        sites = self._table.sites
+        for partition, synced_with in self.unsynced.items():
+            own = sites.part(self._table.owners(partition), sites.of(self._me))
+            if all(x == self._me or x in synced_with or sites.is_force_removed(x) for x in own):
+                self._replica.identity.served_unsynced.add(partition)
+
     def mark_unsynced(self, partition: int) -> None:
         """Exclude a partition from read quorums until it has synced again."""
         self.unsynced[partition] = {}

@@ -535,13 +535,14 @@ class TombstoneGC:
 
     def view(self) -> reports.Tombstones:
         """Report the deleted and expired keys that this node collects, and what blocks them."""
+        wall_ms = self._turn.wall_ms
         led = [
             known
             for partition, known in self._expiry_index.partitions.items()
-            if self._leads(partition)
+            if known.ends_wall_ms <= wall_ms and self._leads(partition)
         ]
         return {
-            "keys": sum(known.rows for known in led),
+            "keys": sum(known.dead_rows(wall_ms) for known in led),
             "since_wall_ms": min((known.since_wall_ms for known in led), default=0),
             "collected": self.stats["rows_collected"],
             "set_aside": self.stats["rows_set_aside"],

@@ -280,7 +280,10 @@ class StepRunner:
         """Follow the ring's advice if a removal was refused, or needs force after later moves."""
         world, census = self._world, self._world.census
         for _ in range(UNBLOCK_ROUNDS):
-            if not any(world.hosts[x].forsaken and not census.forced(x) for x in census.owners):
+            gone = [
+                x for x in census.owners if world.hosts[x].forsaken or self._blocks_ring(x, False)
+            ]
+            if all(map(census.forced, gone)):
                 return
             world.run_until(world.now_ms + UNBLOCK_MS)
             if not any(self._blocks_ring(x, host.forsaken) for x, host in world.hosts.items()):

@@ -23,6 +23,7 @@ from dynamo.sim.bugs import (
     combinations,
     conditions,
     deletes,
+    diagnostics,
     dots,
     expiry,
     groups,
@@ -68,6 +69,7 @@ BUGS: dict[str, InjectedBug] = {
         sites,
         combinations,
         partial,
+        diagnostics,
     )
     for bug in module.bug.entries
 }

@@ -55,6 +55,11 @@ SLACK_MS = 60  # for node turns, round trips and the client's safety margin
 RECOVERY_MS = 500  # beyond the suspicion timeout, for backlogs to drain and clients to retry
 
 
+def settle_ms(config: Config) -> int:
+    """The time within which all nodes notice that a node or link has failed or recovered."""
+    return config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + RECOVERY_MS
+
+
 def has_tiny_tables(config: Config) -> bool:
     """Whether a few writes fill a node's tables, so that it responds with OVERLOADED."""
     return config.pending_ops_max < 64 or config.pending_bytes_max < 4_096
@@ -67,10 +72,7 @@ class AvailabilityChecker(Checker):
 
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
-        config = world.config
-        self._settle_ms = (
-            config.suspicion_ms + 3 * config.probe_ms + config.probe_timeout_ms + RECOVERY_MS
-        )
+        self._settle_ms = settle_ms(world.config)
 
     def answered(self, client: EngineEndpoint, op: Op) -> None:
         if op.kind in (m.Put, m.Get, m.Range):

@@ -248,7 +248,7 @@ def wan(seed: int) -> Draw:
 
 def swarm(seed: int) -> Draw:
     """Any combination of features."""
-    return generate(seed, choose(seed), "swarm")
+    return replace(generate(seed, choose(seed), "swarm"), drills=True)
 
 
 PROFILES: dict[str, Callable[[int], Draw]] = {

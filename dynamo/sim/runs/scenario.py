@@ -60,6 +60,7 @@ class Draw:
     checks_handoff: bool = False  # a healthy ring under load must have no hints
     checks_latency: bool = False  # the first of `faults` must not be noticed by clients
     checks_drain: bool = False  # hints must drain at the speed of the limited link
+    drills: bool = False  # finally, check the claims of the admin tools (see `drill`)
     features: tuple[str, ...] = ()  # the features that were drawn; only for reports
 
     @property

@@ -7,6 +7,7 @@
     rest      hints drain and replicas converge, within a time derived from the settings
     reading   every key is read from all its replicas
     verdict   the oracle compares the results with the client history
+    drill     further faults test what the admin tools report (`drill`)
 
 Each concern has its own random generator derived from the seed, so changing one (fewer clients, no
 faults) does not affect the others.
@@ -21,6 +22,7 @@ from dataclasses import dataclass
 
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
+from dynamo.sim.admin.drill import Drill
 from dynamo.sim.admin.operators import Operator, Step, StepRunner
 from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lag import LagChecker
@@ -107,6 +109,8 @@ def run(
             final_checks.check_all(
                 world, lambda: _await_convergence(scenario, world), scenario.rest_ms
             )
+            if scenario.drills and not oracle.violations:
+                Drill(world, _convergence_limit_ms(scenario, world)).run()
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too

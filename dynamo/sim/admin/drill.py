@@ -1,0 +1,246 @@
+"""Compares what the admin tools claim with what the ring does (I29, I30, I31 and I26).
+
+A drill runs last in a seed, on the ring that its features and operator actions have produced. It
+injects faults one after another, and waits after each until the nodes have noticed. Then it runs
+the production health checks on the nodes' status reports, and tests each claim in both directions:
+
+    readable, writable   a get and a put of every partition, from every site (I29)
+    safe to stop         the same calls after stopping the node (I30)
+    healthy              every acknowledged put is on all its replicas (I31)
+    lag                  every put that the bound covers is in the target site (I26)
+
+The last two are also polled throughout each recovery, which must end with a healthy ring. A drill
+may destroy more disks than the ring tolerates, so the other checkers are off.
+"""
+
+from __future__ import annotations
+
+import random
+from itertools import count
+from typing import Any, NamedTuple
+
+from dynamo.admin import drain
+from dynamo.admin.connection import Topology
+from dynamo.admin.errors import Refused
+from dynamo.admin.health.findings import ALL_SERVED, CRITICAL, HEALTHY, CheckInput
+from dynamo.admin.health.verdict import Verdict, verdict
+from dynamo.admin.membership import Membership
+from dynamo.admin.repair import permanent_losses
+from dynamo.admin.survey import Survey
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import GetParams, PutParams, RingParams
+from dynamo.core.admin import lag_reports
+from dynamo.core.base import messages as m
+from dynamo.core.base import reports
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster.ring import full_key, partition_of, storage_key
+from dynamo.core.quorum.levels import quorum
+from dynamo.core.rows.replica import SMALL_BYTES
+from dynamo.sim.checkers.availability import settle_ms
+from dynamo.sim.clients.caller import Caller
+from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.network import across
+
+FAULTS_MAX = 3
+PARTITIONS_MAX = 8  # called at each stable point
+CALL_MS, CALL_TRIES = 500, 3
+POLL_MS = 100
+VALUE = bytes(SMALL_BYTES)  # too large for a full disk
+GET, PUT, STRICT_PUT = "get", "put", "put without fallback nodes"
+
+
+class Call(NamedTuple):
+    """A request of one kind, from one site, for any key of a partition."""
+
+    kind: str
+    site: str
+    partition: int
+
+
+class Drill:
+    """One drill on a converged world. A recovery may take `limit_ms`."""
+
+    def __init__(self, world: World, limit_ms: int) -> None:
+        self._world, self._limit_ms = world, limit_ms
+        self._rng = random.Random(f"{world.seed}/drill")
+        self._numbers = count()
+        self._written: list[tuple[int, str, bytes]] = []  # when, in which site, and the key
+        request = Op(m.Ring, b"", world.now_ms + limit_ms, RingParams(site=m.ALL_SITES))
+        self._submit([("", request)])
+        self._ring = Topology.of(request.response)
+
+    def run(self) -> None:
+        """Inject the faults, check the claims after each, and then recover."""
+        world = self._world
+        world.judges = []
+        for host in world.hosts.values():
+            host.limit(0, 0)
+        self._check_calls()
+        for _ in range(self._rng.randint(1, FAULTS_MAX)):
+            self._inject_fault()
+            self._check_calls()
+        self._check_stop_guard(self._rng.choice(list(self._ring.nodes)))
+        world.heal()
+        if not self._poll(self._limit_ms, until_recovered=True):
+            self._accuse("I31", f"a healed ring reports: {self._health(self._survey()).sentence}")
+
+    def _inject_fault(self) -> None:
+        world, network = self._world, self._world.network
+        name = self._rng.choice(list(self._ring.nodes))
+        site = network.in_site(network.site_of(name), self._ring.nodes)
+        kinds = ["kill", "wipe", "fill disk", "crash site"]
+        kind = self._rng.choice(kinds + ["cut off site", "wipe site"] * self._ring.is_multi_site)
+        world.record("fault", f"drill: {kind}", name)
+        if kind == "kill":
+            world.kill(name)
+        elif kind == "fill disk":
+            world.hosts[name].disk.disk_full = True
+        elif kind == "cut off site":
+            network.cut(across([site, [x for x in world.hosts if x not in site]]), False)
+        else:
+            for each in (names := [name] if kind == "wipe" else site):
+                world.lose_power(each, 0) if kind == "crash site" else world.wipe(each)
+            for each in names:
+                world.start(each)
+        self._poll(settle_ms(world.config))
+
+    # --- claims -----------------------------------------------------------------------------------
+
+    def _survey(self) -> Survey:
+        replies = self._ask(reports.STATUS)
+        for name, host in self._world.hosts.items():
+            if host.node and name in replies:  # its last step may be a while ago
+                replies[name]["lag"] = host.node.site_lag.report(host.clock(self._world.now_ms))
+        return Survey(self._ring, replies)
+
+    def _health(self, survey: Survey) -> Verdict:
+        return verdict(CheckInput(survey, Membership(self._ask(reports.MEMBERS), None, [])))
+
+    def _ask(self, what: str) -> dict[str, Any]:
+        nodes = {name: self._world.hosts[name].node for name in self._ring.nodes}
+        return {name: node.inspection.handlers[what]() for name, node in nodes.items() if node}
+
+    def _claims(self, survey: Survey) -> dict[Call, bool]:
+        """Return whether each get and put should succeed, according to `health --without`."""
+        claims = {}
+        for part in survey.by_site().values():
+            site = self._world.network.site_of(next(iter(part.ring.nodes), ""))
+            if part.serves_clients:
+                unreadable = part.unreadable_partitions(part.ring.r)
+                unwritable = part.unwritable_partitions(part.ring.w)
+                for partition in range(min(PARTITIONS_MAX, self._ring.partitions)):
+                    claims[Call(GET, site, partition)] = partition not in unreadable
+                    claims[Call(PUT, site, partition)] = partition not in unwritable
+        return claims
+
+    def _check_calls(self) -> None:
+        """Compare the claims with real calls, unless a replica syncs in the meantime."""
+        survey = self._survey()
+        claims, health = self._claims(survey), self._health(survey)
+        results = self._call(claims)
+        if self._claims(self._survey()) != claims:
+            return
+        self._world.mark("availability claim checked" if all(claims.values()) else "alarm checked")
+        for call, claim in claims.items():
+            if claim != results[call]:
+                self._accuse("I29", f"{call} is predicted to {'succeed' if claim else 'fail'}")
+        is_served = all(results.values())
+        if ALL_SERVED in health.sentence and not is_served:
+            self._accuse("I29", f"calls fail, but health reports: {health.sentence}")
+        is_complete = self._ring.partitions <= PARTITIONS_MAX
+        if is_complete and is_served == (health.level == CRITICAL):
+            outcome = "all calls succeed" if is_served else "calls fail"
+            self._accuse("I29", f"{outcome}, but health is {health.level}: {health.sentence}")
+
+    def _check_stop_guard(self, name: str) -> None:
+        """Stop a node. The guard must have refused exactly if that makes calls fail."""
+        survey, refusal = self._survey(), ""
+        claims = self._claims(survey)
+        try:
+            drain.check_safe_to_stop(survey, name)
+        except Refused as error:
+            refusal = str(error)
+        claims |= {call._replace(kind=STRICT_PUT): True for call in claims}
+        working = {call: True for call, is_ok in self._call(claims).items() if is_ok}
+        if name not in survey.replies or survey.unsynced() != self._survey().unsynced():
+            return
+        self._world.kill(name)
+        self._poll(settle_ms(self._world.config))
+        broken = [call for call, is_ok in self._call(working).items() if not is_ok]
+        self._world.mark("unsafe stop checked" if refusal else "safe stop checked")
+        if broken and not refusal:
+            self._accuse("I30", f"{name} is reported safe to stop, but then {broken[0]} fails")
+        elif refusal and not broken and self._ring.partitions <= PARTITIONS_MAX:
+            self._accuse("I30", f"no call fails without {name}, but the guard says: {refusal}")
+
+    def _poll(self, for_ms: int, until_recovered: bool = False) -> bool:
+        """Check the claims about replicas as time passes. Return whether it ended early."""
+        world = self._world
+        until_ms = world.now_ms + for_ms
+        while world.now_ms < until_ms:
+            world.run_until(world.now_ms + POLL_MS)
+            survey = self._survey()
+            health = self._health(survey)
+            self._check_replicas(health.level == HEALTHY, lag_reports.combined(survey.replies))
+            # Quarantined and lost keys remain findings until an operator acts.
+            is_corrupt = any(reply["corrupt"] for reply in survey.replies.values())
+            is_lasting = is_corrupt or survey.set_aside or permanent_losses(survey)
+            if until_recovered and (health.level == HEALTHY or is_lasting):
+                return True
+        return False
+
+    def _check_replicas(self, is_healthy: bool, bounds: dict[tuple[str, str], int]) -> None:
+        world = self._world
+        for at_ms, site, key in self._written if is_healthy or bounds else ():
+            age_ms, row = world.now_ms - at_ms, storage_key(key, self._ring.partitions)
+            replicas = self._ring.owners[partition_of(key, self._ring.partitions)]
+            holders = [x for x in replicas if world.hosts[x].disk.peek(OBJECTS, row)]
+            text = f"{key!r}, written in {site or 'the ring'} at {at_ms}, is only on {holders}"
+            if is_healthy and holders and age_ms > CALL_MS and len(holders) < len(replicas):
+                self._accuse("I31", f"the ring is reported healthy, but {text}")
+            for (source, target), bound_ms in bounds.items():
+                there, wanted = (world.network.in_site(target, x) for x in (holders, replicas))
+                is_due = (
+                    source == site and age_ms > bound_ms and world.network.in_site(site, holders)
+                )
+                if is_due and len(there) < quorum(len(wanted)):
+                    self._accuse("I26", f"the lag to {target} is {bound_ms} ms, but {text}")
+
+    def _accuse(self, number: str, text: str) -> None:
+        self._world.oracle.accuse(number, b"", f"at {self._world.now_ms} in the drill, {text}")
+
+    # --- calls ------------------------------------------------------------------------------------
+
+    def _call(self, calls: dict[Call, bool]) -> dict[Call, bool]:
+        """Return whether each call succeeds. Those that are expected to are retried."""
+        results = dict.fromkeys(calls, False)
+        for attempt in range(CALL_TRIES):
+            ops = {x: self._op(x) for x in calls if not results[x] and (calls[x] or not attempt)}
+            self._submit([(call.site, op) for call, op in ops.items()])
+            for call, op in ops.items():
+                results[call] = op.response is not None
+                if results[call] and call.kind != GET:
+                    self._written.append((op.ended_ms, call.site, op.key))
+        return results
+
+    def _op(self, call: Call) -> Op:
+        """Return a request for a new key, which no hint can serve."""
+        keys = (full_key(b"drill", b"%d" % number) for number in self._numbers)
+        key = next(x for x in keys if partition_of(x, self._ring.partitions) == call.partition)
+        deadline_ms = self._world.now_ms + CALL_MS
+        if call.kind == GET:
+            return Op(m.Get, key, deadline_ms, GetParams(flags=m.SLOPPY))
+        flags = m.SLOPPY if call.kind == PUT else 0
+        return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=VALUE))
+
+    def _submit(self, ops: list[tuple[str, Op]]) -> None:
+        """Run operations, each in a client of its site, until all have ended."""
+        world = self._world
+        for site, op in ops:
+            name = f"drill-{site}"
+            caller = world.clients.get(name) or Caller(name, world, self._rng, site=site)
+            assert isinstance(caller, Caller)
+            caller.submit(op, lambda _: None)
+            world.attend(caller)
+        while not all(op.done for _, op in ops):
+            world.run_until(world.now_ms + 10)
