@@ -59,6 +59,7 @@ from dynamo.server.initial_keys import (
 )
 from dynamo.server.keyring import make_ring_secret, read_ring_secret
 from dynamo.storage import DURABILITIES, ENGINES
+from dynamo.storage.engines import engine_of
 from dynamo.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
@@ -251,7 +252,9 @@ def load(
     except ValueError as error:
         raise ConfigError(str(error)) from None
     # With authentication, the secret must be copied. Otherwise each machine would create its own.
-    may_make = make and bool(ring) and key is None
+    # A new secret could not open existing data, and would be mistaken for the lost one.
+    data_dir = base / (node.data_dir or node.name)
+    may_make = make and bool(ring) and key is None and engine_of(data_dir) is None
     identity, label = _identity(cluster, base / cluster.secret_file, may_make)
     if make and not identity.secret:
         raise ConfigError(
@@ -261,7 +264,7 @@ def load(
         )
     return Settings(
         name=node.name,
-        data_dir=base / (node.data_dir or node.name),
+        data_dir=data_dir,
         client=client,
         peer=peer,
         metrics=_metrics_address(node, (client, peer), insecure or open_metrics),

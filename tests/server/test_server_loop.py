@@ -29,6 +29,7 @@ from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.embedded.processes import free_ports
 from dynamo.server import admission, loop, send_queues
 from dynamo.server import peers as peers_module
+from dynamo.server.keyring import make_ring_secret
 from dynamo.server.log_events import EVENT_MESSAGES
 from dynamo.server.loop import Server, StartError
 from dynamo.server.send_queues import batches
@@ -869,7 +870,11 @@ def test_the_directory_of_another_cluster_is_refused(
     first.ready()
     first.popen.terminate()
     assert first.end()[0] == 0
-    (tmp_path / "cluster.secret").unlink()
+    secret = tmp_path / "cluster.secret"
+    secret.unlink()
+    assert start().end()[0] == 2
+    assert not secret.exists()  # a new one would not match the data
+    make_ring_secret(secret)
     code, _, err = start().end()
     assert code == 2
     assert "belongs to cluster 'dynamo/" in err
