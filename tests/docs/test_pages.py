@@ -30,12 +30,12 @@ from tests.support.pages import (
 )
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
-WITH_COMMANDS = [page for page in PAGES[1:] if script(page.read_text("utf-8"))]
+RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
+WITH_COMMANDS = [x for x in PAGES[1:] if x != RECOVERY and script(x.read_text("utf-8"))]
 # The tasks that the index must link to directly. Each must work without the rest of its page.
 TASKS = (
     "developing/web-apps.md#django",
     "developing/network-partitions.md",
-    "operating/change-the-ring.md#replace-a-dead-node",
     "operating/backup-and-repair.md#undo-a-bad-deploy",
     "operating/sites.md#add-a-second-site",
 )
@@ -122,8 +122,6 @@ def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path
     topic = task.replace(".md", "")
     printed = type_in([Block("sh", 0, f"dynamo docs {topic}\n", ""), *shown], tmp_path, site)
     assert f"\n{re.findall('(?m)^#+ .*', section)[0]}\n" in printed
-    if task.endswith("#replace-a-dead-node"):
-        assert printed.count("DONE: ") == 1
 
 
 @pytest.mark.thorough

@@ -117,7 +117,7 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     shell = subprocess.Popen(
         ["bash", "-c", lines],
         cwd=folder,
-        env=_shell(folder / "bin", site),
+        env=shell_environment(folder / "bin", site),
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -132,7 +132,7 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     return printed
 
 
-def _shell(folder: Path, site: Path | None) -> dict[str, str]:
+def shell_environment(folder: Path, site: Path | None) -> dict[str, str]:
     """Return an environment in which `dynamo` runs the code under test, without DYNAMO_*."""
     folder.mkdir()
     for name, what in (("dynamo", " -m dynamo"), ("python", "")):

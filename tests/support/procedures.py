@@ -1,0 +1,87 @@
+"""Follow a page's procedures one command at a time, in a shell that keeps its state.
+
+A comment line in a block is text that the command above it must print. The page's ports are
+replaced with free ones, and nothing else is changed.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import select
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.support.pages import commands, shell_environment
+from tests.support.ports import port_ranges
+
+COMMAND_TIMEOUT_S = 240
+# A command is one line, or a loop whose body is indented.
+STEP = re.compile(r"^([^#\n].*(?:\n  .*)*(?:\ndone)?)\n(?:# (.*)\n)?", re.MULTILINE)
+PORT = re.compile(r"\b([78][01])0([1-6])\b")
+
+
+class Step(NamedTuple):
+    command: str
+    output: str  # part of what it prints, or ""
+
+
+def steps(page: Path, heading: str, block: int = 0) -> list[Step]:
+    """Return the commands in one block of a section."""
+    section = page.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    text = commands(section)[block].text
+    assert not STEP.sub("", text), "some lines are neither commands nor their output"
+    return [Step(*match) for match in STEP.findall(text)]
+
+
+class Terminal:
+    """A shell in an empty directory. Closing it kills every process that it started."""
+
+    def __init__(self, folder: Path, **variables: str) -> None:
+        self.folder = folder
+        first, _ = port_ranges(12)
+        self._first_ports = {"70": first, "71": first + 6, "80": first + 12, "81": first + 18}
+        self._count = 0
+        self._shell = subprocess.Popen(
+            ["bash"],
+            cwd=folder,
+            env=shell_environment(folder / "bin", None) | variables,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            bufsize=0,
+            start_new_session=True,
+        )
+
+    def close(self) -> None:
+        with self._shell, suppress(ProcessLookupError):
+            os.killpg(self._shell.pid, signal.SIGKILL)
+
+    def with_free_ports(self, text: str) -> str:
+        return PORT.sub(lambda port: str(self._first_ports[port[1]] + int(port[2]) - 1), text)
+
+    def run(self, command: str, code: int = 0) -> str:
+        """Run a command, check its exit code, and return its stdout and stderr."""
+        assert self._shell.stdin
+        assert self._shell.stdout
+        self._count += 1
+        output = self.folder / f"command-{self._count}.out"
+        # In a loop, only the last exit code is returned, so the trap reports earlier failures.
+        script = f"failed=0; trap 'failed=$?' ERR; {{ {command}\n}} < /dev/null &> '{output}'"
+        self._shell.stdin.write(f"{script}; echo $failed\n".encode())
+        is_done = select.select([self._shell.stdout], [], [], COMMAND_TIMEOUT_S)[0]
+        exit_code = int(self._shell.stdout.readline()) if is_done else "timed out"
+        printed = output.read_text("utf-8")
+        print(f"$ {command}\n{printed}")
+        assert exit_code == code, f"{command}\n{printed}"
+        return printed
+
+    def follow(self, procedure: list[Step], codes: dict[str, int] | None = None) -> None:
+        """Run the steps and compare their output. `codes` has the commands that must fail."""
+        for command, expected in procedure:
+            printed = self.run(self.with_free_ports(command), (codes or {}).get(command, 0))
+            words = rf"(?<!\w){re.escape(expected)}(?!\w)"
+            assert not expected or re.search(words, " ".join(printed.split())), printed
