@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ import pytest
 
 import dynamo
 import dynamo.admin
+from dynamo.cli.main import main
 from tests.support.gateway import until
 from tests.support.pages import DOCS, commands
 from tests.support.procedures import Step, Terminal, steps
@@ -118,7 +120,8 @@ class Deployment(Terminal):
         assert sorted(path.name for path in (self.folder / "check").iterdir()) == [*names]
         live = {key: siblings for key, siblings in self.expected.items() if siblings}
         for name in names:
-            self.run(f"dynamo salvage check/{name} > rows.jsonl")
+            with (self.folder / "rows.jsonl").open("w") as file, redirect_stdout(file):
+                assert main(["salvage", str(self.folder / "check" / name)]) == 0
             rows = map(json.loads, (self.folder / "rows.jsonl").read_text().splitlines())
             stored = {x["key"]: sorted(x["siblings"]) for x in rows if x["bucket"] == "default"}
             assert stored == live, name
@@ -170,6 +173,11 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.follow(steps(PAGE, NODE))
     ring.verify("n1", "n2", "n4")
 
+    ring.destroy("n4")  # without a replacement
+    ring.await_down("n4")
+    ring.run("dynamo cluster remove n4 --yes && dynamo cluster commit --yes --wait")
+    ring.verify("n1", "n2")
+
 
 def test_a_lost_quorum_is_replaced_and_a_returning_node_hands_off_its_writes(
     ring: Deployment,
@@ -207,12 +215,12 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.verify(*FIRST, *US)
 
     ring.destroy(*FIRST)
-    ring.run("rm ring/*.seeds")
+    ring.run("rm ring/*.seeds ring/n[123].log")
     ring.write({"key6": None, "key7": "during the outage"})
     ring.kill(*US)  # so that the founders could create an empty ring
     start, wait = steps(PAGE, FOUNDING_SITE)
     ring.follow([start])
-    until(lambda: all((ring.folder / "ring" / name / "pid").exists() for name in FIRST), WAIT_S)
+    ring.run("until [ $(cat ring/n[123].log | grep -c 'serving client=') = 3 ]; do sleep 0.1; done")
     errors = dynamo.OperationError, ConnectionError
     with pytest.raises(errors), dynamo.connect(ring.with_free_ports(FIRST_URL), timeout=3) as kv:
         kv.get("key7")
@@ -278,4 +286,14 @@ def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deploy
 
     ring.run("rm -r second.key ops.key ring/cluster.secret check")
     ring.follow(steps(PAGE, ADMIN_KEY, 1))
+    ring.verify(*FIRST)
+
+
+def test_backups_without_key_files_are_salvaged_into_a_new_ring(ring: Deployment) -> None:
+    ring.create(secure=True)
+    ring.run("dynamo backup saved")
+    ring.kill(*FIRST)
+    ring.run("rm -r ring")
+    _, salvage, *rest = steps(PAGE, ADMIN_KEY, 1)
+    ring.follow([salvage._replace(command=salvage.command.replace("ring", "saved")), *rest])
     ring.verify(*FIRST)
