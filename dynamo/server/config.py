@@ -252,10 +252,8 @@ def load(
     except ValueError as error:
         raise ConfigError(str(error)) from None
     # With authentication, the secret must be copied. Otherwise each machine would create its own.
-    # A new secret could not open existing data, and would be mistaken for the lost one.
-    data_dir = base / (node.data_dir or node.name)
-    may_make = make and bool(ring) and key is None and engine_of(data_dir) is None
-    identity, label = _identity(cluster, base / cluster.secret_file, may_make)
+    data_dir, may_make = base / (node.data_dir or node.name), make and bool(ring) and key is None
+    identity, label = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
     if make and not identity.secret:
         raise ConfigError(
             f"there is no secret file {base / cluster.secret_file}: copy it from a node of the "
@@ -673,12 +671,14 @@ def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
 # --- Secrets and keys ----------------------------------------------------------------------------
 
 
-def _identity(cluster: ClusterSection, path: Path, make: bool) -> tuple[ClusterIdentity, str]:
+def _identity(
+    cluster: ClusterSection, path: Path, data_dir: Path, make: bool
+) -> tuple[ClusterIdentity, str]:
     """Return the cluster's name and secret, and a label that omits the secret."""
     _check_name("cluster.name", cluster.name)
     try:
         if not path.exists():
-            if not make:
+            if not make or engine_of(data_dir):  # a new secret cannot open existing data
                 return ClusterIdentity(cluster.name, b""), cluster.name
             make_ring_secret(path)
         ident, secret = read_ring_secret(path)

@@ -11,6 +11,7 @@ import re
 import select
 import signal
 import subprocess
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -68,6 +69,7 @@ class Terminal:
         assert self._shell.stdin
         assert self._shell.stdout
         self._count += 1
+        began = time.monotonic()
         output = self.folder / f"command-{self._count}.out"
         # In a loop, only the last exit code is returned, so the trap reports earlier failures.
         script = f"failed=0; trap 'failed=$?' ERR; {{ {command}\n}} < /dev/null &> '{output}'"
@@ -75,7 +77,7 @@ class Terminal:
         is_done = select.select([self._shell.stdout], [], [], COMMAND_TIMEOUT_S)[0]
         exit_code = int(self._shell.stdout.readline()) if is_done else "timed out"
         printed = output.read_text("utf-8")
-        print(f"$ {command}\n{printed}")
+        print(f"$ {command}  # {time.monotonic() - began:.1f} s\n{printed}")
         assert exit_code == code, f"{command}\n{printed}"
         return printed
 
