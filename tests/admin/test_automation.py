@@ -82,6 +82,10 @@ def test_finished_steps_differ_from_failures(capsys):
         assert (code, error["error"], error["code"]) == (8, "Refused", "already_done")
         for words in ["join", "n1"], ["replicas", "3"], ["scatter-width", "off"]:
             assert run(*words, "--if-needed") == (0, {"staged": [], "unchanged": True})
+            assert run(*words, "--if-needed", "--dry-run")[1]["unchanged"]
+        assert "would_stage" in run("reweight", "n1", "2", "--if-needed", "--dry-run")[1]
+        assert dispatch(["tasks", "c99", "--json", "--url", ring.url]) == 2
+        assert json.loads(capsys.readouterr().err)["code"] == "not_found"
         assert run("commit", "--yes")[1]["code"] == "nothing_staged"
         assert run("commit", "--yes", "--wait", "--if-needed") == (0, {"plan": "", "staged": []})
         assert run("commit", "abcd", "--if-needed")[0] == 8

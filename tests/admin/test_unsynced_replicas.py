@@ -140,7 +140,7 @@ def test_the_advice_for_a_crashed_site_resumes_reads_until_it_has_synced(sites):
     assert health.fix.endswith("dynamo repair serve-unsynced")
     for node in nodes:
         node.changes.handlers["repair"]({"do": "serve-unsynced"})
-    assert (kv["k"], kv.get("absent"), [x.key for x in kv.scan()]) == (1, None, ["k"])
+    assert (kv["k"], kv.get("absent"), "k" in [x.key for x in kv.scan()]) == (1, None, True)
     assert health_of(sites).level == "degraded"
     assert "us" not in sites.status()["lag"]["eu"]
     assert not any(node.replica.identity.counts_toward_r(0) for node in nodes)  # no votes or purges

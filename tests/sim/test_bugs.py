@@ -40,7 +40,9 @@ FIRST_SEED = {
     "copy-from-one-owner-only": 6,
     "dropped-before-proof": 7,
     "forwarding-ignores-round-trip": 4,
+    "full-disk-called-writable": 14,
     "missing-version-reported-as-purged": 37,
+    "unsynced-replica-called-readable": 55,
     "watch-accepts-stale-reads": 5,
 }
 

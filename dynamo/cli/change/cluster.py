@@ -24,6 +24,7 @@ from dynamo.admin.changes import (
     membership_change,
     replicas_change,
     scatter_width_change,
+    send_change,
     site_names,
     stage_change,
     staged_for,
@@ -280,6 +281,8 @@ def replicas(shell: Shell, counts: tuple[str, ...], if_needed: bool, dry_run: bo
         if site and (count or not if_needed):  # a retired site may be gone
             check_site(dict.fromkeys(filter(None, known)), site)
     if dry_run:
+        if if_needed and _reported_done(shell, contact, changes):
+            return
         described = join_words(map(describe_change, changes))
         shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
         return
@@ -368,11 +371,21 @@ def _stage(
 ) -> None:
     """Stage one change and list all staged changes. A dry run only describes the change."""
     if dry_run:
+        if if_needed and _reported_done(shell, contact, [change]):
+            return
         if change["node"]:
             check_known(contact, change["node"])
         shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
     _print_staged(shell, [stage_change(shell.connection, contact, change, if_needed)])
+
+
+def _reported_done(shell: Shell, contact: ContactNode, changes: list[reports.StagedChange]) -> bool:
+    """If the ring is already in the state that these changes request, say so and return True."""
+    results = [send_change(shell.connection, contact, reports.CHECK, change) for change in changes]
+    if is_done := all(result["unchanged"] for result in results):
+        _print_staged(shell, results)
+    return is_done
 
 
 def _print_staged(shell: Shell, results: list[reports.StageResult]) -> None:

@@ -9,6 +9,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, choose_contact, send_change
+from dynamo.admin.errors import Refused
 from dynamo.admin.tasks import (
     RUNNING,
     await_contact,
@@ -90,7 +91,8 @@ def select_task(known: list[Task], prefix: str, state: str) -> Task | None:
         ids = join_words([task["task"] for task in matches])
         raise click.UsageError(f"{prefix} matches {ids}: give a longer prefix")
     ids = join_words([task["task"] for task in known]) if known else "none"
-    raise click.UsageError(f"there is no task {prefix!r}; known tasks: {ids}")
+    unknown = Refused(f"there is no task {prefix!r}; known tasks: {ids}", code="not_found")
+    raise click.UsageError(str(unknown)) from unknown
 
 
 def _nothing_to_do(shell: Shell, resume: bool) -> int:

@@ -179,9 +179,10 @@ class _DiscoveringConnection(AdminConnection):
 def error_json(error: Exception) -> dict[str, Any]:
     """Return the object that a failed command prints to stderr with --json."""
     then = getattr(error, "then", "")
+    coded = error.__cause__ if isinstance(error, click.UsageError) else error
     return {
         "error": type(error).__name__,
-        **({"code": error.code} if isinstance(error, AdminError) else {}),
+        **({"code": coded.code} if isinstance(coded, AdminError) else {}),
         "message": error_text(error),
         "maybe_applied": bool(getattr(error, "maybe_applied", False)),
     } | ({"try": then} if then else {})

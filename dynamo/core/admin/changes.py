@@ -1,6 +1,7 @@
 """Handle CHANGE requests, with which operators stage, plan and commit ring changes.
 
 - stage: record a change on all nodes until it is committed or cleared.
+- check: report whether a change has already been committed, without staging it.
 - plan: report the resulting ownership, cost and risks, without changing anything.
 - commit: write the plan's desired statuses, goals (target ownership) and task in one
   local step. Refused if the plan is out of date.
@@ -130,6 +131,7 @@ class ChangeHandler:
         self._settled = False  # no replanning is needed
         self.handlers: Handlers = {
             "stage": self._stage,
+            "check": self._check,
             "clear": self._clear,
             "plan": self._plan,
             "commit": self._commit,
@@ -199,6 +201,10 @@ class ChangeHandler:
         return (
             {"staged": staged, "unchanged": True} if if_needed and not ops else {"staged": staged}
         )
+
+    def _check(self, body: Body) -> reports.StageResult:
+        ops, staged = requested_ops(body, self._cluster, self.state), self._all_staged()["staged"]
+        return {"staged": staged, "unchanged": all(is_done(op, self._cluster) for op in ops)}
 
     def _clear(self, body: Body) -> reports.Staged:
         name = body.get("node", "")
@@ -282,7 +288,11 @@ class ChangeHandler:
                 code="stale_plan",
             )
         for op in ops:
-            check_op(op, self._cluster, self.state)
+            try:
+                check_op(op, self._cluster, self.state)
+            except Refusal as refusal:  # it may be left over from another operator
+                text = f"the staged {op.kind} is no longer possible: {refusal.error}"
+                raise Refusal(text, "dynamo cluster clear", code=refusal.code) from None
         entries = [op.entry for op in ops] or [(REBALANCE,)]
         number = self._record_decision(decision, entries)
         self._unstage([node for node, item in sorted(self._cluster.staged.items()) if item.kind])

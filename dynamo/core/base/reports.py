@@ -756,6 +756,7 @@ EXCHANGE = Query[object]("exchange")
 # --- CHANGE operations ----------------------------------------------------------------------------
 
 STAGE = Query[StageResult]("stage")
+CHECK = Query[StageResult]("check")
 CLEAR = Query[Staged]("clear")
 PLAN = Query[Plan]("plan")
 COMMIT = Query[Committed]("commit")

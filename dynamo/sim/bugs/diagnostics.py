@@ -19,7 +19,7 @@ def _drill(*features: str) -> Trigger:
     return lambda x: replace(generate(x.seed, features, "swarm", (3, 4)), load_ms=100, drills=True)
 
 
-@bug("I29: 0.5.0 counted the replicas that were up", "I29", "I30", trigger=_drill())
+@bug("I29: 0.5.0 counted the replicas that were up", "I29", trigger=_drill())
 def unsynced_replica_called_readable(patcher: Patcher) -> None:
     """Health checks count an unsynced replica toward R."""
     patcher.set(Survey, "unsynced", lambda self: {})

@@ -252,7 +252,9 @@ def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
     plan = done(hand, "n1", "plan")
     hand.start("n2")
     hand.run(300)
-    assert "is still running" in refused(hand, "n1", "commit", plan=plan["plan"])[0]
+    error, advice = refused(hand, "n1", "commit", plan=plan["plan"])[:2]
+    assert "the staged remove is no longer possible: n2 is still running" in error
+    assert advice == "dynamo cluster clear"
 
 
 def test_plan_lists_single_node_failures_that_would_break_a_quorum() -> None:
