@@ -78,6 +78,8 @@ HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
 # `dynamo.local`, which are in the admin package.
 HARNESS = "dynamo.sim.harness"
+# Check the claims of the admin tools, and inject bugs into them.
+DRILLS = ("dynamo.sim.runs.drill", "dynamo.sim.bugs.diagnostics")
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
 FARM = "dynamo.sim.campaigns.worker_pool"
 ZMQ_USERS = ("dynamo.client", "dynamo.server", "dynamo.admin.transport", "bench")
@@ -201,6 +203,8 @@ def upward_imports(modules: Sources) -> list[str]:
             if (other in LEAVES and mine != "core") or (name, other) == HOOK:
                 continue
             if name.startswith(HARNESS) and theirs in ("client", "admin"):
+                continue
+            if name in DRILLS and theirs == "admin":
                 continue
             if (mine, theirs) == ("sim", "client") and pure(other, modules):
                 continue

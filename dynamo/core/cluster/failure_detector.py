@@ -113,6 +113,7 @@ class FailureDetector:
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
+        self.outsiders: frozenset[str] = frozenset()  # the peers that are not members
         self.links = Links()
         self.came_up: list[str] = []
         self.changed: dict[str, None] = {}  # peers whose state has changed; cleared by `outliers`
@@ -364,6 +365,8 @@ class FailureDetector:
             self._suspect(name, peer)
         if peer.state is SUSPECT and now_ms >= self._down_ms(peer):
             peer.state, self.changed[name] = DOWN, None
+            if name in self.outsiders:
+                self.clocks.forget(name)
             if not self.muted:
                 self._events.append(("down", name))
         if 0 <= peer.indirect_due_ms <= now_ms:

@@ -12,8 +12,9 @@ on every node and unaffected by clock jumps. A nearly correct clock is used unch
 readings are stale by the response latency.
 
 With an even number of clocks, the earlier middle one is used, since late expiry loses no data. Two
-nodes that disagree thus both follow the earlier clock. A peer's reading is kept while it is down;
-otherwise, the last running node would revert to its own clock.
+nodes that disagree thus both follow the earlier clock. A member's reading is kept while it is down;
+otherwise, the last running node would revert to its own clock. That of a node that is not a member
+is dropped, because it may never return.
 
 Stored timestamps are in ring time. They are equal on all replicas and are never adjusted.
 """
@@ -43,6 +44,10 @@ class RingTime:
         """Use only the clocks of these peers."""
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
         self._update_bounds()
+
+    def forget(self, peer: str) -> None:
+        """Drop a peer's reading until it reports another."""
+        self.set_peers(self._offsets.keys() - {peer})
 
     def record(self, peer: str, wall_ms: int, sent_at_ms: int) -> None:
         """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`."""

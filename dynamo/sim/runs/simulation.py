@@ -22,7 +22,6 @@ from dataclasses import dataclass
 
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
-from dynamo.sim.admin.drill import Drill
 from dynamo.sim.admin.operators import Operator, Step, StepRunner
 from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lag import LagChecker
@@ -110,6 +109,8 @@ def run(
                 world, lambda: _await_convergence(scenario, world), scenario.rest_ms
             )
             if scenario.drills and not oracle.violations:
+                from dynamo.sim.runs.drill import Drill  # it loads the admin package
+
                 Drill(world, _convergence_limit_ms(scenario, world)).run()
         except StopRun:
             pass
