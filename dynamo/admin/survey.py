@@ -244,6 +244,12 @@ class Survey(NamedTuple):
         ]
 
     @property
+    def not_serving(self) -> list[str]:
+        """Nodes that count toward no quorum. A removed node does not, even while it runs."""
+        departed = [name for name, reply in self.replies.items() if reply.get("departed")]
+        return [*self.unavailable, *self.awaiting_ring, *departed]
+
+    @property
     def awaiting_ring(self) -> list[str]:
         """Nodes that serve nothing, because they started empty and have not reached a member."""
         return [name for name, reply in self.replies.items() if reply.get("awaits_ring")]
@@ -331,7 +337,7 @@ class Survey(NamedTuple):
 
     def _synced_counts(self, without: Iterable[str]) -> list[int]:
         """Count the replicas of each partition that a read would count."""
-        gone, unsynced = {*self.unavailable, *self.awaiting_ring, *without}, self.unsynced()
+        gone, unsynced = {*self.not_serving, *without}, self.unsynced()
         return [
             sum(x not in gone and partition not in unsynced.get(x, ()) for x in owners)
             for partition, owners in enumerate(self.ring.owners)
@@ -367,7 +373,7 @@ class Survey(NamedTuple):
 
         A fallback node coordinates a write only if every replica is down.
         """
-        gone = {*self.unavailable, *self.awaiting_ring, *without}
+        gone = {*self.not_serving, *without}
         full = {*self.disk_full, *self.directory_errors}
         count = len(self.ring.nodes.keys() - gone - full)
         return [

@@ -227,3 +227,27 @@ def test_health_names_a_bucket_whose_own_levels_cannot_be_met():
         assert "all keys are readable" not in str(health)
         with ring.client(bucket="strict") as kv, pytest.raises(dynamo.OperationError):
             kv.get("k")
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+def test_removed_replicas_do_not_count_even_if_they_are_started_again():
+    with dynamo.local(nodes=3, partitions=4) as ring:
+        with ring.client(timeout=30) as kv:
+            kv.put("k", 1, w="all")
+        with dynamo.admin.connect(ring.url_of("n1")) as admin:
+            new = {"n2": ring.add_node(), "n3": ring.add_node()}
+            for name in new:
+                ring.kill(name)
+            until(lambda: [x.state for x in admin.status().nodes[1:3]] == ["down", "down"])
+            for name, by in new.items():
+                admin.replace(name, by)
+            admin.commit(admin.plan())
+            assert "dynamo tasks" in admin.health().findings[0].fix
+            for name in new:
+                ring.start(name)
+            until(lambda: admin.availability().down == ())
+            assert "after the removal of n2 and n3" in admin.health().summary
+            until(lambda: admin.availability().buckets[0].unreadable == 1)
+        with ring.client() as kv, pytest.raises(dynamo.OperationError):
+            kv.get("k")

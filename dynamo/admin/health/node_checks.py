@@ -92,12 +92,16 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     gone = f"{describe_unavailable(survey)}; " if away else ""
     full = [name for name in survey.disk_full if name not in away]
     drained = [name for name, reply in survey.replies.items() if reply.get("draining")]
-    if live < survey.w:
+    removed = [x for x in survey.ring.nodes if inputs.membership.transition(x) == "removed"]
+    if finding := _removed_replicas(survey, removed):
+        yield finding
+    elif live < survey.w:
         need = f"{plural(live, 'node is', 'nodes are')} left, but a write needs {survey.w}"
         yield Finding(
             f"{gone}no key can be written: {need}",
             _quorum_fix(survey),
-            level=CRITICAL,
+            "reads can fail too" if survey.unreadable_partitions(survey.ring.r) else "",
+            CRITICAL,
             nodes=tuple(away),
         )
     elif not survey.is_starting and (finding := _awaiting_ring(survey, gone)):
@@ -162,6 +166,25 @@ def _strict_buckets(inputs: CheckInput, gone: str) -> Iterator[Finding]:
                 not gone,
                 nodes=tuple(survey.unavailable),
             )
+
+
+def _removed_replicas(survey: Survey, removed: list[str]) -> Finding | None:
+    """Report the keys that are unreadable until removed nodes have been replaced."""
+    unread = survey.unreadable_partitions(survey.ring.r, removed) if removed else []
+    names = [name for name in removed if any(name in survey.ring.owners[x] for x in unread)]
+    if not names:
+        return None
+    fix = f"{suggest.command('tasks')} shows what their replacement is waiting for"
+    if others := [name for name in survey.unavailable if name not in removed]:
+        fix = f"bring back {join_words(others)}; {fix}"
+    return Finding(
+        f"{100 * len(unread) / len(survey.ring.owners):.0f} % of the keys have fewer than "
+        f"R={survey.r} replicas left after the removal of {join_words(names)}",
+        fix,
+        f"reads of these keys fail, even while a removed node is running{_writes(survey)}",
+        CRITICAL,
+        nodes=tuple(names),
+    )
 
 
 def _awaiting_ring(survey: Survey, gone: str) -> Finding | None:
@@ -286,6 +309,9 @@ def _down_node_fix(survey: Survey, name: str) -> str:
         f"If it will not come back: {suggest.command('cluster remove', name)}, or "
         f"{suggest.command('cluster replace', name, 'NODE')}"
     )
+    site = survey.by_site().get(survey.ring.site_of(name))
+    if site is not None and not site.replies:
+        lost = "Do not remove it while its site may only be cut off"
     return {
         OPEN: (
             "check its log and the load on its machine. If this persists, kill the process and "

@@ -195,6 +195,7 @@ class Inspection:
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
             "unsynced": self._unsynced(),
+            "departed": self._cluster.has_departed(self._name),
             "awaits_ring": not self._cluster.confirmed,
             "behind": self.behind(),
             "deleted": self._callbacks.deleted(),

@@ -193,6 +193,7 @@ class Status(Identity):
     keys: int
     counting: NotRequired[int]
     unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R
+    departed: NotRequired[bool]  # it has left or was removed, so it serves nothing
     awaits_ring: NotRequired[bool]  # it started empty, and has not received the ring's state yet
     behind: NotRequired[Behind]
     deleted: Tombstones
