@@ -232,8 +232,8 @@ class Inspection:
         """Count this node's replicated partitions, and those that may lack writes here.
 
         A partition is behind if it is known to differ from a live replica, or has not been compared
-        with one since startup. Differences caused only by writes in flight are ignored, because
-        they never cease under load.
+        with one since startup or since the disk was full. Differences caused only by writes in
+        flight are ignored, because they never cease under load.
         """
         exchange, open_ = self._exchange, dict[int, None]()
         shared = dict[int, None]()
@@ -246,6 +246,8 @@ class Inspection:
                 for partition, equal_ms in peer.partition_ids.items()
                 if equal_ms <= self._began_ms
             ]
+            refused_ms = self._replica.refused_ms
+            open_.update({x: None for x, ms in peer.partition_ids.items() if ms <= refused_ms})
             late += [partition for partition, immediate in peer.differing.items() if immediate]
             open_.update(
                 {partition: None for partition in late if partition not in peer.skipped_rounds}

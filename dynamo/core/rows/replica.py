@@ -53,6 +53,7 @@ class Replica:
         self.superseded_ids = self.ids.superseded_ids
         self.identity = ReplicaIdentity(context, self.ids)
         self.trust = self.identity.trust
+        self.refused_ms = -1  # when an object was last refused for lack of space
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `lost_rows`
@@ -144,7 +145,10 @@ class Replica:
 
     def has_room(self, obj: bytes) -> bool:
         """Whether there is space for an object. A nearly full disk accepts only small ones."""
-        return len(obj) <= SMALL_BYTES or self._store.has_free_space()
+        if len(obj) <= SMALL_BYTES or self._store.has_free_space():
+            return True
+        self.refused_ms = self.turn.now_ms
+        return False
 
     def _write(self, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
         checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
