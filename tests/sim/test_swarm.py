@@ -64,7 +64,22 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 @pytest.mark.parametrize(
     "seed",
     slow_after(
-        6, [*range(12), 32635, 33307, 33452, 33602, 33708, 34392, 35622, 36588, 36925, 37313, 37469]
+        6,
+        [
+            *range(12),
+            32635,
+            33307,
+            33452,
+            33602,
+            33708,
+            34392,
+            35622,
+            36588,
+            36925,
+            37313,
+            37469,
+            37514,
+        ],
     ),
 )
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:

@@ -79,7 +79,8 @@ class OwnershipChecker(Checker):
         """Add the moves that a node finished within one step to the chain."""
         last, owners = self._last_switch(partition)
         if new.phase == DONE:
-            self._switched(host, partition, new.ver, old.readers, new.current)
+            if new.ver > self._unseen.get((partition, new.current), -1):  # not added already
+                self._switched(host, partition, new.ver, old.readers, new.current)
         elif new.ver > last and sorted(new.current) != sorted(owners):  # the next move has begun
             self._switched(host, partition, new.ver - 1, old.readers, new.current)
             self._unseen[partition, new.current] = new.ver - 1
