@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import dataclass
+from operator import itemgetter
 from typing import Any, NamedTuple, cast, overload
 
 import msgspec
@@ -195,7 +196,7 @@ class AdminTransport:
         failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self._key else 0)
         deadline, monitors = time.monotonic() + timeout, {}
         with ExitStack() as opened:
-            for name, place in places.items():
+            for name, place in filter(itemgetter(1), places.items()):
                 socket = opened.enter_context(self._socket(place))
                 endpoint = f"inproc://probe-{os.urandom(8).hex()}"
                 events = failures | zmq.EVENT_HANDSHAKE_SUCCEEDED

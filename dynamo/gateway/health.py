@@ -54,19 +54,24 @@ class Readiness:
             return "no node of the ring responds, or none accepts the gateway's access keys"
         ((client, ping),) = answered
         ring, options = ping.response, client._calls.options
-        # A read of one key would depend on its replicas, so this counts the nodes that respond.
+        # A read of one key would depend on its replicas, so this counts the synced nodes.
         needed = min(
             resolve_level(options.r, ring.r, ring.n), resolve_level(options.w, ring.w, ring.n)
         )
-        if needed > 1 and not options.always_available:
+        if (needed > 1 or ring.unsynced) and not options.always_available:
             pings = ((client, ring_request(name, until)) for name, *_ in ring.members)
-            if len(await _first_answered(pings, needed)) < needed:
-                return "too few nodes respond for a quorum"
+            if len(await _first_answered(pings, needed, synced=True)) < needed:
+                return "too few nodes respond for a quorum, or they are still syncing"
         return ""
 
 
-async def _first_answered(requests: Iterable[Request], count: int) -> list[Request]:
-    """Send requests concurrently until `count` of them have succeeded or all have ended."""
+async def _first_answered(
+    requests: Iterable[Request], count: int, synced: bool = False
+) -> list[Request]:
+    """Send requests concurrently until `count` of them have succeeded or all have ended.
+
+    With `synced`, the response of an unsynced node does not count.
+    """
 
     async def send(client: AsyncClient, op: Op) -> Request:
         return client, await client._driver.run_op(op)
@@ -75,7 +80,7 @@ async def _first_answered(requests: Iterable[Request], count: int) -> list[Reque
     try:
         for task in asyncio.as_completed(tasks):
             client, op = await task
-            if op.response is not None:
+            if op.response is not None and not (synced and op.response.unsynced):
                 answered.append((client, op))
             if len(answered) == count:
                 break

@@ -49,6 +49,11 @@ def test_a_gateway_is_ready_while_it_can_reach_a_quorum():
             assert statuses("/livez") == [200, 200, 200]
             ring.start("n1")
             ring.start("n2")
+            until(lambda: statuses()[2] == 200)
+            with ring.client() as kv, pytest.raises(dynamo.OperationError):
+                kv.get("k")  # both have lost their data, and cannot sync without n3
+            assert statuses() == [503, 503, 200]
+            ring.start("n3")
             until(lambda: statuses() == [200, 200, 200])
 
 

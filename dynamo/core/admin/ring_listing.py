@@ -19,6 +19,7 @@ from dynamo.core.cluster.ring import pack_owners
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.quorum.levels import default_level, quorum
+from dynamo.core.rows.replica import Replica
 
 
 class _Listing(NamedTuple):
@@ -40,6 +41,7 @@ class RingListing:
         self._ring_name = ring_name
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
+        self._identity = context.component(Replica).identity
         self._releases = context.component(Gossip).releases
         self._relay = context.component(Relay)
         self._relay.handlers[m.Ring] = self.on_ring
@@ -139,6 +141,7 @@ class RingListing:
             listing.site if is_supported else "",
             self._sites if is_supported else [],
             list(self._detector.outliers),
+            int(not (cluster.confirmed and self._identity.serves_any_reads)),
         )
 
     def _down(self, names: list[str]) -> list[str]:

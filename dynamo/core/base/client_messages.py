@@ -343,6 +343,7 @@ class RingIs(Answer, tag=20):
     site: str = ""
     sites: list[Site] = []
     slow: list[str] | None = None  # the outliers of the node's own site; None before 0.6.0
+    unsynced: int = 0  # the node counts toward R for no partition
 
 
 class StatusIs(Answer, tag=21):

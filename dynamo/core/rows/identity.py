@@ -177,6 +177,11 @@ class ReplicaIdentity:
             partition in self.served_unsynced and self.trust.confirmed
         )
 
+    @property
+    def serves_any_reads(self) -> bool:
+        """Whether `serves_reads` holds for some partition."""
+        return self.trust.confirmed and (any(self._synced) or bool(self.served_unsynced))
+
     def mark_unsynced(self, partition: int) -> None:
         """Mark a partition unsynced in memory. `set_synced` persists the flag."""
         self._synced[partition >> 3] &= ~(1 << (partition & 7))
