@@ -270,7 +270,8 @@ def test_down_nodes_are_reported_once() -> None:
         replies["status"]["n1"]["peers"][name] = "down"
     health = verdict(check_input(replies))
     assert health.sentence == (
-        "n2 and n3 are down; no key can be written: 1 node is left, but a write needs 2."
+        "n2 and n3 are down; no key can be written: 1 node is left, but a write needs 2; "
+        "reads can fail too."
     )
     assert health.problems == []
 
