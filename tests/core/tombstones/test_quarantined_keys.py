@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import json
 import sys
+import threading
 from base64 import b64encode
 from collections.abc import Mapping
 from typing import Any
@@ -34,12 +35,24 @@ Out = pytest.CaptureFixture[str]
 PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
+def locked(function):
+    """Serialize calls, because `doctor` sends its queries from several threads."""
+    lock = threading.RLock()
+
+    def call(*args):
+        with lock:
+            return function(*args)
+
+    return call
+
+
 class HandTransport:
     """An `AdminTransport` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
     def __init__(self, hand: ManualRing) -> None:
         self.hand = hand
 
+    @locked
     def _ask(self, address: Address, kind: type[m.Message], *rest: Any) -> m.Message | None:
         hand = self.hand
         name = f"n{address.port - 7000}"
