@@ -2,8 +2,8 @@
 
 - I10: a stored record never regresses, and its lists have at most N distinct nodes of each site.
   Switched versions form one chain, in which each starts from the owners that the previous one ended
-  with. A version leaves the chain once every node that stored it has lost its disk or been forcibly
-  removed, because no member can learn of it then.
+  with. A version leaves the chain if a majority of the sites stored it (Z1), and every node that
+  did has lost its disk or been forcibly removed, because no member can learn of it then.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -20,6 +20,7 @@ import msgspec
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
+from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk, Host
@@ -90,9 +91,10 @@ class OwnershipChecker(Checker):
         return max(self._chains.get(partition, {}).items(), default=first)
 
     def _is_destroyed(self, partition: int, ver: int) -> bool:
-        """Return whether this version was stored, and no member has it any more."""
-        disks = self._stored.get((partition, ver), {})
-        return bool(disks) and all(
+        """Return whether a majority of the sites stored this version, and no member has it now."""
+        disks, site_of = self._stored.get((partition, ver), {}), self.world.network.site_of
+        sites = {*map(site_of, self._chains[partition].get(ver, ()))}
+        return len(sites & {*map(site_of, disks)}) >= quorum(len(sites)) and all(
             self.world.hosts[name].disk is not disk or self.world.census.forced(name)
             for name, disk in disks.items()
         )
