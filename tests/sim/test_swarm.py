@@ -79,6 +79,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             37313,
             37469,
             37514,
+            37855,
         ],
     ),
 )

@@ -56,6 +56,8 @@ def availability(inputs: CheckInput) -> Iterator[Finding]:
         is_removed = all(inputs.membership.transition(node) in GONE for node in site.ring.nodes)
         if name and site.serves_clients and not site.replies and not is_removed:
             yield _silent_site(inputs.survey, name, site)
+        elif not name and site.ring.sites and not site.replies:  # only a non-member responded
+            yield Finding("no member of the ring responds", _quorum_fix(site), level=CRITICAL)
     yield from per_site(site_availability)(inputs)
 
 
