@@ -153,7 +153,11 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
 
 def _strict_buckets(inputs: CheckInput, gone: str) -> Iterator[Finding]:
     """Report the buckets whose own levels cannot be met, although the default ones can."""
-    survey = inputs.survey
+    survey, fix = inputs.survey, suggest.from_node(WAIT_COMMAND)
+    if gone:
+        fix = _quorum_fix(survey)
+    elif survey.disk_full:
+        fix = f"free disk space on {join_words(survey.disk_full)}"
     for bucket in inputs.buckets:
         r, w = bucket.properties.r, bucket.properties.w
         lost = bucket_availability(survey, "", set(), bucket.name, r, w)
@@ -162,10 +166,10 @@ def _strict_buckets(inputs: CheckInput, gone: str) -> Iterator[Finding]:
             yield Finding(
                 f"{gone}{100 * share:.0f} % of the keys in bucket {key_text(bucket.name)} cannot "
                 f"be {action}",
-                _quorum_fix(survey) if gone else suggest.command("doctor"),
+                fix,
                 "buckets with the default levels are not affected",
                 CRITICAL,
-                not gone,
+                not (gone or survey.disk_full),
                 nodes=tuple(survey.unavailable),
             )
 

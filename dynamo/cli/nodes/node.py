@@ -100,9 +100,7 @@ def start(
     },
 )
 @CONFIG
-@click.option(
-    "--force", is_flag=True, help="Stop the node even if some keys would lose their write quorum."
-)
+@click.option("--force", is_flag=True, help="Stop the node even if some keys would lose a quorum.")
 def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop a node gracefully and wait for it to exit.
 
