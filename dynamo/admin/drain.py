@@ -76,8 +76,9 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
     site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
     survey = survey.by_site().get(site, survey)
     ring, full = survey.ring, [*survey.disk_full, *survey.directory_errors]
+    idle = [*full, *survey.not_serving]
     quorums: tuple[tuple[str, Callable[[list[str]], list[int]], list[str]], ...] = (
-        (f"W={survey.w} live replicas", partial(survey.partitions_without_quorum, ring.w), full),
+        (f"W={survey.w} live replicas", partial(survey.partitions_without_quorum, ring.w), idle),
         (f"W={survey.w} writable nodes", partial(survey.unwritable_partitions, ring.w), []),
         (f"R={survey.r} synced replicas", partial(survey.unreadable_partitions, ring.r), []),
     )

@@ -325,11 +325,11 @@ class Survey(NamedTuple):
 
     @property
     def r(self) -> int:
-        return self.ring.r or quorum(self.ring.n)
+        return resolve_level(self.ring.r, 0, self.ring.n)
 
     @property
     def w(self) -> int:
-        return self.ring.w or quorum(self.ring.n)
+        return resolve_level(self.ring.w, 0, self.ring.n)
 
     def partitions_below(self, needed: int, without: Iterable[str] = ()) -> list[int]:
         """Partitions with fewer than `needed` synced replicas, treating `without` as down."""

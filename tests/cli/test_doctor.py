@@ -97,6 +97,16 @@ def findings(given: CheckInput) -> dict[str, list[Finding]]:
     return {name: each for name, each in by_check.items() if each}
 
 
+def test_lost_node_whose_join_was_aborted_is_to_be_removed_if_it_blocks_purges() -> None:
+    replies = healthy_replies()
+    tombstones(replies)
+    replies["status"]["n1"]["deleted"]["kept_by"] = {"n9": "n9 is not responding"}
+    aborted = {"node": "n9", "zone": "", "status": "out", "state": "down"}
+    replies["members"]["n1"]["members"].append(aborted)
+    (finding,) = checks.tombstones(check_input(replies))
+    assert finding.fix == "bring n9 back, or: dynamo cluster remove n9"
+
+
 def test_healthy_ring_has_no_findings() -> None:
     assert findings(check_input(healthy_replies())) == {}
 

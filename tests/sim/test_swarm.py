@@ -80,6 +80,10 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             37469,
             37514,
             37855,
+            38544,
+            38562,
+            38630,
+            38664,
         ],
     ),
 )

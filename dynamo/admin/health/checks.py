@@ -326,7 +326,9 @@ def tombstones(inputs: CheckInput) -> Iterator[Finding]:
     keys, since_ms, kept = inputs.survey.tombstones()
     age_s = time.time() - since_ms / 1000
     if keys and kept and age_s > TOMBSTONE_S:
-        gone = [name for name in kept if name in inputs.survey.unavailable]
+        # A node whose join was aborted is not in the survey, but may still hold data.
+        down = [x for x, about in inputs.membership.members.items() if about.get("state") == "down"]
+        gone = [name for name in kept if name in (*inputs.survey.unavailable, *down)]
         yield Finding(
             f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
             f"{duration_text(age_s)}: {'; '.join(kept.values())}",

@@ -35,7 +35,7 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
-from dynamo.core.cluster.items import FORCED, IN, OUT, REMOVED
+from dynamo.core.cluster.items import FORCED, IN, LEFT, OUT, REMOVED
 from dynamo.core.quorum.levels import move_quorum_size, quorum, sync_quorum_size
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers.convergence import is_synced
@@ -316,14 +316,16 @@ class StepRunner:
             self._world.run_until(self._world.now_ms + 100)
 
     def _blocks_ring(self, name: str, forsaken: bool) -> bool:
-        """Whether a node blocks the ring: it is lost but a member, or removed but still needed."""
-        census = self._world.census
-        desired = census.wishes.get(name)
+        """Whether a node blocks the ring: it is lost but not removed, or removed but still needed.
+
+        That includes a node whose join was aborted, because tombstone purges wait for it.
+        """
+        desired = self._world.census.wishes.get(name)
         if desired is None or desired.flags & FORCED:
             return False
-        return (forsaken and census.inside(name)) or (
-            desired.status == REMOVED and self._is_needed(name)
-        )
+        if desired.status == REMOVED:
+            return self._is_needed(name)
+        return forsaken and desired.status != LEFT
 
     def _is_needed(self, name: str) -> bool:
         """Whether a removed node's partition has too few other replicas to move.
