@@ -286,12 +286,11 @@ def test_down_nodes_are_reported_once() -> None:
     assert health.problems == []
 
 
-def test_ring_smaller_than_the_write_quorum_suggests_adding_nodes() -> None:
+def test_write_quorum_is_capped_at_the_replica_count_as_in_requests() -> None:
     given = check_input(healthy_replies())
     ring = given.survey.ring._replace(w=4)
     health = verdict(given._replace(survey=given.survey._replace(ring=ring)))
-    assert health.sentence == "no key can be written: 3 nodes are left, but a write needs 4."
-    assert health.fix == "add nodes: dynamo cluster join NODE"
+    assert health.level == "healthy"
 
 
 def test_unrepairable_corruption_is_degraded_not_recovering() -> None:
