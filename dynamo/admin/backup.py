@@ -7,11 +7,19 @@ from pathlib import Path
 from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
-from dynamo.admin.survey import collect_survey
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.core.base import reports
 
 # The default timeout per node.
 BACKUP_S = 600.0
+
+
+def choose_nodes(connection: AdminConnection, node: str | None) -> tuple[Survey, list[str]]:
+    """Return a survey, and the name of one member or of all. Raises Refused."""
+    survey = collect_survey(connection)
+    if node is not None:
+        check_member(survey.ring.nodes, node)
+    return survey, list(survey.ring.nodes) if node is None else [node]
 
 
 def back_up_nodes(
@@ -22,11 +30,8 @@ def back_up_nodes(
     progress: ProgressCallback,
 ) -> tuple[list[reports.Backup], dict[str, str]]:
     """Back up one node, or all in turn. Return the backups, and the error of each other node."""
-    survey = collect_survey(connection)
+    survey, names = choose_nodes(connection, node)
     members = survey.ring.nodes
-    if node is not None:
-        check_member(members, node)
-    names = list(members) if node is None else [node]
     backups: list[reports.Backup] = []
     errors: dict[str, str] = {}
     progress(ProgressReport("nodes", 0, len(names)))

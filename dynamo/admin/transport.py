@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any, NamedTuple, cast, overload
@@ -79,7 +79,7 @@ class AdminTransport:
 
     def __init__(self, key: ClientKey | None = None) -> None:
         """`key` is the access key, for nodes that require authentication."""
-        self._key = key
+        self.key = key
         self.pin: Pin | None = None
 
     @property
@@ -192,8 +192,10 @@ class AdminTransport:
 
     def _failed_handshakes(self, places: Mapping[str, str], timeout: float) -> list[str]:
         """Return the nodes that end a handshake with an error. A hung one does not end it."""
+        if self.key is not None and self.key.other_server:
+            return []  # during a rotation, one of the two server keys fails on every node
         # Without a key, a connection that is merely closed says nothing about authentication.
-        failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self._key else 0)
+        failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self.key else 0)
         deadline, monitors = time.monotonic() + timeout, {}
         with ExitStack() as opened:
             for name, place in filter(itemgetter(1), places.items()):
@@ -202,7 +204,7 @@ class AdminTransport:
                 events = failures | zmq.EVENT_HANDSHAKE_SUCCEEDED
                 monitors[name] = opened.enter_context(socket.get_monitor_socket(events, endpoint))
                 opened.callback(socket.disable_monitor)
-                socket.connect(f"tcp://{place}")
+                self._connect(socket, place)
             return [
                 name
                 for name, monitor in monitors.items()
@@ -246,9 +248,8 @@ class AdminTransport:
                     if place:
                         socket = self._socket(place)
                         sockets[socket] = name
-                        socket.connect(f"tcp://{place}")
-                        poller.register(socket, zmq.POLLIN)
-                        socket.send(_frame(messages[name], self._tag))
+                        self._connect(socket, place)
+                        poller.register(socket, zmq.POLLOUT)
                 may_come = len(sockets) + len(left)
                 left_ms = int((deadline - time.monotonic()) * 1000)
                 own = sum(self._tag in (b"", response.tag) for response in responses.values())
@@ -257,7 +258,11 @@ class AdminTransport:
                         raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in responses)))
                     return responses
                 ready = poller.poll(min(left_ms, LOOKUP_POLL_MS) if left else left_ms)
-                responses |= _read([socket for socket, _ in ready], sockets)
+                for socket in [socket for socket, event in ready if event == zmq.POLLOUT]:
+                    with suppress(zmq.Again):
+                        socket.send(_frame(messages[sockets[socket]], self._tag), zmq.DONTWAIT)
+                        poller.modify(socket, zmq.POLLIN)
+                responses |= _read([x for x, event in ready if event == zmq.POLLIN], sockets)
         finally:
             for socket in sockets:
                 socket.close(linger=0)
@@ -268,9 +273,15 @@ class AdminTransport:
         socket.setsockopt(zmq.RECONNECT_IVL, 20)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
         socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
-        if self._key is not None:
-            self._key.set_on_socket(socket)
+        # Send only once connected, because one of the two connections of a rotation never is.
+        socket.setsockopt(zmq.IMMEDIATE, bool(self.key and self.key.other_server))
         return socket
+
+    def _connect(self, socket: zmq.Socket[bytes], place: str) -> None:
+        if self.key is None:
+            socket.connect(f"tcp://{place}")
+        else:
+            self.key.connect(socket, place)
 
     @staticmethod
     def _json(replies: Mapping[str, Message]) -> dict[str, dict[str, Any]]:

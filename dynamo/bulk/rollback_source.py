@@ -87,20 +87,39 @@ class RollbackSource:
                     ) from None
 
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
-        stores, totals = salvage.find_stores(Path(self._name)), salvage.SalvageTotals()
+        backup = BackupReader(Path(self._name))
+        self.taken_ms, self.gaps = backup.taken_ms, backup.gaps
+        for full, values in backup.read(advance):
+            if self._selects(full):
+                stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
+                yield full, SavedKey(stored, dvv.are_identical(values))
+
+
+class BackupReader:
+    """The backups of a ring's nodes in one directory. `read` fills `gaps`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.stores = stores = salvage.find_stores(directory)
+        self.gaps: list[str] = []
+        self.taken_ms: int | None = None
         with suppress(BackupError):  # a stopped node's directory has no note
             self.taken_ms = max(read_manifest(path.parent)["wall_ms"] for path in stores.values())
-        with salvage.open_stores(stores, None, False) as readers:
+
+    def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
+        """Yield each key with the values that were live when the backup was taken."""
+        totals = salvage.SalvageTotals()
+        with salvage.open_stores(self.stores, None, False) as readers:
             if len({store.identity.get("cluster") for store in readers.values()}) > 1:
-                raise Refused(f"{self._name} holds the data of more than one ring: specify one")
+                raise Refused(
+                    f"{self._directory} holds the data of more than one ring: specify one"
+                )
             names = {store.identity.get("node", "") for store in readers.values()}
             self._check_replicas(readers, names)
             for full, values, _ in salvage.merged_keys(
                 readers, totals, False, advance, self.taken_ms
             ):
-                if self._selects(full):
-                    stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
-                    yield full, SavedKey(stored, dvv.are_identical(values))
+                yield full, values
             if totals.corrupt_keys or any(
                 store.gaps or store.is_partial for store in readers.values()
             ):

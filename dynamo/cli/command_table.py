@@ -38,6 +38,7 @@ COMMANDS = {
     "gateway": "dynamo.cli.gateway:gateway",
     "metrics": "dynamo.cli.nodes.metrics:metrics",
     "backup": "dynamo.cli.nodes.backup:backup",
+    "verify": "dynamo.cli.nodes.backup:verify",
     "restore": "dynamo.cli.nodes.backup:restore",
     "salvage": "dynamo.cli.nodes.salvage:salvage",
     "quarantine": "dynamo.cli.nodes.aside:quarantine",
@@ -45,13 +46,14 @@ COMMANDS = {
     "node": "dynamo.cli.nodes.node:node",
     "config": "dynamo.cli.nodes.config:config",
     "keys": "dynamo.cli.nodes.keys:keys",
+    "secret": "dynamo.cli.nodes.secret:secret",
     "sim": "dynamo.cli.simulator.sim:sim",
     "bench": "dynamo.cli.bench:bench",
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
 # Commands that run nodes or worker processes, or open data directories.
-POSIX_ONLY = ("demo", "bench", "gateway", "node", "restore", "rollback", "salvage")
+POSIX_ONLY = ("demo", "bench", "gateway", "node", "restore", "rollback", "salvage", "verify")
 # The sections of `dynamo --help`, defined here so that help does not import the commands. They list
 # every command except hidden aliases.
 SECTIONS = {
@@ -71,6 +73,7 @@ SECTIONS = {
     },
     "Backup and recovery": {
         "backup": "Save a snapshot of every node's data directory",
+        "verify": "Check that a backup is readable, and show what it contains",
         "export": "Save keys and values as JSON lines",
         "restore": "Rebuild a stopped node's data directory from its backup",
         "rollback": "Undo writes: reset keys of a running ring to a backup or export",
@@ -96,6 +99,7 @@ SECTIONS = {
         "transfers": "Show partition transfers between nodes",
         "repair": "Run anti-entropy repair now, or show its progress",
         "keys": "Manage access keys, the credentials of clients and nodes",
+        "secret": "Replace the ring's secret without downtime",
     },
     "Diagnostics": {
         "ring": "Show partition ownership, or the replicas of a key",

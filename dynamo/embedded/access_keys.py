@@ -10,10 +10,10 @@ from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
-from dynamo.net.key_files import SecretFileError, read_client_key, read_secret, write_secret
+from dynamo.net.key_files import SecretFileError, read_secret
 from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.key_generation import shared_secrets
-from dynamo.server.keyring import CLIENT, port_pair, read_ring_secret
+from dynamo.server.keyring import read_ring_file, update_client_keys
 
 CLIENT_FILE, NODES_FILE = f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key"
 _FIELDS = ("name", "public", "secret")
@@ -29,10 +29,7 @@ def prepare(path: Path, is_new: bool) -> None:
         if is_new:
             shared_secrets(path)
         read_secret(nodes, _FIELDS)
-        server = port_pair(read_ring_secret(path / SECRET)[1], CLIENT).public
-        if read_client_key(client).server != server:
-            fields = read_secret(client, _FIELDS) or {}
-            write_secret(client, fields | {"server": server}, replace=True)
+        update_client_keys([client], read_ring_file(path / SECRET))
     except SecretFileError as error:
         raise ConfigurationError(
             f"the ring at {path} uses authentication, but {error}",

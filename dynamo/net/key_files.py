@@ -35,7 +35,9 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
         ) from None
 
 
-def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dict[str, str] | None:
+def read_secret(
+    path: Path, names: tuple[str, ...], private: bool = True, optional: tuple[str, ...] = ()
+) -> dict[str, str] | None:
     """Read the named fields of a secret file. Returns None if its format is wrong.
 
     Raises SecretFileError if it is unreadable, or if `private` is set and other users have access.
@@ -60,7 +62,7 @@ def read_secret(path: Path, names: tuple[str, ...], private: bool = True) -> dic
         )
     try:
         fields = json.loads(decode_text(data))
-        chosen = {name: fields[name] for name in names}
+        chosen = {name: fields[name] for name in names} | {x: fields.get(x, "") for x in optional}
     except json.JSONDecodeError as error:
         if not all(f'"{name}"' in error.doc for name in names):
             return None
@@ -110,19 +112,41 @@ class KeyPair:
 
 @dataclass(frozen=True, slots=True)
 class ClientKey:
-    """A client's credentials: its own key pair and the ring's public key."""
+    """The credentials of a connecting side: its own key pair and the ring's public key.
+
+    While the ring's secret is rotated, each node listens with `server` or with `other_server`.
+    """
 
     name: str
     pair: KeyPair
     server: str
+    other_server: str = ""
+
+    @property
+    def servers(self) -> list[str]:
+        return [server for server in (self.server, self.other_server) if server]
 
     def set_on_socket(self, socket: Any) -> None:
         self.pair.set_on_socket(socket, self.server)
 
+    def connect(self, socket: Any, place: str, retry_ms: int = 250) -> None:
+        """Connect a socket that has IMMEDIATE set to an IP address and port, once per server key.
+
+        Only the connection with the right key carries frames. The other fails every `retry_ms`.
+        """
+        if self.other_server:
+            socket.reconnect_ivl = retry_ms
+            self.pair.set_on_socket(socket, self.other_server)
+            # The leading zero keeps ZeroMQ from ignoring the second connection as a duplicate.
+            socket.connect("tcp://{}:0{}".format(*place.rsplit(":", 1)))
+        self.set_on_socket(socket)
+        socket.connect(f"tcp://{place}")
+
 
 def read_client_key(path: Path) -> ClientKey:
     """Read a client key file written by `dynamo keys new`. Raises SecretFileError."""
-    fields = read_secret(path, ("name", "public", "secret", "server"))
-    if fields is None or any(len(fields[part]) != 40 for part in ("public", "secret", "server")):
+    fields = read_secret(path, ("name", "public", "secret", "server"), optional=("other_server",))
+    name, *keys = (fields or {"name": "", "public": ""}).values()
+    if any(len(key) != 40 for key in keys[:3]) or len(keys[3]) not in (0, 40):
         raise SecretFileError(f"{path} is not a client key file: create one with `dynamo keys new`")
-    return ClientKey(fields["name"], KeyPair(fields["public"], fields["secret"]), fields["server"])
+    return ClientKey(name, KeyPair(*keys[:2]), *keys[2:])

@@ -155,7 +155,8 @@ def _finish(
             "cluster": settings.label,
             "wall_ms": time.time_ns() // 1_000_000,
             "bytes": size_of(draft),
-            **contents,
+            "keys": contents["keys"],
+            "ring_version": contents["ring_version"],
             "took_ms": round((time.monotonic() - began) * 1000),
         }
         write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
@@ -202,35 +203,37 @@ class BackupRunner:
         self._thread: Thread | None = None
         self.responses: deque[tuple[Any, Message]] = deque()  # (client, message), to be sent
 
-    def start(self, client: Any, req: int, into: str) -> None:
-        """Back up the store to a directory, unless a backup is already in progress."""
+    def start(
+        self, client: Any, req: int, into: str, then: Callable[[reports.Backup], object] = dict
+    ) -> None:
+        """Back up the store, unless a backup is in progress. `then` builds the response."""
         if self._thread is not None and self._thread.is_alive():
-            self._respond(client, req, BackupError("another backup of this node is being written"))
+            self.respond(client, req, BackupError("another backup of this node is being written"))
             return
         try:
             finish = self._begin(into)
         except BackupError as error:
-            self._respond(client, req, error)
+            self.respond(client, req, error)
             return
 
         def run() -> None:
             try:
                 manifest = finish()
                 log.info("backup written", extra={"data": {"into": into}})
-                self._respond(client, req, manifest)
-            except BackupError as error:
-                self._respond(client, req, error)
+                self.respond(client, req, then(manifest))
+            except (BackupError, OSError) as error:
+                self.respond(client, req, error)
 
         self._thread = Thread(target=run, daemon=True)
         self._thread.start()
 
-    def _respond(self, client: Any, req: int, outcome: reports.Backup | BackupError) -> None:
-        if isinstance(outcome, BackupError):
-            self.responses.append(
-                (client, m.Failed(req, INVALID, str(outcome), 0, 0, [], [], 0, 0))
-            )
+    def respond(self, client: Any, req: int, outcome: object) -> None:
+        """Queue an error, bytes or a report for the client."""
+        if isinstance(outcome, Exception):
+            self.responses.append((client, m.Failed(req, INVALID, str(outcome))))
         else:
-            self.responses.append((client, m.StatusIs(req, msgspec.json.encode(outcome))))
+            body = outcome if isinstance(outcome, bytes) else msgspec.json.encode(outcome)
+            self.responses.append((client, m.StatusIs(req, body)))
 
 
 def size_of(folder: Path) -> int:

@@ -57,7 +57,7 @@ from dynamo.server.initial_keys import (
     read_node_key,
     shared_keys,
 )
-from dynamo.server.keyring import make_ring_secret, read_ring_secret
+from dynamo.server.keyring import RingSecret, make_ring_secret, read_ring_file
 from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.storage.engines import engine_of
 from dynamo.textfile import EncodingError, read_text
@@ -193,6 +193,7 @@ class Settings:
     engine: str = "auto"
     # Set if the node is configured to create the ring, and stores it on disk (see `site_seeds`).
     site_seeds_file: Path | None = None
+    secret_file: Path = Path("cluster.secret")
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
         """Return the settings of a node that joins through further seeds and creates no ring."""
@@ -284,6 +285,7 @@ def load(
         listen=node.listen,
         drain_ms=node.drain_ms,
         engine=node.engine,
+        secret_file=base / cluster.secret_file,
         site_seeds_file=_seeds_file(node, cluster, base) if ring or node.name in founders else None,
     )
 
@@ -681,7 +683,13 @@ def _identity(
             if not make or engine_of(data_dir):  # a new secret cannot open existing data
                 return ClusterIdentity(cluster.name, b""), cluster.name
             make_ring_secret(path)
-        ident, secret = read_ring_secret(path)
+        secret = read_ring_file(path)
     except SecretFileError as error:
         raise ConfigError(str(error)) from None
-    return ClusterIdentity(cluster.name, secret), f"{cluster.name}/{ident}"
+    return identity_of(cluster.name, secret), f"{cluster.name}/{secret.id}"
+
+
+def identity_of(name: str, secret: RingSecret) -> ClusterIdentity:
+    """Return the identity of the cluster that has this name and secret file."""
+    used, *others = secret.keys()
+    return ClusterIdentity(name, used, b"".join(others), bytes.fromhex(secret.tag))

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
+from collections.abc import Sequence
 
 import msgspec
 import zmq
@@ -29,9 +30,9 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, key_report
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.net.key_files import KeyPair
+from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.handshake_monitor import PEER_RETRY_MS, HandshakeMonitor
-from dynamo.server.keyring import CLIENT, PEER, port_pair
+from dynamo.server.keyring import CLIENT, PEER, port_pair, server_keys
 from dynamo.server.logs import AUDIT, RateLimitedLog
 
 audit = logging.getLogger(AUDIT)
@@ -57,13 +58,13 @@ class Guard:
         self,
         context: zmq.Context[zmq.Socket[bytes]],
         own: KeyPair,
-        ring_secret: bytes,
+        secrets: Sequence[bytes],
         cluster: ClusterState,
         stats: Counter[str],
     ) -> None:
         """Create the guard before binding any port."""
         self._key_pair = own
-        self._port_keys = {port: port_pair(ring_secret, port) for port in (PEER, CLIENT)}
+        self.use_secrets(secrets)
         self._access = Access(cluster)
         self.handshake_monitor = HandshakeMonitor(cluster)  # rejections of this node's key by peers
         self._stats = stats
@@ -72,12 +73,16 @@ class Guard:
         self.zap.linger = 0
         self.zap.bind(ZAP)
 
+    def use_secrets(self, secrets: Sequence[bytes]) -> None:
+        """Set the ring's secret for sockets that bind or connect later. A rotation has two."""
+        self._port_keys = {port: port_pair(secrets[0], port) for port in (PEER, CLIENT)}
+        self.credentials = ClientKey("", self._key_pair, *server_keys(secrets, PEER))
+
     def protect(self, socket: zmq.Socket[bytes], domain: str) -> None:
         require_authentication(socket, self._port_keys[domain], domain)
 
-    def set_credentials(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
-        """Set this node's credentials on a socket before it connects to a peer port."""
-        self._key_pair.set_on_socket(socket, self._port_keys[PEER].public)
+    def watch(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
+        """Monitor the handshakes of a socket that is about to connect to a peer port."""
         socket.setsockopt(zmq.HANDSHAKE_IVL, PEER_RETRY_MS)
         self.handshake_monitor.watch(socket, endpoint)
 
@@ -137,6 +142,9 @@ class Guard:
                 return m.StatusIs(message.req, msgspec.json.encode(report))
             if type(message) is m.Change or type(message) is m.Faults:
                 self._audit(holder.name, message)
+            elif type(message) is m.Backup and not (message.action and message.offset):
+                what = {"action": message.action[:40], "file": (message.file or message.path)[:300]}
+                audit.info("a backup was requested", extra={"data": {"by": holder.name} | what})
             return None
         name = holder.name if holder is not None else "a revoked key"
         self._stats["refused_requests"] += 1
@@ -146,12 +154,12 @@ class Guard:
 
     @staticmethod
     def _audit(name: str, message: m.Change | m.Faults) -> None:
-        """Audit a ring change and its requester. Bodies hold names and public keys, not secrets."""
+        """Audit a ring change and its requester. The body of SET_SECRET is left out."""
         if isinstance(message, m.Change):
             verb, body = message.verb[:40], message.body[:300].decode("utf-8", "replace")
         else:
             verb, body = "faults", str(message.blocked)[:300]
-        data = {"by": name, "verb": verb, "body": body}
+        data = {"by": name, "verb": verb, "body": "" if verb == reports.SET_SECRET else body}
         if data["verb"] != "plan":
             audit.info("a ring change was requested", extra={"data": data})
 

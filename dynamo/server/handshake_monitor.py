@@ -24,12 +24,14 @@ anyway.
 
 from __future__ import annotations
 
+import logging
 import struct
 from itertools import count
 
 import zmq
 
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.server.logs import RateLimitedLog
 
 BLOCK_REASON = "key"
 # A rejected node reconnects after this long.
@@ -46,7 +48,14 @@ CONNECTED, RETRIED = int(zmq.EVENT_CONNECTED), int(zmq.EVENT_CONNECT_RETRIED)
 DISCONNECTED = int(zmq.EVENT_DISCONNECTED)
 ACCEPTED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 REFUSED = int(zmq.EVENT_HANDSHAKE_FAILED_AUTH)
-WATCHED = CONNECTED | RETRIED | DISCONNECTED | ACCEPTED | REFUSED
+BROKEN = int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL)  # as with a peer that has another secret
+WATCHED = CONNECTED | RETRIED | DISCONNECTED | ACCEPTED | REFUSED | BROKEN
+# Broken handshakes with a peer, and no success with any, that suggest an outdated secret.
+BROKEN_MIN = 20
+OUTDATED_SECRET = (
+    "the other nodes close the connection during authentication. If the ring's secret was rotated "
+    "while this node was down, copy the secret file from a working node, and restart this one"
+)
 
 _numbers = count()  # ZeroMQ releases an inproc name only some time after its socket closes
 
@@ -54,13 +63,23 @@ _numbers = count()  # ZeroMQ releases an inproc name only some time after its so
 class _Handshake:
     """A connection to another node, and the result of its handshake."""
 
-    __slots__ = ("_endpoint", "_events", "_retry_ms", "accepted", "refused", "socket", "state")
+    __slots__ = (
+        "_endpoint",
+        "_events",
+        "_retry_ms",
+        "accepted",
+        "broken",
+        "refused",
+        "socket",
+        "state",
+    )
 
     def __init__(self, socket: zmq.Socket[bytes], endpoint: str, refused: bool) -> None:
         """`refused` says whether the last handshake with this address was rejected."""
         self.socket = socket
         self.state = 0  # the last event; 0 during the first attempt
         self.accepted = False
+        self.broken = 0  # handshakes that have ended without a result
         self.refused = refused
         self._endpoint = endpoint
         self._retry_ms = -1
@@ -75,7 +94,7 @@ class _Handshake:
         """Process monitor events, and reconnect if a retry is due."""
         while int(self._events.getsockopt(EVENTS)) & IN:
             event, endpoint = self._events.recv_multipart()
-            self.state = struct.unpack_from("=H", event)[0]
+            before, self.state = self.state, struct.unpack_from("=H", event)[0]
             # The resolved address, because ZeroMQ would block on a host name.
             self._endpoint = endpoint.decode() or self._endpoint
             if self.state == ACCEPTED:
@@ -83,7 +102,9 @@ class _Handshake:
             elif self.state == REFUSED:
                 self.accepted, self.refused = False, True
                 self._retry_ms = now_ms + PEER_RETRY_MS
-            elif self.state == DISCONNECTED:
+            elif self.state == BROKEN:
+                self.broken += 1
+            elif self.state == DISCONNECTED and before != BROKEN:  # a rotation has two connections
                 self.accepted = False
         if 0 <= self._retry_ms <= now_ms:
             self._retry_ms = -1
@@ -104,12 +125,13 @@ class _Handshake:
 class HandshakeMonitor:
     """Monitors handshakes and blocks clients if peers reject the node. Call `check` at `due_ms`."""
 
-    __slots__ = ("_began_ms", "_cluster", "_handshakes", "due_ms")
+    __slots__ = ("_began_ms", "_cluster", "_handshakes", "_limited_log", "due_ms")
 
     def __init__(self, cluster: ClusterState) -> None:
         self._cluster = cluster
         self._handshakes: dict[str, _Handshake] = {}  # by address
         self._began_ms = -1
+        self._limited_log = RateLimitedLog(logging.getLogger("dynamo.server").error, 60_000)
         self.due_ms = 0
 
     def watch(self, socket: zmq.Socket[bytes], endpoint: str) -> None:
@@ -130,6 +152,10 @@ class HandshakeMonitor:
                 self._handshakes.pop(endpoint).close()
             else:
                 handshake.check(now_ms)
+        handshakes = self._handshakes.values()
+        broken = max((handshake.broken for handshake in handshakes), default=0)
+        if broken >= BROKEN_MIN and not any(x.accepted or x.refused for x in handshakes):
+            self._limited_log.log(OUTDATED_SECRET, "secret", now_ms)
         age_ms = now_ms - self._began_ms
         self.due_ms = now_ms + (CHECK_MS if age_ms >= HANDSHAKE_MS else 0)
         text = self._block_reason(age_ms)

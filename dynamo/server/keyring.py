@@ -1,7 +1,8 @@
 """The ring's shared secret, and the access keys of nodes and clients.
 
     cluster.secret   shared by all nodes: the ring's random id and the secret that authenticates
-                     contexts. The server keys of both ports are derived from it
+                     contexts. The server keys of both ports are derived from it. During a rotation,
+                     it has a second secret (see `secret_rotation`)
     n1.key           the key with which n1 authenticates to other nodes
     admin.key        a client's key, and the public key of the client port
 
@@ -11,11 +12,14 @@ The files are written by `net.key_files`. Their contents never appear in a log o
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
 import zmq
 from zmq.utils import z85
 
@@ -27,7 +31,7 @@ from dynamo.net.key_files import (
     write_secret,
 )
 
-ID_BYTES, SECRET_BYTES = 8, 32  # field sizes in a ring's secret file
+ID_BYTES, SECRET_BYTES, TAG_BYTES = 8, 32, 8  # field sizes in a ring's secret file
 PEER, CLIENT = "peer", "client"  # the two ports, which are also the ZAP domains
 
 
@@ -60,18 +64,33 @@ def port_pair(ring_secret: bytes, port: str) -> KeyPair:
     return KeyPair(zmq.curve_public(secret).decode(), secret.decode())
 
 
+def server_keys(secrets: Iterable[bytes], port: str = CLIENT) -> list[str]:
+    """Return the public key of a port for each secret."""
+    return [port_pair(secret, port).public for secret in secrets]
+
+
 # --- Files ----------------------------------------------------------------------------------------
 
 
-def write_key(path: Path, name: str, pair: KeyPair, server: str = "") -> None:
-    """Write a key file. For a client, `server` is the public key of the client port."""
-    if not write_secret(path, _fields(name, pair, server)):
+def write_key(path: Path, name: str, pair: KeyPair, server: str = "", other: str = "") -> None:
+    """Write a key file. A client also needs the public key of the client port (see `ClientKey`)."""
+    if not write_secret(path, _fields(name, pair, [server, other])):
         raise SecretFileError(f"{path} already exists, and a key file is never overwritten")
 
 
-def _fields(name: str, pair: KeyPair, server: str) -> dict[str, str]:
+def _fields(name: str, pair: KeyPair, servers: Sequence[str]) -> dict[str, str]:
     fields = {"name": name, "public": pair.public, "secret": pair.secret}
-    return fields | ({"server": server} if server else {})
+    return fields | {
+        x: key for x, key in zip(("server", "other_server"), servers, strict=False) if key
+    }
+
+
+def update_client_keys(files: Iterable[Path], secret: RingSecret) -> None:
+    """Set the server keys in client key files. Raises SecretFileError."""
+    servers = server_keys(secret.keys())
+    for file, key in [(file, read_client_key(file)) for file in files]:
+        if key.servers != servers:
+            write_secret(file.resolve(), _fields(key.name, key.pair, servers), replace=True)
 
 
 def read_key(path: Path) -> tuple[str, KeyPair]:
@@ -96,6 +115,9 @@ class RingSecret(NamedTuple):
 
     id: str
     secret: str
+    next: str = ""  # installed, but not in use yet
+    previous: str = ""  # replaced, but not retired yet
+    tag: str = ""  # the cluster tag, which an online rotation must not change
 
     def __repr__(self) -> str:
         return f"RingSecret({self.id!r})"
@@ -104,7 +126,53 @@ class RingSecret(NamedTuple):
         """Write the file. An existing one is kept unless `replace` is set. Raises
         SecretFileError.
         """
-        write_secret(path, self._asdict(), replace)
+        write_secret(path, {name: text for name, text in self._asdict().items() if text}, replace)
+
+    def update(self, path: Path) -> None:
+        """Replace the file, unless it has these contents already. Raises SecretFileError."""
+        with suppress(SecretFileError):
+            if read_ring_file(path) == self:
+                return
+        self.write(path.resolve(), replace=True)
+
+    def keys(self) -> list[bytes]:
+        """Return the key of the secret in use, and that of the second secret if there is one."""
+        # The id goes into the key, so that it is covered by the tag and by every sealed context.
+        secrets = map(bytes.fromhex, filter(None, (self.secret, self.next or self.previous)))
+        return [
+            blake2b(self.id.encode(), key=x, digest_size=SECRET_BYTES).digest() for x in secrets
+        ]
+
+    def with_next(self, tag: bytes) -> RingSecret:
+        """Begin a rotation."""
+        return self._replace(next=os.urandom(SECRET_BYTES).hex(), tag=tag.hex())
+
+    def is_valid(self) -> bool:
+        """Return whether every field has its size, or is optional and empty."""
+        sizes = (2 * ID_BYTES, 2 * SECRET_BYTES, 2 * SECRET_BYTES, 2 * SECRET_BYTES, 2 * TAG_BYTES)
+        return bool(self.id and self.secret) and all(
+            re.fullmatch(f"([0-9a-fA-F]{{{size}}})?", x)
+            for x, size in zip(self, sizes, strict=True)
+        )
+
+    def seal(self, public: str) -> str:
+        """Encrypt the contents for the holder of an access key."""
+        from nacl.public import PublicKey, SealedBox
+
+        return SealedBox(PublicKey(z85.decode(public))).encrypt(msgspec.json.encode(self)).hex()
+
+    @staticmethod
+    def unseal(sealed: object, key: KeyPair) -> RingSecret | None:
+        """Decrypt the result of `seal`. Returns None if it is invalid, or for another key."""
+        from nacl.exceptions import CryptoError
+        from nacl.public import PrivateKey, SealedBox
+
+        try:
+            text = SealedBox(PrivateKey(z85.decode(key.secret))).decrypt(bytes.fromhex(str(sealed)))
+            secret = msgspec.json.decode(text, type=RingSecret)
+        except (CryptoError, ValueError):
+            return None
+        return secret if secret.is_valid() else None
 
 
 def make_ring_secret(path: Path) -> None:
@@ -117,12 +185,10 @@ def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
 
     The ring id is kept, because the data directories refer to it.
     """
-    clients = [(file, read_client_key(file)) for file in client_files]
-    ident = read_ring_file(path).id
-    RingSecret(ident, os.urandom(SECRET_BYTES).hex()).write(path, replace=True)
-    server = port_pair(read_ring_secret(path)[1], CLIENT).public
-    for file, key in clients:
-        write_secret(file, _fields(key.name, key.pair, server), replace=True)
+    clients = [file for file in client_files if read_client_key(file)]
+    secret = RingSecret(read_ring_file(path).id, os.urandom(SECRET_BYTES).hex())
+    secret.update(path)
+    update_client_keys(clients, secret)
 
 
 def read_ring_file(path: Path, private: bool = True) -> RingSecret:
@@ -130,14 +196,9 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
 
     `private=False` skips the permission check, for backup media that do not preserve modes.
     """
-    secret = RingSecret(
-        **(read_secret(path, ("id", "secret"), private) or {"id": "", "secret": ""})
-    )
-    try:
-        sizes = [len(bytes.fromhex(part)) for part in secret]
-    except ValueError:
-        sizes = []
-    if sizes != [ID_BYTES, SECRET_BYTES]:
+    fields = read_secret(path, ("id", "secret"), private, ("next", "previous", "tag"))
+    secret = RingSecret(**fields) if fields else RingSecret("", "")
+    if not secret.is_valid():
         raise SecretFileError(
             f"{path} is not a secret file: copy it from another member. For a new ring only, you "
             "can delete it to have a new one created"
@@ -147,7 +208,5 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
 
 def read_ring_secret(path: Path) -> tuple[str, bytes]:
     """The id of the ring, and the secret that its nodes share. Raises SecretFileError."""
-    ident, secret = read_ring_file(path)
-    # The id goes into the key, so that it is covered by the tag and by every sealed context.
-    key = bytes.fromhex(secret)
-    return ident, blake2b(ident.encode(), key=key, digest_size=SECRET_BYTES).digest()
+    secret = read_ring_file(path)
+    return secret.id, secret.keys()[0]

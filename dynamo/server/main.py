@@ -46,7 +46,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.net.descriptors import raise_descriptor_limit
-from dynamo.server import backup, logs, ports, rebuild, site_seeds
+from dynamo.server import backup, backup_download, logs, ports, rebuild, site_seeds
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
@@ -65,6 +65,7 @@ from dynamo.server.loop import Server, StartError
 from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer, Volume
+from dynamo.server.secret_rotation import SecretRotation, with_current_secret
 from dynamo.server.timing import RequestStats
 from dynamo.storage import (
     MemoryStore,
@@ -209,7 +210,7 @@ def _run(
     attempt: _Attempt,
 ) -> int | None:
     """Run the node at one IP address. Returns the exit code, or None if the address changed."""
-    settings = discovery.settings_at(address)
+    settings = with_current_secret(discovery.settings_at(address))
     raise_descriptor_limit()
     if settings.key is not None:
         os.umask(0o077)  # keep the store and audit log private to this user
@@ -299,6 +300,9 @@ def _loop(
         "top": usage.top,
         "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
     }
+    rotation = SecretRotation(settings, node, server)
+    node.inspection.handlers[reports.SECRET] = rotation.report
+    node.changes.handlers[reports.SET_SECRET] = rotation.change
 
     peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
     seeds = site_seeds.SiteSeedsRecorder(settings, node)
@@ -310,6 +314,7 @@ def _loop(
             check_files_ms = now_ms + CHECK_FILES_MS
             store.check_files()
         seeds.poll()
+        rotation.poll(now_ms)
         reclaimer.poll(now_ms)
         if store.engine == SQLITE:
             peers.poll(now_ms)
@@ -338,8 +343,8 @@ def _open_store(settings: Settings, resources: ExitStack) -> Store:
         engine=settings.engine,
     )
     resources.callback(store.close, clean=False)
-    for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED):  # they hold old tables
-        shutil.rmtree(settings.data_dir / left, ignore_errors=True)
+    for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED, backup_download.DIRECTORY):
+        shutil.rmtree(settings.data_dir / left, ignore_errors=True)  # they hold old tables
     return store
 
 

@@ -93,7 +93,10 @@ class Peers:
         stats: Counter[str],
         suspicion_ms: int,
         unanswered_since_ms: Callable[[str], int],
+        dial: Callable[[zmq.Socket[bytes], str], object] = lambda x, at: x.connect(f"tcp://{at}"),
     ) -> None:
+        """`connect` creates a socket, and `dial` connects one whose host name is resolved."""
+        self._dial = dial
         self._cluster = cluster
         self._mute_since_ms = unanswered_since_ms
         self._connect = connect
@@ -139,7 +142,14 @@ class Peers:
         members = [self._cluster.member(name) for name in self._cluster.peers()]
         return {m.name: Address(m.host, m.peer_port) for m in members if m is not None}
 
-    def _reopen(self, name: str, address: Address) -> None:
+    def reconnect(self) -> None:
+        """Replace all connections after a change of credentials, without losing frames."""
+        while self._temporary:
+            self._close(self._temporary.popitem()[1].queue)
+        for name, address in list(self._queue_addresses.items()):
+            self._reopen(name, address, PEER_HOLD_MS)
+
+    def _reopen(self, name: str, address: Address, linger_ms: int = 0) -> None:
         """Open a queue to a new or relocated node, carrying over any backlog."""
         old = self._queues.get(name)
         for key in (name, SEED + str(address)):
@@ -150,7 +160,7 @@ class Peers:
         self._queue_addresses[name] = address
         if old is not None:
             queue.backlog, queue.loss_reported = old.backlog, old.loss_reported
-            self._close(old)
+            self._close(old, linger_ms)
             if queue.backlog.frames:
                 self.poll_writable(queue)
 
@@ -175,16 +185,16 @@ class Peers:
                 del self._unresolved[socket]
                 with suppress(zmq.ZMQError):
                     socket.setsockopt(zmq.IPV6, int(resolved.startswith("[")))
-                    socket.connect(f"tcp://{resolved}")
+                    self._dial(socket, resolved)
 
-    def _close(self, queue: PeerQueue) -> None:
+    def _close(self, queue: PeerQueue, linger_ms: int = 0) -> None:
         self._unresolved.pop(queue.socket, None)
         if self._backlogged.pop(queue.socket, None) is not None:
             self._update_polled()
         # Closing is asynchronous. An event for a monitor that has lost its reader
         # (`handshake_monitor`) would block the I/O thread of ZeroMQ permanently.
         queue.socket.monitor(None, 0)
-        queue.socket.close(linger=0)
+        queue.socket.close(linger=linger_ms)
 
     def queue(self, receiver: str, now_ms: int) -> PeerQueue | None:
         """The queue for a node name, or for a seed given as "@host:port".

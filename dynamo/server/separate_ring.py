@@ -70,7 +70,7 @@ def secret_of_copy(settings: Settings, target: Path, source: Path, file: Path) -
     before, now = read_secret_file(source), read_secret_file(target)
     if before is None:
         raise RestoreError(f"{source} is missing, so the ring of this backup cannot be identified")
-    if now == before:
+    if now is not None and {*now.keys()} & {*before.keys()}:
         return None
     if (now is None or now.id == before.id) and not has_moved(settings, file):
         return None

@@ -208,7 +208,9 @@ def maintain(run: Any) -> None:
     for line in (
         *("repair", "repair pause", "repair resume", "repair accept", "ring --svg ring.svg"),
         "repair serve-unsynced",
-        *("backup backup", "node compact n1", "node drain n1 --dry-run", "node drain n1"),
+        *("backup backup --fetch", "verify backup", "secret status ring/cluster.secret"),
+        *(f"secret {x} ring/cluster.secret" for x in ("install", "use --yes", "retire")),
+        *("node compact n1", "node drain n1 --dry-run", "node drain n1"),
         *("node drain n1 --off", "keys new shop --allow read", "keys rotate shop", "keys list"),
         *("keys revoke shop", "config show -c ring/n1.toml", "tasks --wait", "cluster plan"),
     ):

@@ -2,12 +2,14 @@
 
 It prints a line for each acknowledged write, and fails if one is lost or a deleted key returns.
 Writes are acknowledged by two replicas and not by fallback nodes, so every read must see them.
+With the argument `strict`, it also fails if any request does.
 """
 
 from __future__ import annotations
 
 import random
 import signal
+import sys
 import time
 from contextlib import suppress
 from itertools import count
@@ -20,12 +22,13 @@ def main() -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: stop.append(number))
     rng = random.Random(1)
     expected: dict[str, int | None] = {}  # without the keys whose last write has an unknown outcome
-    with dynamo.connect(timeout=2) as kv:
+    tolerated = () if "strict" in sys.argv else (dynamo.DynamoError,)
+    with dynamo.connect(timeout=2 if tolerated else 5) as kv:
         for number in count():
             if stop:
                 break
             time.sleep(0.02)
-            with suppress(dynamo.DynamoError):
+            with suppress(*tolerated):
                 kv.put(f"k{number}", number, pw=2)
                 expected[f"k{number}"] = number
                 print("put", flush=True)

@@ -107,10 +107,10 @@ def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str
     from dynamo.server.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
-    server = require_key(shell.connection).server
+    servers = require_key(shell.connection).servers
     contact = choose_contact(shell.connection)
     pair = new_pair()
-    write_key(path, name, pair, server)
+    write_key(path, name, pair, *servers)
     try:
         access_key = register_key(shell.connection, contact, name, pair.public, grants)
     except Refused:
@@ -237,7 +237,8 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     """Replace the cluster secret in the file SECRET, for example after a compromise.
 
     Stop all nodes first, and copy the new file to each before restarting them. The client key files
-    given as KEY are updated; all other client key files stop working.
+    given as KEY are updated; all other client key files stop working. For a running ring, use
+    `dynamo secret`.
     """
     from dynamo.server.keyring import replace_ring_secret
 

@@ -29,7 +29,8 @@ ZeroMQ behaviour that shapes this module:
   * After a node rejects the access key, the socket never reconnects. A monitor reports this, the
     socket is closed after a pause, and the next request opens a new one.
   * A handshake with a recreated ring fails without a reason, because the ring's public key differs.
-    The access key file is therefore reread while no node is connected.
+    The same holds for a node that has switched to a new secret. The access key file is therefore
+    reread while a node is disconnected, and during a rotation.
 """
 
 from __future__ import annotations
@@ -129,6 +130,7 @@ class Sockets:
         self._discover_error = ""
         self._key = key
         self._key_file = key_file
+        self._outdated: dict[str, None] = {}  # sockets that were opened with an earlier key file
         self._switches = 0  # those of the engine's that have been logged
         self._monitors: dict[str, zmq.Socket[bytes]] = {}  # only with an access key
         self._denied: dict[str, int] = {}  # address -> when it rejected the key
@@ -297,7 +299,6 @@ class Sockets:
         ):
             socket.setsockopt(option, value)
         if self._key is not None:
-            self._key.set_on_socket(socket)
             # pyzmq's default endpoint is named after the descriptor, which can be reused before
             # the endpoint of a closed socket is released.
             endpoint = f"inproc://denials-{next(_monitor_numbers)}"
@@ -307,7 +308,7 @@ class Sockets:
         named = is_name(address)
         try:
             if not named:
-                _connect(socket, address)
+                self._connect(socket, address)
         except zmq.ZMQError:  # an invalid address
             if address in self._monitors:
                 socket.disable_monitor()
@@ -326,19 +327,34 @@ class Sockets:
         until = now - RENEW_MS
         lost = [a for a, since in self._down.items() if since <= until]
         lost += [a for a in self.engine.silent(until) if self._up.get(a, now) <= until]
-        if not self._up and self._reread_key():
-            lost = list(self._sockets)
-        for address in lost:
+        if self._key is not None and (self._down or self._key.other_server):
+            self._reread_key(self._key)
+        if self._outdated:  # of the connected ones, only an idle one at a time
+            nodes = self.engine.discovery.nodes
+            lost += [a for a in self._outdated if a in self._down]
+            lost += [a for a in self._outdated if a in nodes and not nodes[a].waiting][:1]
+        for address in dict.fromkeys(lost):
             self._replace(now, address)
         for address in list(self._places):
             self._look_again(now, address)
 
-    def _reread_key(self) -> bool:
-        """Adopt the key in the access key file, and return whether it has changed."""
-        before = self._key
+    def _reread_key(self, before: ClientKey) -> None:
+        """Adopt the key in the access key file, unless that would leave a ring that responds."""
         with suppress(ConfigurationError):  # the file may be missing while it is replaced
-            self._key = read_key(self._key_file) or before
-        return self._key != before
+            key = read_key(self._key_file) or before
+            is_same_ring = not {*key.servers}.isdisjoint(before.servers)
+            if key != before and (is_same_ring or not self._up):
+                if not is_same_ring:
+                    self.engine.key_changed()
+                self._key, self._outdated = key, dict.fromkeys(self._sockets)
+
+    def _connect(self, socket: zmq.Socket[bytes], place: str) -> None:
+        """Connect to an IP address and port. `place` must not be a host name."""
+        socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
+        if self._key is None:
+            socket.connect(f"tcp://{place}")
+        else:
+            self._key.connect(socket, place)
 
     def _replace(self, now: int, address: str) -> None:
         if address in self._up:
@@ -373,7 +389,7 @@ class Sockets:
         if not place:
             self._places[address] = lookup.address
             with suppress(zmq.ZMQError):
-                _connect(self._sockets[address], lookup.address)
+                self._connect(self._sockets[address], lookup.address)
         elif place not in lookup.addresses or (
             lookup.open and now - self._down.get(address, now) >= SEARCH_MS
         ):
@@ -426,6 +442,7 @@ class Sockets:
     def _close(self, address: str) -> None:
         socket = self._sockets.pop(address)
         self._denied.pop(address, None)
+        self._outdated.pop(address, None)
         self._places.pop(address, None)
         self._searched.pop(address, None)
         monitor = self._monitors.pop(address, None)
@@ -451,9 +468,3 @@ class Sockets:
         """Close everything; unsent frames are dropped."""
         for address in list(self._sockets):
             self._close(address)
-
-
-def _connect(socket: zmq.Socket[bytes], place: str) -> None:
-    """Connect to an IP address and port. `place` must not be a host name."""
-    socket.setsockopt(zmq.IPV6, int(place.startswith("[")))
-    socket.connect(f"tcp://{place}")

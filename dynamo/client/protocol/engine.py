@@ -359,6 +359,10 @@ class Engine:
         """Every node that may be needed: the members, or the seeds while there is no ring."""
         return self.discovery.addresses()
 
+    def key_changed(self) -> None:
+        """Report that the connections now expect a different secret."""
+        self._others.has_new_key = True
+
     def add_seeds(self, addresses: Iterable[str]) -> None:
         """Add addresses to ask for the ring when no known member responds."""
         self.discovery.add_seeds(addresses)

@@ -7,6 +7,7 @@ probes to all seeds and members. The client switches to the other ring if
   * every seed has responded as a node of that ring, which has the name of the client's ring, and
   * every member has responded as a node of another ring, or has ignored all probes for `QUIET_MS`.
 
+If the client's key file has changed, it identifies the ring, and one response replaces the seeds'.
 Only responses start rounds, so this costs nothing while all nodes belong to the client's ring.
 """
 
@@ -29,11 +30,10 @@ REPORT_MS = 5_000  # how long a response is trusted; longer than the interval be
 class OtherRings:
     """The nodes that have recently responded as members of another ring."""
 
-    __slots__ = ("_first_ms", "_last_ms", "_own_ms", "_rounds", "reports", "seeds", "switches")
-
     def __init__(self, seeds: list[str], switches: bool) -> None:
         self.seeds = seeds  # as configured, without those that were discovered later
         self.switches = switches
+        self.has_new_key = False
         self.clear()
 
     def clear(self) -> None:
@@ -84,16 +84,21 @@ class OtherRings:
             return True
         return self._rounds >= ROUNDS_MIN and self._last_ms - self._first_ms >= QUIET_MS
 
+    def deciding(self, now_ms: int) -> list[str]:
+        """The addresses that must all belong to a ring for the client to switch to it."""
+        return list(self.rings(now_ms)) if self.has_new_key and self.rings(now_ms) else self.seeds
+
     def obstacle(self, now_ms: int, name: str) -> str:
         """Why a client whose ring `name` is gone must not switch, or "" if it may."""
         rings = self.rings(now_ms)
         if not self.switches:
             return "it is set not to (switch_ring=False), as are all commands"
-        if others := sorted({rings[at].name for at in self.seeds if at in rings} - {name}):
+        seeds = self.deciding(now_ms)
+        if others := sorted({rings[at].name for at in seeds if at in rings} - {name}):
             return f"the other ring is named {others[0]!r}"
-        if missing := [address for address in self.seeds if address not in rings]:
+        if missing := [address for address in seeds if address not in rings]:
             return f"not all of its seeds respond ({', '.join(missing)})"
-        if len({rings[address] for address in self.seeds}) > 1:
+        if len({rings[address] for address in seeds}) > 1:
             return "its seeds belong to different rings"
         return ""
 

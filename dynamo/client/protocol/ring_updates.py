@@ -93,7 +93,8 @@ class RingUpdates:
         obstacle = others.obstacle(now_ms, self._discovery.ring_id.name)
         rings = others.rings(now_ms)
         if is_gone and not obstacle:
-            self._switch(now_ms, rings[others.seeds[0]])
+            self._discovery.add_seeds(deciding := others.deciding(now_ms))
+            self._switch(now_ms, rings[deciding[0]])
             return
         if is_due:
             for each in everyone:

@@ -163,7 +163,7 @@ class ChangeHandler:
                 f"unknown operation {command!r}: expected one of {', '.join(self.handlers)}"
             )
         closed = self._cluster.closed
-        if closed and command not in ("drain", "aside") and not self._cluster.draining:
+        if closed and command not in ("drain", "aside", "secret") and not self._cluster.draining:
             raise Refusal(closed[1], code="wrong_state")
         return handler(arguments)
 

@@ -19,6 +19,7 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "keys": public access keys and their permissions.
 - "buckets": bucket properties.
 - "rights": the caller's own access key. `server/guard` responds, if the ring has authentication.
+- "secret": the phase of a secret rotation (see `server/secret_rotation`).
 - "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `quarantined_keys`).
 - "metrics": all metrics (see `server/metrics`).

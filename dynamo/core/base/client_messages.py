@@ -234,7 +234,12 @@ class Change(Request, tag=7):
 class Backup(Request, tag=8):
     """Request a backup of the receiving node (see `server/backup`)."""
 
-    path: str
+    path: str  # "" with an action, so that nodes before 0.6.0 reject that
+    action: str = ""  # this and the following fields are for `server/backup_download`
+    id: str = ""
+    file: str = ""
+    offset: int = 0
+    size: int = 0
 
 
 class Wait(Request, tag=10):

@@ -590,11 +590,26 @@ class Buckets(TypedDict):
     buckets: list[Bucket]
 
 
+class SecretState(TypedDict):
+    """A node's part in a rotation of the ring's secret. All keys are public."""
+
+    server_keys: list[str]  # of the client port: for the secret in use, and for a second one
+    public: str  # the node's own access key
+    members: dict[str, list[str]]  # the newest access key of each member, unless it is revoked
+
+
 class BackupContents(TypedDict):
     """The node's state when a backup began."""
 
     keys: int
     ring_version: int
+
+
+class BackupFile(TypedDict):
+    """One file of a fetched backup."""
+
+    sha256: str
+    bytes: int
 
 
 class BackupNote(BackupContents):
@@ -605,12 +620,24 @@ class BackupNote(BackupContents):
     wall_ms: int
     bytes: int
     took_ms: int
+    files: NotRequired[dict[str, BackupFile]]  # this and the next only in a fetched backup
+    members: NotRequired[list[str]]
 
 
 class Backup(BackupNote):
-    """A completed backup and its location on the node's machine."""
+    """A completed backup and its location."""
 
     path: str
+
+
+class HeldBackup(Backup):
+    """A backup that a node holds to be fetched, and the node's transfer limit."""
+
+    id: str
+    bytes_per_s: int
+
+
+TAKE, READ, RELEASE = "take", "read", "release"  # the actions of a BACKUP request
 
 
 # --- one key --------------------------------------------------------------------------------------
@@ -752,6 +779,7 @@ LARGE_GROUPS_NAMED = Query[LargeGroups]("groups named")
 HOT = Query[HotKeys]("hot")
 COMPACT = Query[Compaction]("compact")
 COMPACTION = Query[Compaction]("compaction")
+SECRET = Query[SecretState]("secret")
 EXCHANGE = Query[object]("exchange")
 
 # --- CHANGE operations ----------------------------------------------------------------------------
@@ -765,5 +793,6 @@ ABORT = Query[Committed]("abort")
 RESUME = Query[Committed]("resume")
 DRAIN = Query[Drained]("drain")
 CHANGE_KEY = Query[AccessKey]("key")
+SET_SECRET = Query[object]("secret")
 CHANGE_BUCKET = Query[Bucket]("bucket")
 CHANGE_ASIDE = Query[AsideResult]("aside")

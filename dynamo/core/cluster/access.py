@@ -13,7 +13,7 @@ module decides what an authenticated key may do.
 
 The first three can be granted globally, for a bucket, or for a key prefix in a bucket. The prefix
 applies to the names of groups, not to their sort keys. Anything not granted is denied.
-A ring without authentication performs no checks.
+Fetching a backup needs admin and a global read. A ring without authentication performs no checks.
 
 Invariants
   A1  Each access key has one holder, whose name no other key can use. The exception is a key
@@ -56,7 +56,7 @@ Grant = tuple[str, str, str]
 ANY_NODE: Grant = (NODE, "*", "")
 
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
-_ADMIN_QUERIES = ("keys", "exchange", "compact")
+_ADMIN_QUERIES = ("keys", "exchange", "compact", "secret")
 
 
 class Rights:
@@ -115,6 +115,8 @@ class Rights:
             role, full = READ, _from_hex(asked[4:])
         elif asked.partition(" ")[0] in ("top", "hot"):
             role, full = READ, _from_hex(asked[4:].partition(" ")[0])
+        elif isinstance(message, m.Backup) and message.action:
+            return ADMIN if not self.may(ADMIN) else "" if self.covers(READ, b"") else READ
         elif asked.startswith(("aside", "groups named")):
             role, full = READ, b""
         else:

@@ -15,11 +15,15 @@ from dynamo.core.values.last_write_wins import visible_values as last_write
 class Visibility:
     """Hides tombstones, expired values and superseded writes, and seals contexts."""
 
-    def __init__(self, context: NodeContext, secret: bytes) -> None:
+    def __init__(self, context: NodeContext, secret: bytes, other_secret: bytes = b"") -> None:
         self._turn = context.turn
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
-        self.secret = secret
+        self.use_secrets(secret, other_secret)
+
+    def use_secrets(self, secret: bytes, other_secret: bytes) -> None:
+        """Set the secret that seals contexts, and one that is also accepted during a rotation."""
+        self.secret, self.other_secret = secret, other_secret
 
     def is_last_write_wins(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""

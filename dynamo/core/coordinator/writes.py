@@ -272,9 +272,7 @@ class Writes:
         op = PutOperation(client, request, options, storage_key, ownership, deadline_ms)
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
-            op.context = (
-                unseal(self._visibility.secret, key, request.context) if request.context else {}
-            )
+            op.context = self._unseal(key, request.context) if request.context else {}
         except Malformed as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
         self._set_levels(op)
@@ -302,6 +300,14 @@ class Writes:
             payload,
         )
         return op
+
+    def _unseal(self, key: bytes, token: bytes) -> dvv.Context:
+        try:
+            return unseal(self._visibility.secret, key, token)
+        except Malformed:
+            if not self._visibility.other_secret:
+                raise
+        return unseal(self._visibility.other_secret, key, token)
 
     def _set_levels(self, op: PutOperation) -> None:
         options = op.options

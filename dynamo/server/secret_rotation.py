@@ -1,0 +1,103 @@
+"""A node's part in replacing the ring's secret while it serves. `dynamo secret` drives the phases.
+
+    phase     listens and seals contexts with   also connects and accepts contexts with
+    install   the old secret                    the new secret
+    use       the new secret                    the old secret
+    retire    the new secret
+
+The secret file records the phase, so a restart continues in it. Each request carries the whole file
+in a box that only this node's access key opens, because whoever has the old secret can pose as a
+node. A port has one server key, so `use` binds both ports again. That closes their connections, so
+the node drains first.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from dynamo.core.base import reports
+from dynamo.core.cluster.failure_detector import UP
+from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.node import Node
+from dynamo.net.key_files import SecretFileError
+from dynamo.server.config import Settings, identity_of
+from dynamo.server.initial_keys import ALL_NODES
+from dynamo.server.keyring import RingSecret, read_ring_file, server_keys
+from dynamo.server.lifecycle import DRAIN_MS_MIN
+from dynamo.server.loop import Server
+
+log = logging.getLogger("dynamo.server")
+
+DRAIN_MS_MAX = 3_000
+
+
+def with_current_secret(settings: Settings) -> Settings:
+    """Read the secret file again, since a rotation may have changed it after `load`."""
+    with suppress(SecretFileError):
+        secret = read_ring_file(settings.secret_file)
+        if f"/{secret.id}," in settings.label:
+            return replace(settings, cluster=identity_of(settings.cluster.name, secret))
+    return settings
+
+
+class SecretRotation:
+    """Applies the phases to a running node. Call `poll` between turns."""
+
+    def __init__(self, settings: Settings, node: Node, server: Server) -> None:
+        self._settings, self._node, self._server = settings, node, server
+        self._applied = self._wanted = settings.cluster
+        self._drain_began_ms = -1
+
+    def report(self) -> reports.SecretState:
+        """Return the node's phase, and the access keys that may receive a secret."""
+        cluster, key = self._node.cluster, self._settings.key
+        newest = {name: list(record.publics[:1]) for name, record in cluster.keys.items()}
+        shared = newest.get(ALL_NODES, [])
+        return {
+            "server_keys": server_keys(self._applied.secrets),
+            "public": key.public if key else "",
+            "members": {name: newest.get(name, shared) for name in cluster.table.names},
+        }
+
+    def change(self, body: dict[str, Any]) -> dict[str, str]:
+        """Store a new version of the secret file. Raises Refusal."""
+        settings = self._settings
+        secret = RingSecret.unseal(body.get("sealed"), settings.key) if settings.key else None
+        if secret is None:
+            raise Refusal(f"the secret was not encrypted for the access key of {settings.name}")
+        wanted = identity_of(settings.cluster.name, secret)
+        if self._applied.secret not in wanted.secrets or wanted.tag != self._applied.tag:
+            raise Refusal(f"{settings.name} uses a secret that is not in this file")
+        try:
+            secret.update(settings.secret_file)
+        except SecretFileError as error:
+            raise Refusal(
+                f"{settings.name}: {error}. If it is mounted read-only, replace it with your "
+                "secret file, and run this command again",
+                code="wrong_state",
+            ) from None
+        self._wanted = wanted
+        return {}
+
+    def poll(self, now_ms: int) -> None:
+        """Apply the stored phase, after draining if the ports must be bound again."""
+        wanted, node = self._wanted, self._node
+        if wanted == self._applied:
+            return
+        can_drain = not node.cluster.closed and UP in node.detector.states().values()
+        if wanted.secret != self._applied.secret and can_drain:
+            self._drain_began_ms = now_ms
+            node.cluster.drain(True)
+        if self._drain_began_ms >= 0:
+            wait_ms = DRAIN_MS_MAX if node.operations.pending else DRAIN_MS_MIN
+            if now_ms - self._drain_began_ms < wait_ms:
+                return
+            self._drain_began_ms = -1
+            node.cluster.drain(False)
+        self._server.use_secrets(wanted.secrets, rebind=wanted.secret != self._applied.secret)
+        node.visibility.use_secrets(wanted.secret, wanted.other_secret)
+        self._applied = wanted
+        log.info("the secret file has changed", extra={"data": {"secrets": len(wanted.secrets)}})

@@ -1,0 +1,191 @@
+"""`dynamo secret` replaces the secret of a running ring."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo.admin.changes import send_change
+from dynamo.admin.progress import wait_until
+from dynamo.cli.common import exits
+from dynamo.cli.nodes import secret as commands
+from dynamo.net.key_files import SecretFileError, read_client_key
+from dynamo.server.keyring import RingSecret, new_pair, read_ring_file
+from tests.support.commands import Out, run_json, run_text
+from tests.support.secure_ring import SecureRing, strict_load
+from tests.support.secure_ring import ring as ring
+
+SECRET, NAMES = "ring/cluster.secret", ("n1", "n2", "n3")
+ON_PROCESSES = pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(180)
+
+
+def on_processes(test):
+    for mark in ON_PROCESSES:
+        test = mark(test)
+    return test
+
+
+def phases(capsys: Out, verb: str, *more: str) -> list[str]:
+    yes = ["--yes"] if verb == "use" else []
+    return list(run_json(capsys, "secret", verb, SECRET, *more, *yes)["nodes"].values())
+
+
+def refusal(capsys: Out, verb: str, *more: str, file: str = SECRET) -> str:
+    _, err = run_text(capsys, "secret", verb, file, *more, code=exits.REFUSED)
+    return " ".join(err.split())
+
+
+def test_only_the_addressed_node_can_read_a_sealed_secret() -> None:
+    secret, node = RingSecret("ab" * 8, "cd" * 32).with_next(b"8 bytes."), new_pair()
+    sealed = secret.seal(node.public)
+    assert RingSecret.unseal(sealed, node) == secret
+    assert RingSecret.unseal(sealed, new_pair()) is None
+    for invalid in (None, "", "zz", sealed[:-2], secret._replace(next="1").seal(node.public)):
+        assert RingSecret.unseal(invalid, node) is None
+
+
+@pytest.mark.parametrize("field", ["next", "previous", "tag"])
+@pytest.mark.parametrize("value", ["abc", 7, None])
+def test_a_secret_file_with_an_invalid_phase_is_rejected(tmp_path: Path, field, value) -> None:
+    (file := tmp_path / "secret").touch(0o600)
+    file.write_text(json.dumps({"id": "ab" * 8, "secret": "cd" * 32, field: value}))
+    with pytest.raises(SecretFileError, match="is not a secret file"):
+        read_ring_file(file)
+
+
+@on_processes
+def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
+    ring: SecureRing, capsys: Out
+) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    run_json(capsys, "keys", "new", "shop", "--allow", "write,delete")
+    shutil.copy2("shop.key", "outdated.key")
+    old = read_ring_file(Path(SECRET))
+    with strict_load(env=os.environ | {"DYNAMO_KEY": "shop.key"}), dynamo.connect(timeout=5) as kv:
+        session = dynamo.Session()
+        contexts = [kv.with_session(session).put(key, 1).context for key in "ab"]
+        token = session.to_token()
+        assert "no new secret" in refusal(capsys, "use", "--yes")
+        assert phases(capsys, "install", "shop.key") == ["installed"] * 3
+        assert "not in use yet" in refusal(capsys, "retire")
+        assert "confirmation is required" in refusal(capsys, "use")
+        assert phases(capsys, "use") == ["in use"] * 3
+        assert "unfinished" in refusal(capsys, "install")
+        kv.put("a", 2, context=contexts[0])
+        assert phases(capsys, "retire", "shop.key") == ["current"] * 3
+        assert kv.with_session(dynamo.Session.from_token(token)).get("a") == 2
+        with pytest.raises(dynamo.BadContext):
+            kv.put("b", 2, context=contexts[1])
+    new = read_ring_file(Path(SECRET))
+    assert (new.id, new.next, new.previous) == (old.id, "", "")
+    assert new.secret != old.secret
+    for name in NAMES:
+        assert read_ring_file(Path(name, "cluster.secret")) == new
+        for log in Path(name).rglob("*log"):
+            assert new.secret.encode() not in log.read_bytes()
+    with pytest.raises(dynamo.ConnectionFailed), dynamo.connect(key="outdated.key") as kv:
+        kv.get("a")
+    phases(capsys, "retire", "outdated.key")
+    assert read_client_key(Path("outdated.key")) == read_client_key(Path("shop.key"))
+    ring.kill(*NAMES)
+    ring.start(*NAMES)
+    ring.await_health()
+
+
+@on_processes
+def test_a_node_that_was_down_throughout_is_told_how_to_return(
+    ring: SecureRing, capsys: Out
+) -> None:
+    """n1 is also the first seed, and the other two are both needed for every request."""
+    ring.start(*NAMES)
+    ring.await_health()
+    ring.kill("n1")
+    assert "n1 would miss the rotation" in refusal(capsys, "install")
+    with strict_load():
+        for verb in ("install", "use", "retire"):
+            assert phases(capsys, verb, "--force")[0] == "not responding"
+        ring.start("n1")
+        assert wait_until(lambda: "copy the secret file" in Path("n1/log").read_text(), 30, 0.1)
+        out, _ = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+        assert "copy the secret file" in " ".join(out.split())
+        ring.kill("n1")
+        shutil.copy2(SECRET, "n1")
+        ring.start("n1")
+        ring.await_health()
+
+
+@on_processes
+def test_an_interrupted_phase_survives_restarts_and_resumes(
+    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    shutil.copy2(SECRET, "first.secret")
+
+    def interrupt(verb: str) -> None:
+        def send(connection, contact, *more):
+            if contact.name == "n2":
+                raise KeyboardInterrupt
+            send_change(connection, contact, *more)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(commands, "send_change", send)
+            yes = ["--yes"] if verb == "use" else []
+            run_text(capsys, "secret", verb, SECRET, *yes, code=exits.INTERRUPTED)
+
+    interrupt("install")
+    assert phases(capsys, "status") == ["installed", "old", "old"]
+    assert "has not reached n2 and n3" in refusal(capsys, "use", "--yes")
+    phases(capsys, "install")
+    interrupt("use")
+    ring.kill(*NAMES)
+    ring.start(*NAMES)
+    ring.await_health()
+    assert phases(capsys, "status") == ["in use", "installed", "installed"]
+    assert "has not reached n2 and n3" in refusal(capsys, "retire")
+    phases(capsys, "use")
+    assert "lacks the secret of n1, n2 and n3" in refusal(capsys, "install", file="first.secret")
+    interrupt("retire")
+    assert phases(capsys, "status") == ["current", "in use", "in use"]
+    assert phases(capsys, "retire") == ["current"] * 3
+
+
+@on_processes
+def test_no_secret_is_sent_for_an_access_key_that_was_replaced(
+    ring: SecureRing, capsys: Out
+) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    before = Path(SECRET).read_text()
+    run_json(capsys, "keys", "rotate", "n2")
+    assert "n2 cannot receive a secret" in refusal(capsys, "install")
+    assert {path.read_text() for path in Path().glob("*/cluster.secret")} == {before}
+
+
+@on_processes
+def test_a_client_whose_first_seed_is_dead_recovers_from_an_offline_rotation(
+    ring: SecureRing, capsys: Out
+) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    with dynamo.connect(timeout=20) as kv:
+        kv.put("a", 1, w="all")
+        ring.kill(*NAMES)
+        run_json(capsys, "keys", "renew", SECRET, "ring/admin.key")
+        for name in NAMES:
+            shutil.copy2(SECRET, name)
+        ring.start("n2", "n3")
+
+        def is_readable() -> bool:
+            try:
+                return kv.get("a", timeout=1) == 1
+            except dynamo.DynamoError:
+                return False
+
+        assert wait_until(is_readable, 40, 0.1)
