@@ -141,6 +141,8 @@ def fetch_backups(
                 backups.append(fetch.run(members, timeout, progress))
             else:
                 errors[name] = "no response"
+        except Denied:  # an OSError, which every node would raise
+            raise
         except BackupError as error:
             errors[name] = str(error)
         except OSError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -11,6 +12,7 @@ import click
 
 from dynamo import web
 from dynamo.cli.common.shared import ALWAYS_AVAILABLE, DURATION, Shell, command
+from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 
 if TYPE_CHECKING:
     from dynamo.gateway.access import Tokens
@@ -19,7 +21,18 @@ DEFAULT_PORT = 8098
 WORKERS_MAX = 64
 # A proxy must close an idle connection first. Common ones wait for 60 to 600 seconds.
 KEEP_ALIVE_S = 620.0
-FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
+
+
+class _File(click.Path):
+    """An existing file. Errors do not repeat a credential that was given in its place."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if looks_like_a_secret(str(value)) and not os.path.exists(value):
+            self.fail(f"There is no such file. {NOT_SHOWN}", param, ctx)
+        return super().convert(value, param, ctx)
+
+
+FILE = _File(exists=True, dir_okay=False, path_type=Path)
 
 
 @command(

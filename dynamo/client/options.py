@@ -21,6 +21,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, check_site_name
+from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
 
@@ -323,6 +324,15 @@ def parse_url(url: str) -> Options:
     """Parse the options in a URL. Raises ConfigurationError if it is invalid."""
     if not isinstance(url, str):
         raise ConfigurationError(f"the URL must be a str, not {type(url).__name__}")
+    try:
+        return _parse_url(url)
+    except ConfigurationError:
+        if not looks_like_a_secret(url.partition("key=")[2]):
+            raise
+    raise ConfigurationError(f"the URL has an invalid key option. {NOT_SHOWN}")
+
+
+def _parse_url(url: str) -> Options:
     try:
         parts = urlsplit(url)
     except ValueError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -18,7 +19,7 @@ from starlette.types import Receive, Scope, Send
 from dynamo.client.api.aio import connect_async
 from dynamo.client.causality.callers import request as request_scope
 from dynamo.client.errors import DynamoError
-from dynamo.gateway import fields, health, openapi, routes
+from dynamo.gateway import fields, health, offload, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
@@ -127,5 +128,6 @@ class GatewaySettings:
         # Requests free what they allocate, so frequent collections would find almost nothing.
         gc.freeze()
         gc.set_threshold(20_000)
+        sys.setswitchinterval(offload.SWITCH_INTERVAL_S)
         server = {"timeout_keep_alive": self.keep_alive, **self.tls}
         serve(gateway.app, listener, on_shutdown=gateway.worker.stopping.set, **server)

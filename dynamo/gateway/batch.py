@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -18,6 +19,7 @@ from dynamo.gateway.call import Call
 from dynamo.gateway.conditions import NONE, Conditions
 from dynamo.gateway.errors import http_error
 from dynamo.gateway.keys import Write, parse_context
+from dynamo.gateway.offload import convert
 from dynamo.gateway.schemas import Outcome
 from dynamo.web.responses import HttpError, json_response
 
@@ -28,7 +30,7 @@ IN_FLIGHT = 64
 
 
 async def post(call: Call) -> Response:
-    steps = _steps(call.view, (await call.json(schemas.Batch)).operations)
+    steps = await _steps(call.view, (await call.json(schemas.Batch)).operations)
     run = _BatchRun(call.view, steps)
     with deadline(limits.WORK_S_MAX):
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
@@ -38,14 +40,15 @@ async def post(call: Call) -> Response:
     return json_response(schemas.Outcomes(results=results, failed=failed))
 
 
-def _steps(view: AsyncBucket[bytes], operations: list[schemas.Operation]) -> list[Step]:
+async def _steps(view: AsyncBucket[bytes], operations: list[schemas.Operation]) -> list[Step]:
     steps: dict[bytes, Step] = {}
     for index, operation in enumerate(operations):
         try:
             key = _key(operation.key)
             if (full := view._calls.full_key(key)) in steps:
                 raise ValueError(f"the key {key!r:.60} appears twice")
-            steps[full] = _step(key, operation)
+            sized = [x for x in (operation.value, operation.stored) if x is not UNSET]
+            steps[full] = await convert(sized, partial(_step, key, operation))
         except (HttpError, DynamoError, ValueError) as error:
             message = f"operations[{index}]: {error}; nothing was done"
             raise HttpError(400, message, error="InvalidBody") from None
@@ -113,9 +116,8 @@ class _BatchRun:
         self._check_size()
         self._bytes += sum(map(len, entry.siblings))
         status = 409 if entry.conflict else 200 if entry.exists else 404
-        return Outcome(
-            status=status, entry=values.entry_json(entry), degraded=entry.degraded or UNSET
-        )
+        described = await convert(entry.siblings, partial(values.entry_json, entry))
+        return Outcome(status=status, entry=described, degraded=entry.degraded or UNSET)
 
     def _check_size(self) -> None:
         if self._bytes >= limits.RESPONSE_BYTES_MAX:

@@ -28,10 +28,15 @@ def check(text: bytes) -> None:
     if not text.isascii():
         text.decode()
     bare = without_strings(text)
-    if max(accumulate(array("b", bare.translate(_STEPS, _NOT_BRACKETS))), default=0) > DEPTH_MAX:
-        raise ValueError(TOO_DEEP)
-    for number in _LARGE_NUMBER.finditer(bare):
-        msgspec.json.decode(number[0])
+    depth = start = 0
+    while start < len(bare):  # in pieces that end at a comma, so that other threads can run
+        end = bare.find(b",", start + CHUNK_BYTES) + 1 or len(bare)
+        steps = array("b", bare[start:end].translate(_STEPS, _NOT_BRACKETS))
+        if max(accumulate(steps, initial=depth)) > DEPTH_MAX:
+            raise ValueError(TOO_DEEP)
+        for number in _LARGE_NUMBER.finditer(bare, start, end):
+            msgspec.json.decode(number[0])
+        depth, start = depth + sum(steps), end
 
 
 def compact(text: bytes) -> bytes:

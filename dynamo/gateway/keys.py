@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -22,6 +23,7 @@ from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import conditions, fields, values
 from dynamo.gateway.call import Call
 from dynamo.gateway.conditions import ANY, Conditions
+from dynamo.gateway.offload import convert
 from dynamo.gateway.waiting import Changed, conditional_get
 from dynamo.web.responses import HttpError, json_response
 
@@ -60,8 +62,8 @@ async def read(call: Call, respond: Callable[[Entry[bytes]], Response]) -> Respo
             pass
         return entry
 
-    def with_metadata(entry: Entry[bytes]) -> Response:
-        response = respond(entry)
+    async def with_metadata(entry: Entry[bytes]) -> Response:
+        response = await convert(entry.siblings, partial(respond, entry))
         response.raw_headers.append((b"dynamo-context", entry.context.to_token().encode()))
         if entry.expires_at is not None:
             response.raw_headers.append((b"dynamo-expires-at", b"%.3f" % entry.expires_at))
@@ -159,7 +161,8 @@ async def put(call: Call) -> Response:
     if b"content-range" in call.headers:
         message = "partial writes are not supported: send the whole value without Content-Range"
         raise fields.invalid(message)
-    return await _write(call, values.from_body(call.media_type(), await call.body()))
+    media, body = call.media_type(), await call.body()
+    return await _write(call, await convert([body], partial(values.from_body, media, body)))
 
 
 async def delete(call: Call) -> Response:

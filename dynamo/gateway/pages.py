@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 
@@ -20,6 +21,7 @@ from dynamo.core.base.messages import Span
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import limits, schemas, values
 from dynamo.gateway.call import Call
+from dynamo.gateway.offload import convert
 from dynamo.gateway.parameters import invalid
 from dynamo.gateway.waiting import Changed, conditional_get
 from dynamo.web.responses import HttpError, json_response
@@ -44,7 +46,8 @@ class EntryPage:
     async def fill(self, entries: AsyncIterator[Entry[bytes]]) -> None:
         size = 0
         async for entry in entries:
-            self.entries.append(values.entry_json(entry, self._with_values))
+            describe = partial(values.entry_json, entry, self._with_values)
+            self.entries.append(await convert(entry.siblings, describe))
             self.etags[entry.key] = entry.etag
             size += sum(map(len, entry.siblings)) if self._with_values else 0
             if len(self.entries) == self.limit or size >= limits.RESPONSE_BYTES_MAX:
@@ -85,7 +88,7 @@ async def range_(call: Call) -> Response:
     return await conditional_get(call, selection.read, selection.watch, _range_response)
 
 
-def _range_response(page: EntryPage) -> Response:
+async def _range_response(page: EntryPage) -> Response:
     return page.response(None if page.last is None else to_text(CURSOR_VERSION, encoded(page.last)))
 
 

@@ -33,7 +33,7 @@ async def conditional_get(
     call: Call,
     read: Callable[[], Awaitable[S]],
     watch: Callable[[S, Changed], Coroutine[Any, Any, S]],
-    respond: Callable[[S], Response],
+    respond: Callable[[S], Awaitable[Response]],
 ) -> Response:
     """Respond with the current state, or with 304 if it is the one that the caller has.
 
@@ -50,15 +50,17 @@ async def conditional_get(
         return required.none_match is None or required.is_none_match(state.etag, state.exists)
 
     if required.match is not None and not required.is_match(state.etag, state.exists):
-        if (response := respond(state)).status_code == 200:
+        if (response := await respond(state)).status_code == 200:
             raise conditions.failed(required=required)
     elif changed(state):
-        response = respond(state)
+        response = await respond(state)
     elif "wait" in call.query:
         state = await _wait(call, lambda: watch(state, changed), read) or state
-        response = respond(state) if changed(state) else Response(None, 304)
-    elif (state.exists and not state.conflict) or (response := respond(state)).status_code == 200:
-        response = Response(None, 304)
+        response = await respond(state) if changed(state) else Response(None, 304)
+    else:
+        is_plain = state.exists and not state.conflict
+        if is_plain or (response := await respond(state)).status_code == 200:
+            response = Response(None, 304)
     response.raw_headers.append((b"etag", b'"%b"' % state.etag.encode()))
     return response
 

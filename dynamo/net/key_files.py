@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 from dynamo.fsync import write_synced
 from dynamo.textfile import decode_text
 
@@ -47,11 +48,9 @@ def read_secret(
         data = path.read_bytes()
         exposed = private and not _is_private(path, status)
     except OSError as error:
-        if _looks_like_a_secret(str(path)):
-            raise SecretFileError(
-                f"cannot read a secret file: {error.strerror}. The path is not shown, because it "
-                "looks like the secret itself: save that in a file, and give the file's path"
-            ) from None
+        if looks_like_a_secret(str(path)):
+            text = f"cannot read a secret file: {error.strerror}. {NOT_SHOWN}"
+            raise SecretFileError(text) from None
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
     if exposed:
         raise SecretFileError(
@@ -73,14 +72,6 @@ def read_secret(
     except (ValueError, KeyError, TypeError):
         return None
     return chosen if all(type(value) is str for value in chosen.values()) else None
-
-
-def _looks_like_a_secret(path: str) -> bool:
-    """Whether a path ends with a secret file's contents, a ring's secret or a Z85 key."""
-    if re.search(r'"secret"|[0-9a-f]{64}$', path):
-        return True
-    key = re.search(r"(?:^|[/\\])([\w.:+=^!/*?&<>()\[\]{}@%$#-]{40})$", path)
-    return key is not None and not path.endswith(".key") and sum(map(str.isupper, key[1])) > 2
 
 
 def _is_private(path: Path, status: os.stat_result) -> bool:

@@ -43,6 +43,7 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base.config import DEFAULT_SITE, Config
+from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
@@ -256,11 +257,7 @@ def load(
     data_dir, may_make = base / (node.data_dir or node.name), make and bool(ring) and key is None
     identity, label = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
     if make and not identity.secret:
-        raise ConfigError(
-            f"there is no secret file {base / cluster.secret_file}: copy it from a node of the "
-            "ring, or set cluster.secret_file to its path. All nodes of a ring must share the "
-            "same secret" + (". For a new ring, run: dynamo keys init DIR" if founders else "")
-        )
+        raise _missing_secret(base / cluster.secret_file, bool(founders))
     return Settings(
         name=node.name,
         data_dir=data_dir,
@@ -687,6 +684,16 @@ def _identity(
     except SecretFileError as error:
         raise ConfigError(str(error)) from None
     return identity_of(cluster.name, secret), f"{cluster.name}/{secret.id}"
+
+
+def _missing_secret(path: Path, is_founder: bool) -> ConfigError:
+    if looks_like_a_secret(str(path)):
+        return ConfigError(f"there is no secret file. {NOT_SHOWN}")
+    return ConfigError(
+        f"there is no secret file {path}: copy it from a node of the ring, or set "
+        "cluster.secret_file to its path. All nodes of a ring must share the same secret"
+        + (". For a new ring, run: dynamo keys init DIR" if is_founder else "")
+    )
 
 
 def identity_of(name: str, secret: RingSecret) -> ClusterIdentity:

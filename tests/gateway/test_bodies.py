@@ -187,3 +187,40 @@ class TestUnderAMemoryCap:
         raw.run(raw.put(kv._calls.full_key("k"), payload, b""))
         assert capped.get("/keys/k").body == payload
         assert "preview" in capped.get("/keys/k?format=entry").json()["siblings"][0]
+
+
+def test_nesting_and_numbers_are_checked_across_pieces():
+    padding = b"1," * json_text.CHUNK_BYTES
+    assert succeeds(json_text.check, (b"[" * 32 + padding) * 2 + b"1" + b"]" * 64)
+    assert not succeeds(json_text.check, (b"[" * 33 + padding) * 2 + b"1" + b"]" * 66)
+    assert not succeeds(json_text.check, b"[" + padding + b"1e999]")
+
+
+@pytest.mark.parametrize("request_", ["put", "get", "entry", "scan", "batch get", "batch put"])
+def test_other_requests_are_served_while_a_large_value_is_converted(
+    direct_url, kv, monkeypatch, request_
+):
+    api, large = Api(direct_url, kv.name), list(range(20_000))
+    kv["large"], kv["small"] = large, 1
+    send = {
+        "put": lambda: api.put("/keys/new", large),
+        "get": lambda: api.get("/keys/large"),
+        "entry": lambda: api.get("/keys/large?format=entry"),
+        "scan": lambda: api.get("/keys?prefix=large"),
+        "batch get": lambda: api.batch({"op": "get", "key": "large"}),
+        "batch put": lambda: api.batch({"op": "put", "key": "new", "value": large}),
+    }[request_]
+    statuses = []
+
+    def interrupted(convert):
+        def read_meanwhile(data):
+            if len(data) > 20_000:
+                statuses.append(api.get("/keys/small").status)
+            return convert(data)
+
+        return read_meanwhile
+
+    monkeypatch.setattr(json_text, "check", interrupted(json_text.check))
+    monkeypatch.setattr(messagepack, "to_json", interrupted(messagepack.to_json))
+    send()
+    assert statuses == [200]

@@ -24,6 +24,12 @@ from tests.support.secure_ring import ring as ring
 NAMES = ("n1", "n2", "n3")
 
 
+def answering() -> dict[str, object]:
+    """Return the nodes that accept the access key in the environment."""
+    connection = AdminConnection(None, 1)
+    return connection.transport.ring(connection.seeds(), 1, enough=0)
+
+
 def fill(ring: SecureRing) -> dict[str, bytes]:
     ring.start(*NAMES)
     ring.await_health()
@@ -120,7 +126,7 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
         run_json(capsys, "keys", "new", name, *(f"--allow={role}" for role in roles))
         with monkeypatch.context() as patch:
             patch.setenv("DYNAMO_KEY", f"{name}.key")
-            ring.await_health()
+            assert wait_until(lambda: len(answering()) == 3, 30, 0.1)
             _, err = run_text(capsys, "backup", "saved", "--fetch", code=exits.FAILED)
         assert f"needs the role '{lacks}'" in " ".join(err.split())
     connection = AdminConnection(None, 10)

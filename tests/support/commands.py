@@ -26,8 +26,9 @@ def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 
 def run_text(capsys: Out, *argv: str, code: int = exits.OK) -> tuple[str, str]:
     capsys.readouterr()
-    assert main(list(argv)) == code
+    status = main(list(argv))
     out, err = capsys.readouterr()
+    assert status == code, out + err
     assert "Traceback" not in err
     assert "\x1b" not in out + err
     return out, err

@@ -77,6 +77,7 @@ def test_an_operators_week(machines: Machines, tmp_path: Path) -> None:
     run("config", "init", "new", "--hosts", hosts, key="")
     for number in (1, 2, 3, 4):
         run("restore", f"monday/n{number}", "-c", f"new/n{number}.toml")
+    for number in (1, 2, 3, 4):
         host = tmp_path / "hosts" / f"new{number}"
         shutil.move(tmp_path / "new" / f"n{number}", host / f"n{number}")
         machines.start(number, files="new", machine=number + 4)

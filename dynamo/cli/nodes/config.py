@@ -13,6 +13,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import NO_RING, Shell, command, error_json, group
 from dynamo.cli.nodes.node import CONFIG
 from dynamo.client.formatting import join_words, plural
+from dynamo.core.base.credentials import looks_like_a_secret
 
 if TYPE_CHECKING:
     from dynamo.server.config import Settings
@@ -107,6 +108,8 @@ def _settings(path: Path, settings: Settings) -> Iterator[Setting]:
                 value, source = _typed(os.environ[variable], value), f"environment {variable}"
             if (section, field) == ("node", "data_dir"):
                 value = str(settings.data_dir)
+            elif field == "secret_file" and not settings.cluster.secret:
+                value = "(not shown)" if looks_like_a_secret(value) else value
             yield Setting(f"{section}.{field}", value, source)
 
 

@@ -31,7 +31,7 @@ corruption.
 
 A store that has taken part in a sweep, or may have lost recent writes, checks with its peers at
 startup before handling any rows (see `Node`). If too few respond within `rollback.WAIT_MS`, it
-favours availability and serves what it has.
+favours availability and serves the partitions of which no other replica has responded.
 """
 
 from __future__ import annotations
@@ -43,6 +43,7 @@ from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DeletionLog, collected
@@ -69,6 +70,7 @@ class SweepMarks:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
+        self._gossip = context.component(Gossip)
         self._swept = self._load(KEY)
         self._completed = self._load(COMPLETED)
         if context.store.get(META, HAS_COMPLETED) is None:
@@ -224,7 +226,9 @@ class SweepMarks:
         others = [
             name for name in writers if name != cluster.name and not cluster.has_departed(name)
         ]
-        return bool(others) and not self._replica.trust.lacks_quorum
+        if self._replica.trust.lacks_quorum:
+            return any(name in self._gossip.replied for name in others)
+        return bool(others)
 
     def on_collection(self, partition: int, mark: int) -> None:
         """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
