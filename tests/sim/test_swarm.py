@@ -85,6 +85,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             38630,
             38664,
             39020,
+            39329,
         ],
     ),
 )

@@ -233,8 +233,9 @@ class Inspection:
         """Count this node's replicated partitions, and those that may lack writes here.
 
         A partition is behind if it is known to differ from a live replica, or has not been compared
-        with one since startup or since the disk was full. Differences caused only by writes in
-        flight are ignored, because they never cease under load.
+        with one since startup or since the disk was full. A replica that has refilled must also be
+        compared after a hint arrives, because its lost disk may have had the only other copy.
+        Differences caused only by writes in flight are ignored, as they never cease under load.
         """
         exchange, open_ = self._exchange, dict[int, None]()
         shared = dict[int, None]()
@@ -242,11 +243,10 @@ class Inspection:
             shared.update(dict.fromkeys(peer.partition_ids))
             if not self._detector.usable(name):
                 continue
-            late = [
-                partition
-                for partition, equal_ms in peer.partition_ids.items()
-                if equal_ms <= self._began_ms
-            ]
+            since_ms, hinted_ms = self._began_ms, self._replica.hinted_ms
+            if hinted_ms - peer.refilled_ms < self._config.hint_window_ms:
+                since_ms = max(since_ms, hinted_ms)
+            late = [x for x, equal_ms in peer.partition_ids.items() if equal_ms <= since_ms]
             refused_ms = self._replica.refused_ms
             open_.update({x: None for x, ms in peer.partition_ids.items() if ms <= refused_ms})
             late += [partition for partition, immediate in peer.differing.items() if immediate]

@@ -84,6 +84,10 @@ class ExchangeReplies:
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
         except (TypeError, ValueError, LookupError):
             raise Malformed("ROOTS is a list of [arc, root]") from None
+        if ballots and (peer := self._peer_progress.peers.get(sender)):
+            lacked = [row[0] for row in theirs if len(row) > 2 and row[0] in peer.partition_ids]
+            if any(map(trees.root, lacked)):
+                peer.refilled_ms = sent_at_ms
         superseded_ids = [
             [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
         ]

@@ -29,6 +29,7 @@ class PeerSync:
         "keys",
         "partition_ids",
         "recheck_ms",
+        "refilled_ms",
         "skipped_rounds",
         "unsynced",
     )
@@ -40,6 +41,7 @@ class PeerSync:
         self.differing: dict[int, bool] = {}  # partition to walk -> skip confirmation
         self.deferred: dict[int, None] = {}  # left for the peer to walk; rechecked at `recheck_ms`
         self.recheck_ms = NEVER_MS
+        self.refilled_ms = -NEVER_MS  # when the peer last synced existing rows after losing data
         self.skipped_rounds: dict[int, int] = {}  # partition -> consecutive rounds
         self.unsynced: dict[int, None] = {}  # partitions that the peer reports as unsynced
         self.keys: dict[int, int] = {}  # partition -> rows that differed in the last walk

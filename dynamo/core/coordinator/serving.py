@@ -102,6 +102,8 @@ class Serving:
         else:
             replica = self._replica
             result, seen = replica.accept(partition, storage_key, obj, superseded, message.actor)
+            if not counts and req:
+                replica.hinted_ms = self._turn.now_ms
         if message.durable and status == STORED:
             self._turn.sync = True
         if req:

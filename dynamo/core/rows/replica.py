@@ -54,6 +54,7 @@ class Replica:
         self.identity = ReplicaIdentity(context, self.ids)
         self.trust = self.identity.trust
         self.refused_ms = -1  # when an object was last refused for lack of space
+        self.hinted_ms = -1  # when a hint was last delivered to this node
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `lost_rows`
