@@ -28,7 +28,10 @@ if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey
 
 # Commands that do not use --url.
-OFFLINE = ("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim")
+OFFLINE = (
+    *("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim"),
+    "verify",
+)
 # Commands that inherit --group, and those that inherit --bucket.
 IN_GROUP = frozenset({
     "add", "delete", "explain", "get", "put", "resolve", "rollback", "scan", "siblings", "touch",

@@ -14,6 +14,7 @@ the node drains first.
 from __future__ import annotations
 
 import logging
+import os
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
@@ -32,6 +33,7 @@ from dynamo.server.loop import Server
 log = logging.getLogger("dynamo.server")
 
 DRAIN_MS_MAX = 3_000
+CHECK_MS = 1_000  # how often the secret file is looked for
 
 
 def with_current_secret(settings: Settings) -> Settings:
@@ -49,7 +51,8 @@ class SecretRotation:
     def __init__(self, settings: Settings, node: Node, server: Server) -> None:
         self._settings, self._node, self._server = settings, node, server
         self._applied = self._wanted = settings.cluster
-        self._drain_began_ms = -1
+        self._file = settings.secret_file
+        self._drain_began_ms, self._check_ms = -1, 0
 
     def report(self) -> reports.SecretState:
         """Return the node's phase, and the access keys that may receive a secret."""
@@ -72,19 +75,23 @@ class SecretRotation:
         if self._applied.secret not in wanted.secrets or wanted.tag != self._applied.tag:
             raise Refusal(f"{settings.name} uses a secret that is not in this file")
         try:
-            secret.update(settings.secret_file)
+            secret.update(self._file)
         except SecretFileError as error:
             raise Refusal(
                 f"{settings.name}: {error}. If it is mounted read-only, replace it with your "
                 "secret file, and run this command again",
                 code="wrong_state",
             ) from None
-        self._wanted = wanted
+        self._wanted, self._check_ms = wanted, 0
         return {}
 
     def poll(self, now_ms: int) -> None:
         """Apply the stored phase, after draining if the ports must be bound again."""
         wanted, node = self._wanted, self._node
+        if now_ms >= self._check_ms:
+            self._check_ms = now_ms + CHECK_MS
+            state = "rotating" if wanted.other_secret else ""
+            node.configured["secret"] = state if os.path.exists(self._file) else "missing"
         if wanted == self._applied:
             return
         can_drain = not node.cluster.closed and UP in node.detector.states().values()

@@ -13,6 +13,7 @@ import dynamo
 from dynamo.admin.changes import send_change
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
+from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
 from dynamo.net.key_files import SecretFileError, read_client_key
 from dynamo.server.keyring import RingSecret, new_pair, read_ring_file
@@ -33,6 +34,11 @@ def on_processes(test):
 def phases(capsys: Out, verb: str, *more: str) -> list[str]:
     yes = ["--yes"] if verb == "use" else []
     return list(run_json(capsys, "secret", verb, SECRET, *more, *yes)["nodes"].values())
+
+
+def diagnosis(capsys: Out) -> str:
+    main(["doctor"])
+    return " ".join(capsys.readouterr().out.split())
 
 
 def refusal(capsys: Out, verb: str, *more: str, file: str = SECRET) -> str:
@@ -77,6 +83,7 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
         assert "confirmation is required" in refusal(capsys, "use")
         assert phases(capsys, "use") == ["in use"] * 3
         assert "unfinished" in refusal(capsys, "install")
+        assert "the old secret is still valid" in diagnosis(capsys)
         kv.put("a", 2, context=contexts[0])
         assert phases(capsys, "retire", "shop.key") == ["current"] * 3
         assert kv.with_session(dynamo.Session.from_token(token)).get("a") == 2
@@ -112,8 +119,7 @@ def test_a_node_that_was_down_throughout_is_told_how_to_return(
             assert phases(capsys, verb, "--force")[0] == "not responding"
         ring.start("n1")
         assert wait_until(lambda: "copy the secret file" in Path("n1/log").read_text(), 30, 0.1)
-        out, _ = run_text(capsys, "doctor", code=exits.UNHEALTHY)
-        assert "copy the secret file" in " ".join(out.split())
+        assert "copy the secret file" in diagnosis(capsys)
         ring.kill("n1")
         shutil.copy2(SECRET, "n1")
         ring.start("n1")
@@ -154,6 +160,22 @@ def test_an_interrupted_phase_survives_restarts_and_resumes(
     interrupt("retire")
     assert phases(capsys, "status") == ["current", "in use", "in use"]
     assert phases(capsys, "retire") == ["current"] * 3
+
+
+@on_processes
+def test_a_missing_or_unwritable_secret_file_is_reported(ring: SecureRing, capsys: Out) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    Path("n2/cluster.secret").unlink()
+    assert wait_until(lambda: "the secret file of n2 is missing" in diagnosis(capsys), 30, 0.1)
+    Path("n2/cluster.secret.part").mkdir()  # unlike a mode, this also stops root from writing
+    assert "replace it with your secret file" in refusal(capsys, "install")
+    for verb, more in (("install", ()), ("use", ("--yes",)), ("retire", ())):
+        main(["secret", verb, SECRET, *more])
+        shutil.copy2(SECRET, "n2")
+        phases(capsys, verb)
+    assert phases(capsys, "status") == ["current"] * 3
+    assert "secret" not in diagnosis(capsys)
 
 
 @on_processes

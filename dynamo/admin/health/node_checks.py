@@ -516,6 +516,19 @@ def authentication(inputs: CheckInput) -> Iterator[Finding]:
             "the configuration; see `dynamo docs security`",
             nodes=tuple(wide_open),
         )
+    secrets = {name: reply.get("secret") for name, reply in inputs.survey.replies.items()}
+    if lost := [name for name, state in secrets.items() if state == "missing"]:
+        yield Finding(
+            f"the secret file of {join_words(lost)} is missing, so backups and restarts fail",
+            "copy it from another node, or from a backup made since it was last rotated",
+            nodes=tuple(lost),
+        )
+    if rotating := [name for name, state in secrets.items() if state == "rotating"]:
+        yield Finding(
+            "a rotation of the ring's secret is unfinished, so the old secret is still valid",
+            f"continue from the phase that {suggest.command('secret status', 'SECRET')} shows",
+            nodes=tuple(rotating),
+        )
 
 
 def versions(inputs: CheckInput) -> Iterator[Finding]:

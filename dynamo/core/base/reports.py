@@ -131,6 +131,7 @@ class Identity(TypedDict):
     refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects
     locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
     release_needed: NotRequired[str]  # the oldest release that is not locked out
+    secret: NotRequired[str]  # "missing" without its file, "rotating" with two secrets, or ""
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     site_seeds_needed: NotRequired[list[str]]  # of other sites, if its site could create a ring
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
