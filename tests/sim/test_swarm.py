@@ -86,6 +86,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             38664,
             39020,
             39329,
+            39397,
         ],
     ),
 )

@@ -10,7 +10,8 @@ transfers in `moves`.
 Invariants
   G1  Merging is commutative, associative and idempotent; an item never moves back in its order.
   G2  Leaving and removal are permanent, whatever items or counters arrive later. Only an operator
-      can give the name to a new node, as its next generation (see `lineage`).
+      can give the name to a new node, as its next generation (see `lineage`). A node that has
+      departed itself defers to the ring about the removal of an owner.
   G3  An item that is malformed, or whose counter jumps by more than JUMP_MAX, is neither accepted
       nor forwarded. (One flipped bit in a gossiped counter can stop a whole ring.)
   G4  Only the node itself writes its record. It refutes a different record with an equal or higher
@@ -482,6 +483,9 @@ class ClusterState:
         held = self._held(key)
         if key == "n/" + self.name:
             return self._refute(new)
+        if key[0] == "w" and new.status == IN and self._is_removal_unconfirmed(key[2:]):
+            self._set(key, new)
+            return True
         if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
             return True
         if held is not None and key[0] == "l":
@@ -539,6 +543,15 @@ class ClusterState:
         """Store a locally created item, which must be newer than the current one."""
         taken = self.merge(key, item)
         assert taken, f"{key} must be newer than the stored item"
+
+    def _is_removal_unconfirmed(self, name: str) -> bool:
+        """Return whether the ring may never have learned that an owner was removed.
+
+        A site can remove a node while it is cut off, and then be removed itself. The ring ignores
+        its state, so it must accept that node again to hand over its rows.
+        """
+        is_removed_owner = self.status(name) == REMOVED and self._owned[name] > 0
+        return is_removed_owner and name != self.name and self.has_departed(self.name)
 
     def _refute(self, claimed: NodeRecord) -> bool:
         mine = self.records[self.name]

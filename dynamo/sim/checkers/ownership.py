@@ -61,7 +61,9 @@ class OwnershipChecker(Checker):
     def _compare(self, host: Host, key: str, before: bytes | None, after: bytes) -> None:
         kind = KINDS[key[0]]
         new = kind.parse(tuple(_decode(after)))
-        if before is not None:
+        # A departed node defers to the ring about other nodes (G2). The ring ignores its state.
+        defers = key[0] == "w" and new.status == IN and key[2:] != host.name and _has_departed(host)
+        if before is not None and not defers:
             old = kind.parse(tuple(_decode(before)))
             if kind.order(new) < kind.order(old):
                 number = "I10" if key[0] == "r" else "I11"
@@ -155,3 +157,7 @@ class OwnershipChecker(Checker):
                         b"",
                         f"partition {partition} is owned by {name}, which is out of the ring",
                     )
+
+
+def _has_departed(host: Host) -> bool:
+    return host.node is not None and host.node.cluster.has_departed(host.name)
