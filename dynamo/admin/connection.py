@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.client.errors import ClientClosed, ConnectionFailed, WrongRing
+from dynamo.client.errors import ClientClosed, ConfigurationError, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
@@ -83,6 +83,7 @@ class AdminConnection:
         self.url = url
         self.timeout = timeout
         self.key = key  # the access key file, if it overrides the URL and DYNAMO_KEY
+        self._key_file = ""
         self._closed = False
         self._open = ExitStack()
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
@@ -124,13 +125,17 @@ class AdminConnection:
     @property
     def transport(self) -> AdminTransport:
         """The client for administrative requests to individual nodes."""
+        from dynamo.admin.transport import AdminTransport, Pin
+        from dynamo.client.drivers.sockets import key_path, read_key
+
         self._check_open()
         if self._transport is None:
-            from dynamo.admin.transport import AdminTransport, Pin
-            from dynamo.client.drivers.sockets import read_key
-
+            self._key_file = key_path(self.options().key)
             self._transport = AdminTransport(read_key(self.options().key))
             self._transport.pin = self._pin = Pin(_wrong_ring)
+        elif self._key_file:  # a rotation of the ring's secret changes it
+            with suppress(ConfigurationError):
+                self._transport.key = read_key(self._key_file)
         return self._transport
 
     @property

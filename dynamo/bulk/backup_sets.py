@@ -53,6 +53,10 @@ def _absent_members(notes: list[reports.BackupNote]) -> list[str]:
     return [name for name in members if all(note["node"] != name for note in notes)]
 
 
+def _taken_ms(notes: list[reports.BackupNote]) -> int:
+    return min(note["wall_ms"] for note in notes)
+
+
 def _fetched_notes(directory: Path) -> list[reports.BackupNote]:
     """Return the notes in a directory, or [] if it has anything but fetched backups."""
     try:
@@ -75,8 +79,8 @@ def delete_old_backups(newest: Path, keep: int) -> list[Path]:
     ring = {own[0]["cluster"]}
     of_ring = [path for path, notes in others.items() if {x["cluster"] for x in notes} == ring]
     deleted, kept = [], 1
-    for path in sorted(of_ring, key=lambda path: -max(x["wall_ms"] for x in others[path])):
-        if kept >= keep:
+    for path in sorted(of_ring, key=lambda path: -_taken_ms(others[path])):
+        if kept >= keep and _taken_ms(others[path]) < _taken_ms(own):
             shutil.rmtree(path)
             deleted.append(path)
         elif not _absent_members(others[path]):

@@ -42,6 +42,7 @@ from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
 from dynamo.storage.engines import choose_engine
+from dynamo.textfile import read_text
 
 log = logging.getLogger("dynamo.server")
 
@@ -256,8 +257,7 @@ def _read_settings(file: Path) -> tuple[bytes, bytes]:
 def read_manifest(backup: Path) -> reports.BackupNote:
     """Read `backup.json`. Raises BackupError if the directory is not a complete backup."""
     try:
-        manifest: reports.BackupNote = json.loads((backup / MANIFEST).read_text())
-        return manifest
+        return msgspec.json.decode(read_text(backup / MANIFEST), type=reports.BackupNote)
     except FileNotFoundError:
         pass
     except (OSError, ValueError) as error:

@@ -94,8 +94,7 @@ class SecretRotation:
             node.configured["secret"] = state if os.path.exists(self._file) else "missing"
         if wanted == self._applied:
             return
-        can_drain = not node.cluster.closed and UP in node.detector.states().values()
-        if wanted.secret != self._applied.secret and can_drain:
+        if wanted.secret != self._applied.secret and self._can_drain():
             self._drain_began_ms = now_ms
             node.cluster.drain(True)
         if self._drain_began_ms >= 0:
@@ -108,3 +107,9 @@ class SecretRotation:
         node.visibility.use_secrets(wanted.secret, wanted.other_secret)
         self._applied = wanted
         log.info("the secret file has changed", extra={"data": {"secrets": len(wanted.secrets)}})
+
+    def _can_drain(self) -> bool:
+        """Return whether this node is serving, and its clients could use another one."""
+        cluster, states = self._node.cluster, self._node.detector.states()
+        near = cluster.sites.part(cluster.table.names, cluster.sites.of(cluster.name))
+        return not cluster.closed and UP in map(states.get, near)

@@ -123,5 +123,7 @@ def test_backup_without_its_note_file_is_incomplete(tmp_path: Path) -> None:
     (tmp_path / "n1" / "data").mkdir(parents=True)
     with pytest.raises(backups.BackupError, match="not a complete backup"):
         backups.read_manifest(tmp_path / "n1")
-    (tmp_path / "n1" / backups.MANIFEST).write_text(json.dumps({"node": "n1"}))
-    assert backups.read_manifest(tmp_path / "n1") == {"node": "n1"}
+    note = dict.fromkeys(("keys", "ring_version", "wall_ms", "bytes", "took_ms"), 1)
+    note |= {"node": "n1", "cluster": "shop"}
+    (tmp_path / "n1" / backups.MANIFEST).write_text(json.dumps(note))
+    assert backups.read_manifest(tmp_path / "n1") == note

@@ -16,7 +16,7 @@ from dynamo.bulk import backup_fetch
 from dynamo.bulk.backup_fetch import NodeFetch
 from dynamo.bulk.backup_sets import delete_old_backups
 from dynamo.cli.common import exits
-from dynamo.server.backup import BackupError
+from dynamo.server.backup import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
@@ -149,6 +149,7 @@ def saved(path: Path, at_ms: int, nodes: str = "ab", **changed: object) -> Path:
     for node in nodes:
         (path / node).mkdir(parents=True)
         note = {"node": node, "cluster": "x", "wall_ms": at_ms, "files": {}, "members": ["a", "b"]}
+        note |= {"keys": 0, "ring_version": 1, "bytes": 0, "took_ms": 0}
         kept = {key: value for key, value in (note | changed).items() if value is not None}
         (path / node / "backup.json").write_text(json.dumps(kept))
     return path
@@ -165,3 +166,11 @@ def test_retention_deletes_only_older_fetched_backups_of_the_same_ring(tmp_path:
     assert delete_old_backups(incomplete, 1) == []
     assert delete_old_backups(saved(tmp_path / "newest", 5), 2) == old
     assert len([*tmp_path.iterdir()]) == 8
+    assert delete_old_backups(tmp_path / "complete", 1) == []  # as after resuming an earlier one
+
+
+@pytest.mark.parametrize("text", ["", "[]", "{}", '{"node": 1}'])
+def test_an_invalid_note_is_an_error(tmp_path: Path, text: str) -> None:
+    (tmp_path / "backup.json").write_text(text)
+    with pytest.raises(BackupError, match="cannot read"):
+        read_manifest(tmp_path)

@@ -11,6 +11,7 @@ import pytest
 
 import dynamo
 from dynamo.admin.changes import send_change
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
@@ -74,7 +75,8 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
     shutil.copy2("shop.key", "outdated.key")
     old = read_ring_file(Path(SECRET))
     with strict_load(env=os.environ | {"DYNAMO_KEY": "shop.key"}), dynamo.connect(timeout=5) as kv:
-        session = dynamo.Session()
+        session, admin = dynamo.Session(), AdminConnection(None, 5)
+        admin.ring()
         contexts = [kv.with_session(session).put(key, 1).context for key in "ab"]
         token = session.to_token()
         assert "no new secret" in refusal(capsys, "use", "--yes")
@@ -87,6 +89,7 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
         kv.put("a", 2, context=contexts[0])
         assert phases(capsys, "retire", "shop.key") == ["current"] * 3
         assert kv.with_session(dynamo.Session.from_token(token)).get("a") == 2
+        assert len(admin.ring().nodes) == 3
         with pytest.raises(dynamo.BadContext):
             kv.put("b", 2, context=contexts[1])
     new = read_ring_file(Path(SECRET))

@@ -106,7 +106,6 @@ class _Rotation:
         secret.update(self._file)
         self.secret = secret
         keyring.update_client_keys(self._clients, secret)
-        self._shell.connection.transport.key = require_key(self._shell.connection)
         for name in sorted(self._states, key=lambda name: self.phase(name) != OLD):
             if self.phase(name) in PHASES[: PHASES.index(phase)]:
                 self._send(name, phase)
