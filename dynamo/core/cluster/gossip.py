@@ -55,7 +55,7 @@ from dynamo.core.base.spaces import META
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
-from dynamo.core.cluster.items import KINDS, LEFT, NODES_MAX
+from dynamo.core.cluster.items import KINDS, LEFT, NODES_MAX, REMOVED
 from dynamo.core.cluster.releases import GROUPS, LEVEL, Releases
 
 NEWS, PART, LAST = range(3)
@@ -509,6 +509,11 @@ class Gossip:
     def _send_items(
         self, receiver: str, step: int, items: list[list[Any]], buckets: list[list[int]]
     ) -> None:
+        if self._cluster.status(self._cluster.name) == REMOVED and self._cluster.confirmed:
+            # It may have decisions that the ring never took. Members ignore them, but an empty node
+            # would accept them and pass them on.
+            shared = ("w/" + self._cluster.name, "w/" + receiver)
+            items = [x for x in items if x[0] in shared or x[0].startswith("n/")]
         peer = self._peer_records.get(receiver)
         heard = peer.run_id if peer is not None else 0
         grouped = int(self._cluster.turn.grouped)
