@@ -36,7 +36,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.rows.replica import SMALL_BYTES
+from dynamo.core.rows import replica
 from dynamo.sim.checkers.availability import settle_ms
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
@@ -46,7 +46,6 @@ FAULTS_MAX = 3
 PARTITIONS_MAX = 8  # called at each stable point
 CALL_MS, CALL_TRIES = 500, 3
 POLL_MS = 100
-VALUE = bytes(SMALL_BYTES)  # too large for a full disk
 GET, PUT, STRICT_PUT = "get", "put", "put without fallback nodes"
 
 
@@ -237,7 +236,8 @@ class Drill:
         if call.kind == GET:
             return Op(m.Get, key, deadline_ms, GetParams(flags=m.SLOPPY))
         flags = m.SLOPPY if call.kind == PUT else 0
-        return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=VALUE))
+        value = bytes(replica.SMALL_BYTES)  # too large for a full disk; a seed can lower that limit
+        return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=value))
 
     def _submit(self, ops: list[tuple[str, Op]]) -> None:
         """Run operations, each in a client of its site, until all have ended."""
