@@ -99,7 +99,7 @@ class Machines:
 
     def owners(self) -> set[str]:
         nodes = json.loads(self.run("status", "--json"))["nodes"]
-        return {node["name"] for node in nodes if node["primary"]}
+        return {node["name"] for node in nodes if node["replica"]}
 
 
 def environment() -> dict[str, str]:
