@@ -46,13 +46,21 @@ class Caller:
         if self.site or not first:
             return self.site
         is_lost = not world.network.in_site(first, world.running)
+        # A node may join the site while it is destroyed, which does not bring its clients back.
+        is_lost = is_lost or all(world.hosts[x.name].forsaken for x in world.census.founders)
         return self.name if is_lost else first
+
+    @property
+    def is_displaced(self) -> bool:
+        """Whether the site that this client uses may have been cut off for removal."""
+        isolated = self.world.oracle.isolated_sites
+        return self.home in isolated or (self.home == self.name and bool(isolated))
 
     def scope(self, sites: int = 0) -> Scope:
         """Return the scope of a call with this `sites` argument."""
         home = self.home
-        if not self.site and home in self.world.oracle.isolated_sites:
-            home = self.name  # it changes sites when it learns of the removal
+        if not self.site and self.is_displaced:
+            home = f"{self.name}, displaced"  # it changes sites when it learns of the removal
         return Scope(home, EVERY_SITE if sites == m.ALL else sites or 1)
 
     def submit(self, op: Op, ended: Ended) -> None:

@@ -268,8 +268,7 @@ class SimClient(Caller):
         # A pause that is already over still takes one turn.
         oracle.begin(number, op, max(op.deadline_ms, now_ms + (op.kind is PAUSE)))
         if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
-            is_isolated = self.home in oracle.isolated_sites
-            write.scope = UNSENT if is_isolated else self.scope(op.params.sites)
+            write.scope = UNSENT if self.is_displaced else self.scope(op.params.sites)
             write.frail |= self.level(op.params.w, self.world.config.w) < self._default_w
 
         def end(op: Op) -> None:
