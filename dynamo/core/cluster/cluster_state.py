@@ -483,9 +483,6 @@ class ClusterState:
         held = self._held(key)
         if key == "n/" + self.name:
             return self._refute(new)
-        if key[0] == "w" and new.status == IN and self._is_removal_unconfirmed(key[2:]):
-            self._set(key, new)
-            return True
         if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
             return True
         if held is not None and key[0] == "l":
@@ -544,14 +541,16 @@ class ClusterState:
         taken = self.merge(key, item)
         assert taken, f"{key} must be newer than the stored item"
 
-    def _is_removal_unconfirmed(self, name: str) -> bool:
-        """Return whether the ring may never have learned that an owner was removed.
+    def reinstate(self, name: str, desired: DesiredStatus | None) -> None:
+        """On a departed node, take back the removal of an owner that the ring has as a member.
 
         A site can remove a node while it is cut off, and then be removed itself. The ring ignores
         its state, so it must accept that node again to hand over its rows.
         """
         is_removed_owner = self.status(name) == REMOVED and self._owned[name] > 0
-        return is_removed_owner and name != self.name and self.has_departed(self.name)
+        if is_removed_owner and name != self.name and desired and desired.status == IN:
+            self._set("w/" + name, desired)
+            self._update_members()
 
     def _refute(self, claimed: NodeRecord) -> bool:
         mine = self.records[self.name]

@@ -338,6 +338,10 @@ class Gossip:
             return
         if message.grouped:
             groups.mark_in_use(self._cluster.store, self._cluster.turn)
+        if self._cluster.has_departed(self._cluster.name):
+            for key, item in items:
+                if str(key).startswith("w/"):
+                    self._cluster.reinstate(key[2:], _read("w", item))
         merged, refused = self._cluster.merge_all(items)
         self.stats["gossip_items_taken"] += merged
         if refused:
