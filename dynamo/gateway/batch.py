@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import TypeVar
+from typing import Annotated, Literal, TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -29,8 +29,19 @@ Step = Write | SortKey  # a key alone is a get
 IN_FLIGHT = 64
 
 
+class _OperationOutline(msgspec.Struct, gc=False):
+    op: Literal["get", "put", "delete"]
+
+
+class _BatchOutline(msgspec.Struct):
+    operations: Annotated[
+        list[_OperationOutline], msgspec.Meta(max_length=limits.BATCH_OPERATIONS_MAX)
+    ]
+
+
 async def post(call: Call) -> Response:
-    steps = await _steps(call.view, (await call.json(schemas.Batch)).operations)
+    batch = await call.json(schemas.Batch, outline=_BatchOutline)
+    steps = await _steps(call.view, batch.operations)
     run = _BatchRun(call.view, steps)
     with deadline(limits.WORK_S_MAX):
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))

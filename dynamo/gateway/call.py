@@ -80,10 +80,11 @@ class Call:
             raise HttpError(415, message, headers={"Accept-Encoding": "identity"})
         return values.media_type(self.header(b"content-type") or "")
 
-    async def json(self, kind: type[T], items_max: int | None = None) -> T:
+    async def json(self, kind: type[T], items_max: int | None = None, outline: Any = None) -> T:
         """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected.
 
-        `items_max` applies before decoding, whereas a schema's `max_length` applies after it.
+        `items_max` applies before decoding, whereas a schema's `max_length` applies after it. A
+        large body must first match the type `outline`, which takes less memory than `kind`.
         """
         if self.headers.keys() & {b"if-match", b"if-none-match", b"dynamo-context"}:
             raise fields.invalid(
@@ -94,6 +95,8 @@ class Call:
         body = await self.body()
         if items_max is not None and json_text.without_strings(body).count(b",") >= items_max:
             raise HttpError(400, f"the body has more than {items_max:,} items", error="InvalidBody")
+        if outline is not None and len(body) > json_text.CHUNK_BYTES:
+            values.parse_json(body, outline)
         return values.parse_json(body, kind)
 
     async def body(self) -> bytes:
