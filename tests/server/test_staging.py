@@ -317,4 +317,4 @@ def test_derived_secret_depends_on_every_input_and_is_hidden_from_repr() -> None
     ]
     assert len(set(made)) == 4
     assert separate_ring.derive_secret(secret, "a", 1) == made[0]
-    assert [len(part) for part in made[0]] == [16, 64]
+    assert (len(made[0].id), len(made[0].secret)) == (16, 64)
