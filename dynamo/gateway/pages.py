@@ -47,9 +47,10 @@ class EntryPage:
         size = 0
         async for entry in entries:
             describe = partial(values.entry_json, entry, self._with_values)
-            self.entries.append(await convert(entry.siblings, describe))
+            shown = entry.siblings if self._with_values else ()
+            self.entries.append(await convert(shown, describe))
             self.etags[entry.key] = entry.etag
-            size += sum(map(len, entry.siblings)) if self._with_values else 0
+            size += sum(map(len, shown))
             if len(self.entries) == self.limit or size >= limits.RESPONSE_BYTES_MAX:
                 self.last = entry.key
                 return

@@ -296,7 +296,7 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
     """
     from dynamo.server import separate_ring
 
-    secret = secret_path(file)
+    secret = settings.secret_file
     try:
         own = separate_ring.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
         if own is None:

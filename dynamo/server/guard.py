@@ -142,8 +142,9 @@ class Guard:
                 return m.StatusIs(message.req, msgspec.json.encode(report))
             if type(message) is m.Change or type(message) is m.Faults:
                 self._audit(holder.name, message)
-            elif type(message) is m.Backup and not (message.action and message.offset):
-                what = {"action": message.action[:40], "file": (message.file or message.path)[:300]}
+            elif type(message) is m.Backup and message.action != reports.READ:
+                # A READ needs the id from a TAKE, so every fetch is recorded.
+                what = {"action": message.action[:40], "path": message.path[:300]}
                 audit.info("a backup was requested", extra={"data": {"by": holder.name} | what})
             return None
         name = holder.name if holder is not None else "a revoked key"

@@ -51,7 +51,6 @@ class SecretRotation:
     def __init__(self, settings: Settings, node: Node, server: Server) -> None:
         self._settings, self._node, self._server = settings, node, server
         self._applied = self._wanted = settings.cluster
-        self._file = settings.secret_file
         self._drain_began_ms, self._check_ms = -1, 0
 
     def report(self) -> reports.SecretState:
@@ -75,7 +74,7 @@ class SecretRotation:
         if self._applied.secret not in wanted.secrets or wanted.tag != self._applied.tag:
             raise Refusal(f"{settings.name} uses a secret that is not in this file")
         try:
-            secret.update(self._file)
+            secret.update(settings.secret_file)
         except SecretFileError as error:
             raise Refusal(
                 f"{settings.name}: {error}. If it is mounted read-only, replace it with your "
@@ -91,7 +90,8 @@ class SecretRotation:
         if now_ms >= self._check_ms:
             self._check_ms = now_ms + CHECK_MS
             state = "rotating" if wanted.other_secret else ""
-            node.configured["secret"] = state if os.path.exists(self._file) else "missing"
+            has_file = os.path.exists(self._settings.secret_file)
+            node.configured["secret"] = state if has_file else "missing"
         if wanted == self._applied:
             return
         if wanted.secret != self._applied.secret and self._can_drain():

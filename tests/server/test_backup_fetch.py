@@ -131,7 +131,8 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
         assert f"needs the role '{lacks}'" in " ".join(err.split())
     connection = AdminConnection(None, 10)
     fetch = NodeFetch(connection, connection.ring().nodes["n1"], Path("saved"))
-    held = json.loads(fetch._ask(30, "take"))
+    held = json.loads(fetch._ask(30, "take", offset=1))  # no field keeps it out of the audit log
+    assert "a backup was requested" in Path("n1/n1/audit.log").read_text()
     for name in ("../../../../n1.key", str(Path("n1/n1.key").absolute()), "data", "data/../id"):
         with pytest.raises(BackupError, match="no such file"):
             fetch._ask(10, "read", id=held["id"], file=name, size=100)
@@ -140,9 +141,7 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
             fetch._ask(10, "read", id=ident, file="node.toml", offset=offset, size=100)
     with pytest.raises(BackupError, match="being fetched"):
         fetch._ask(30, "take")
-    audit = Path("n1/n1/audit.log").read_text()
-    assert "a backup was requested" in audit
-    assert "a request was refused" in audit
+    assert "a request was refused" in Path("n1/n1/audit.log").read_text()
 
 
 def saved(path: Path, at_ms: int, nodes: str = "ab", **changed: object) -> Path:

@@ -130,6 +130,24 @@ def test_a_node_that_was_down_throughout_is_told_how_to_return(
 
 
 @on_processes
+def test_a_site_of_one_node_keeps_serving(ring: SecureRing, capsys: Out) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+    run_json(capsys, "config", "init", "--join", "ring/n1.toml")
+    run_json(capsys, "keys", "admit", "ring/n4.key")
+    ring.start("n4")
+    for line in ("join n4 --site us", "replicas us=1", "commit --yes"):
+        run_json(capsys, "cluster", *line.split())
+    run_json(capsys, "tasks", "--wait")
+    ring.await_health()
+    with strict_load(env=os.environ | {"DYNAMO_URL": os.environ["DYNAMO_URL"] + "?site=us"}):
+        for verb, phase in (("install", "installed"), ("use", "in use"), ("retire", "current")):
+            assert phases(capsys, verb) == [phase] * 4
+    assert "being drained" not in Path("n4/log").read_text()
+    ring.await_health()
+
+
+@on_processes
 def test_an_interrupted_phase_survives_restarts_and_resumes(
     ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:

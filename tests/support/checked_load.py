@@ -1,7 +1,7 @@
 """A client process that writes, deletes and checks keys until SIGTERM, and then checks them all.
 
 It prints a line for each acknowledged write, and fails if one is lost or a deleted key returns.
-Writes are acknowledged by two replicas and not by fallback nodes, so every read must see them.
+Writes are acknowledged by a quorum without fallback nodes, so every read must see them.
 With the argument `strict`, it also fails if any request does.
 """
 
@@ -29,14 +29,14 @@ def main() -> None:
                 break
             time.sleep(0.02)
             with suppress(*tolerated):
-                kv.put(f"k{number}", number, pw=2)
+                kv.put(f"k{number}", number, pw="quorum")
                 expected[f"k{number}"] = number
                 print("put", flush=True)
                 key = rng.choice(list(expected))
-                assert kv.get(key, pr=2) == expected[key], key
+                assert kv.get(key, pr="quorum") == expected[key], key
                 if number % 3 == 0 and expected[key] is not None:
                     del expected[key]
-                    kv.delete(key, pw=2)
+                    kv.delete(key, pw="quorum")
                     expected[key] = None
                     print("delete", flush=True)
     with dynamo.connect(timeout=10) as kv:

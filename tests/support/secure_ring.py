@@ -48,7 +48,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Iterat
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
-    client, peer = map(str, port_ranges(3))
+    client, peer = map(str, port_ranges(4))
     options = "--nodes", "3", "--secure", "--client-port", client, "--peer-port", peer
     monkeypatch.setenv("DYNAMO_URL", run_json(capsys, "config", "init", "ring", *options)["url"])
     monkeypatch.setenv("DYNAMO_KEY", "ring/admin.key")

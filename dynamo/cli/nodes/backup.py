@@ -175,7 +175,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     try:
         settings = backups.load_settings(config, backup)
         note = backups.read_manifest(backup)
-        secret = backups.secret_path(config)
+        secret = settings.secret_file
         backups.check(backup, note, settings)
         settle = backups.separate_ring_converter(backup, settings, config)
         _check_stopped(settings, config)

@@ -187,7 +187,7 @@ def install(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) ->
 def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: bool) -> None:
     """Switch the nodes to the new secret, one at a time.
 
-    A client whose key file has not been updated since `install` can then no longer connect.
+    Clients need a key file that `install` has updated. Others cannot connect.
     """
     rotation = _Rotation(shell, file, clients)
     held = rotation.secret

@@ -116,7 +116,9 @@ class Rights:
         elif asked.partition(" ")[0] in ("top", "hot"):
             role, full = READ, _from_hex(asked[4:].partition(" ")[0])
         elif isinstance(message, m.Backup) and message.action:
-            return ADMIN if not self.may(ADMIN) else "" if self.covers(READ, b"") else READ
+            if not self.may(ADMIN):
+                return ADMIN
+            role, full = READ, b""
         elif asked.startswith(("aside", "groups named")):
             role, full = READ, b""
         else:
