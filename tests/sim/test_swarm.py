@@ -89,6 +89,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             39397,
             39730,
             40217,
+            40469,
         ],
     ),
 )

@@ -520,7 +520,11 @@ class TombstoneGC:
         record = self._replica.record(storage_key)
         if not record or record[:CHECKSUM_BYTES] != check:
             return False
-        return not self._visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
+        # A value that expired after the sweep waits for the next mark, because a removed node may
+        # already have checked its rows against this one (see `returning`).
+        swept_wall_ms = self._turn.wall_ms - (self._turn.now_ms - answered_ms)
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
+        return not dvv.live(clock, swept_wall_ms, self._replica.superseded_ids)
 
     def _purge(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
         self._cluster.merge(f"c/{partition}", [mark])  # Y5

@@ -29,7 +29,7 @@ from dynamo.core.base.spaces import PURGED
 from dynamo.core.base.storage_keys import partition_of_storage_key, partition_prefix_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import DISCARD, REMOVED
-from dynamo.core.rows.quarantine import superseded_part
+from dynamo.core.rows.quarantine import is_dead, superseded_part
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import digest
@@ -244,13 +244,17 @@ class DeletionLog:
             )
 
     def _known(self, keys: list[bytes]) -> Iterator[list[Any]]:
-        """Yield [storage key, status, known clock, deleted part of it] for each known key."""
+        """Yield [storage key, status, known clock, deleted part of it] for each known key.
+
+        An expired value counts as a delete, because the current collection may still purge it.
+        """
+        wall_ms = self._turn.wall_ms
         for storage_key in keys:
             row = dvv.decode(self._replica.obj(storage_key))
             purged = self._store.get(PURGED, _key(storage_key))
             if not row and purged is None:
                 continue
-            has_tombstone = any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(row))
+            has_tombstone = any(is_dead(value, wall_ms) for value in dvv.values_of(row))
             before = dvv.decode(purged or b"")
             deleted = (
                 DELETED_NO_CLOCK
@@ -259,7 +263,8 @@ class DeletionLog:
                 if has_tombstone or purged
                 else NOT_DELETED
             )
-            known, gone = (dvv.merge(_bare(clock), before) for clock in (row, superseded_part(row)))
+            clocks = row, superseded_part(row, wall_ms)
+            known, gone = (dvv.merge(_bare(clock), before) for clock in clocks)
             yield [storage_key, deleted, dvv.encode(known), dvv.encode(gone)]
 
     def quarantine_holders(self) -> dict[str, reports.RemovedHolder]:
