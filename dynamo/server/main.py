@@ -77,6 +77,7 @@ from dynamo.storage import (
     StoreFailed,
     open_store,
 )
+from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE
 
 log = logging.getLogger("dynamo.server")
@@ -229,6 +230,7 @@ def _run(
     node.inspection.handlers["metrics"] = metrics.report
     if http is not None:
         watch[http.descriptor] = lambda: http.send_report(metrics.report())
+    watch |= _watch_syncs(store, lambda: server.finish_sync())
 
     def close(linger_ms: int) -> None:
         if table is not None:
@@ -268,6 +270,19 @@ def _run(
     _notify_systemd("STOPPING=1")
     close(LINGER_MS)
     return FAILED if was_duplicate else STOPPED
+
+
+def _watch_syncs(store: Store, finish: Callable[[], None]) -> dict[int, Callable[[], None]]:
+    """Allow background syncs, and return the descriptor that signals their end with its handler."""
+    if not isinstance(store, DiskStore) or store.durability != "fsync":
+        return {}
+    syncer = store.allow_background_syncs()
+
+    def on_signal() -> None:
+        syncer.clear_signal()
+        finish()
+
+    return {syncer.descriptor: on_signal}
 
 
 def _begin_backup(
@@ -329,6 +344,7 @@ def _loop(
         record_pid(settings)
     _announce(settings, store.engine)
     server.run(between_turns, reclaimer.wait_ms)
+    server.finish_sync(wait=True)
     return node.duplicates.should_restart(monotonic_ms())
 
 

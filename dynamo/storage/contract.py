@@ -3,18 +3,19 @@
     put, delete, delete_range   add to the open batch; later reads of this store see them
     commit                      makes the batch as durable as the durability level promises
     write                       the first half of a commit, without waiting for the disk
+    defer, begin_sync           a commit whose sync runs in a thread (see `DeferringStore`)
     get, scan                   read committed rows, overlaid with the open batch
 
-A store is synchronous and belongs to one thread of one process. Keys and values must be `bytes`,
-because a `bytearray` could change between put and commit.
+A store is used by one thread of one process. Keys and values must be `bytes`, because a `bytearray`
+could change between put and commit.
 
 Invariants
   S1  A batch is atomic across any crash.
   S2  At "fsync", a commit survives a power failure. At "interval", it survives a process crash, and
       also a power failure once `interval_ms` has passed and another commit has run.
-  S3  A failed commit or read stops the store: every later call raises StoreFailed. With RocksDB,
-      corruption that can be repaired by dropping unreadable rows is not a failure, except in META
-      or RING.
+  S3  A failed commit, sync or read stops the store: every later call raises StoreFailed. With
+      RocksDB, corruption that can be repaired by dropping unreadable rows is not a failure, except
+      in META or RING.
   S4  An unreadable row is never silently missing: its range is reported as lost (`report_losses`)
       before any call returns without it, or the store fails.
 

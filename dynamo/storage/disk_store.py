@@ -37,6 +37,7 @@ from dynamo.storage.contract import (
     pages,
 )
 from dynamo.storage.displacement import DisplacementCheck
+from dynamo.storage.log_sync import LogSyncer
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.runs import StoreRun
 
@@ -92,7 +93,11 @@ class DiskStore(ABC):
         self._clock = monotonic if durability == "interval" else None
         self._interval_s = interval_ms / 1000
         self._synced_s = float("-inf")
-        self._has_unsynced = False  # committed rows that no sync has covered yet
+        self._has_unsynced = False  # committed rows that no finished or running sync covers
+        self.slow_syncs = False
+        self._syncer: LogSyncer | None = None
+        self._sync_us = 0  # the duration of the last background sync
+        self._deferred_keys: list[bytes] | None = []  # of this step; None if it needs a commit
         self._reserve_bytes = reserve_bytes
         self._free: bool | None = None
         self._directory_error = ""
@@ -150,8 +155,8 @@ class DiskStore(ABC):
         """Delete the ranges and then make the changes, atomically."""
 
     @abstractmethod
-    def _sync_log(self) -> None:
-        """Make all applied changes survive a power failure."""
+    def _log_sync(self) -> Callable[[], None]:
+        """Return a function that syncs the changes applied so far. Any thread may call it."""
 
     @abstractmethod
     def _persist(self, what: str, write: Callable[[], None]) -> None:
@@ -313,18 +318,25 @@ class DiskStore(ABC):
         if self.durability != "fsync" or not self._is_dirty():
             return False
         self._check_displacement(thoroughly=False)
+        if self.slow_syncs:
+            self._record_deferred_keys()
         self._persist("a write", lambda: self._write(sync=False))
         return True
 
     def commit(self, sync: bool = False) -> None:
         if not self._open:
             self._raise_closed()
+        self._await_sync()
         if not (self._losses_reported or self._has_unsynced or self._is_dirty()):
             return  # a step of reads or acknowledgements
         if self._is_dirty():
             self._check_displacement(thoroughly=False)
         reported, self._losses_reported = self._losses_reported, False
-        self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
+        if self._syncer is None:
+            self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
+        else:
+            self._syncer.run(lambda: self._persist("a commit", lambda: self._write(True)))
+            self.slow_syncs, self._deferred_keys = self._syncer.is_slow, []
         if reported and not self._losses_reported and not self._has_unsynced:
             self._losses.clear()
         elif reported:
@@ -345,6 +357,10 @@ class DiskStore(ABC):
         self._has_unsynced = not sync
         if sync and self._clock is not None:
             self._synced_s = self._clock()
+
+    def _sync_log(self) -> None:
+        """Make all applied changes survive a power failure."""
+        self._log_sync()()
 
     def _is_dirty(self) -> bool:
         return bool(self._deleted_ranges) or any(self._dirty)
@@ -372,6 +388,50 @@ class DiskStore(ABC):
             # In the same batch as the node's response to the flags, so that neither exists alone.
             changes[_RUN] = self._run.row(clean=False, pending=False)
         return deleted, changes
+
+    # --- Background syncs ------------------------------------------------------------------------
+
+    def allow_background_syncs(self) -> LogSyncer:
+        """Let `slow_syncs` become True. Call `finish_sync` when the syncer signals."""
+        assert self.durability == "fsync", "at other levels, commits rarely sync"
+        self._syncer = LogSyncer()
+        return self._syncer
+
+    def _record_deferred_keys(self) -> None:
+        written = list(compress(spaces.ALL, self._dirty))
+        if self._deleted_ranges or any(space not in spaces.DEFERRABLE for space in written):
+            self._deferred_keys = None
+        elif self._deferred_keys is not None:
+            for space in written:
+                self._deferred_keys += self._dirty[space]
+
+    def defer(self) -> list[bytes] | None:
+        self.write()
+        keys, self._deferred_keys = self._deferred_keys, []
+        return None if self._losses_reported else keys
+
+    def begin_sync(self) -> None:
+        assert self._syncer is not None
+        self._syncer.begin(self._log_sync())
+        self._has_unsynced = False
+
+    def finish_sync(self) -> int | None:
+        assert self._syncer is not None
+        if not self._open:
+            self._raise_closed()
+        if self._syncer.is_running and not self._syncer.has_ended:
+            return None
+        self._await_sync()
+        self.slow_syncs = self._syncer.is_slow
+        return self._sync_us
+
+    def _await_sync(self) -> None:
+        """Wait for the background sync, if any. The kernel reports a failure to only one sync."""
+        if self._syncer is not None and self._syncer.is_running:
+            try:
+                self._sync_us = int(self._syncer.wait() * 1e6)
+            except Exception as error:
+                raise self._fail("a sync", str(error)) from error
 
     # --- Disk space ------------------------------------------------------------------------------
 
@@ -445,6 +505,7 @@ class DiskStore(ABC):
         try:
             if self._open:
                 self._check_displacement(thoroughly=True)
+                self._await_sync()
             if clean and self._open:
                 self._end_run()
         finally:
@@ -463,6 +524,9 @@ class DiskStore(ABC):
 
     def _release(self) -> None:
         self._open = False
+        if self._syncer is not None:
+            syncer, self._syncer = self._syncer, None
+            syncer.close()
         if self not in _displaced:
             self._detach()
 

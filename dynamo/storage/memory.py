@@ -51,6 +51,7 @@ class CorruptRange(NamedTuple):
 class MemoryStore:
     durability = "memory"
     engine = "memory"
+    slow_syncs = False
 
     def __init__(self) -> None:
         self.unclean = False

@@ -15,5 +15,7 @@ ASIDE = 8  # storage key -> a possibly deleted row, kept for review (see `quaran
 PURGED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
 
 ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, PURGED)
+# A write to these affects only the reads of one key, so its sync may be deferred (`sync_queue`).
+DEFERRABLE = (OBJECTS, HINTS, IDS, EXPIRY)
 
 SITES_IN_USE = b"sites"  # in RING: see `ClusterState.use_sites`

@@ -30,6 +30,9 @@ class Store(Protocol):
     may_have_lost_unsynced: bool
     # Likewise: deleted rows may have reappeared, because tables were lost.
     undeleted: bool
+    # Whether syncs are worth running in the background. If so, this is a `DeferringStore`. It does
+    # not change during a step.
+    slow_syncs: bool
 
     def get(self, space: int, key: bytes) -> bytes | None: ...
 
@@ -103,4 +106,24 @@ class Store(Protocol):
         Otherwise the batch is discarded. Safe to repeat, and to call after StoreFailed, when
         nothing is recorded.
         """
+        ...
+
+
+class DeferringStore(Store, Protocol):
+    """A store that can sync in the background. Its `commit` waits for all deferred batches."""
+
+    def defer(self) -> list[bytes] | None:
+        """End a step like `commit`, but without a sync, and return the keys that it wrote.
+
+        Returns None if the step needs `commit`, for example because it wrote to a space that is not
+        in `spaces.DEFERRABLE`.
+        """
+        ...
+
+    def begin_sync(self) -> None:
+        """Start to sync the deferred batches. The previous sync must have ended."""
+        ...
+
+    def finish_sync(self) -> int | None:
+        """Return the last sync's duration in µs, or None if it still runs. Raises StoreFailed."""
         ...

@@ -33,7 +33,7 @@ class StepTimes:
         self._synced_ms = 0
         # Set during a step.
         self.messages = 0  # 0 if it also did background work
-        self.wrote = False
+        self.wrote = False  # it wrote rows, and did not defer their sync
 
     def record(self, work_us: int, commit_us: int, now_ms: int) -> None:
         """Record the step that has just been committed."""
@@ -41,8 +41,11 @@ class StepTimes:
         if self.messages:
             self._messages.append(work_us // (self.messages + STEP_COST))
         if self.wrote:
-            self._syncs.append(commit_us)
-            self._synced_ms = now_ms
+            self.record_sync(commit_us, now_ms)
+
+    def record_sync(self, sync_us: int, now_ms: int) -> None:
+        self._syncs.append(sync_us)
+        self._synced_ms = now_ms
 
     def speed(self, now_ms: int) -> Speed:
         if now_ms - self._synced_ms > SYNC_KEPT_MS:

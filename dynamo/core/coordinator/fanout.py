@@ -102,7 +102,7 @@ class Fanout:
         """Send the object to every other replica, or to its fallback node."""
         state = op.replication
         me = self._me
-        if op.options.flags & DURABLE:
+        if op.options.flags & DURABLE and not self.copy.store.slow_syncs:
             self._turn.sync = True
         state.contacted[me] = None
         missing = []

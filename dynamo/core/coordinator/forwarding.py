@@ -275,5 +275,5 @@ class Forwarding:
                 op.client_req, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
             )
         op.done = True
-        self.replies.reply(op.client, response)
+        self.replies.reply(op.client, response, self.turn.step, op.key)
         self.operations.close(op)

@@ -27,6 +27,7 @@ class LocalCopy:
     def __init__(self, context: NodeContext) -> None:
         self._me = context.name
         self._turn = context.turn
+        self.store = context.store
         self._replica = context.component(Replica)
         self._table = context.component(OwnershipTable)
         self.hints = context.component(Hints)

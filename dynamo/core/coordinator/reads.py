@@ -180,7 +180,7 @@ class Reads:
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
         if flags & DIRECT:
             if not forwarded and (response := self._serving.direct_read(request)) is not None:
-                self.replies.reply(client, response)
+                self.replies.reply(client, response, self._turn.step, key)
                 return
             flags &= ~(DIRECT | BRIEF)
             request = replace(request, flags=flags)
@@ -660,4 +660,5 @@ class Reads:
                 no_replica=int(no_replica),
             ),
             op.step,
+            op.key,
         )

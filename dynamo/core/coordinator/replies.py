@@ -11,6 +11,8 @@ from dynamo.core.base.messages import (
     Message,
 )
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.sync_queue import Response, SyncQueue
+from dynamo.core.cluster import ring
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS, Client
 
 
@@ -18,19 +20,25 @@ class Replies:
     """The outgoing messages of the current step."""
 
     def __init__(self, context: NodeContext) -> None:
-        self._turn = context.turn
+        self._store = context.store
+        self._partitions = context.config.partitions
+        self._syncs = context.component(SyncQueue)
         self.outbox = context.outbox  # sent after the commit
         self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
 
-    def reply(self, client: Client, message: Message, step: int = -1) -> None:
+    def reply(self, client: Client, message: Message, step: int = -1, key: bytes = b"") -> None:
         """Respond to a client, directly or through the node that forwarded its request.
 
-        `step` is the latest step whose writes the response depends on, if known (N1).
+        `step` is the latest step whose writes the response depends on, if known (N1). With `key`,
+        it depends only on the writes to that key.
         """
         if type(client) is tuple:
             client, message = client[0], m.Forwarded(client[1], pack(message))
-        if 0 <= step < self._turn.step:
+        if 0 <= step <= self._syncs.synced_step:
             self.ahead.append((client, message))
+        elif step >= 0 and self._store.slow_syncs:
+            storage_key = ring.storage_key(key, self._partitions) if key else b""
+            self._syncs.responses.append(Response((client, message), step, storage_key))
         else:
             self.outbox.append((client, message))
 

@@ -104,7 +104,7 @@ class Serving:
             result, seen = replica.accept(partition, storage_key, obj, superseded, message.actor)
             if not counts and req:
                 replica.hinted_ms = self._turn.now_ms
-        if message.durable and status == STORED:
+        if message.durable and status == STORED and not self.store.slow_syncs:
             self._turn.sync = True
         if req:
             returned = b"" if result == obj else result
@@ -123,7 +123,7 @@ class Serving:
             response = m.Fetched(message.req, SAME, int(counts), b"")
         else:
             response = m.Fetched(message.req, OBJECT, int(counts), record[CHECKSUM_BYTES:])
-        self._replies.outbox.append((sender, response))
+        self._replies.reply(sender, response, self._turn.step, message.key)
 
     def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
         """Report whether a put id was applied here, and return the row."""

@@ -1,8 +1,9 @@
 """Checks each write acknowledgement against the disks before the client receives it (I12).
 
-A put acknowledged at level W, or a write that supersedes it, must be on W disks. A durable put must
-also be synced. Hints count only for a sloppy put, and never toward PW. A disk that has lost data
-since the put began is assumed to have held it. A degraded put needs one disk, and still its PW.
+A put acknowledged at level W, or a write that supersedes it, must be on W disks. At durability
+"fsync", and for a durable put, it must also be synced. Hints count only for a sloppy put, and never
+toward PW. A disk that has lost data since the put began is assumed to have held it. A degraded put
+needs one disk, and still its PW.
 
 W counts in the site of the node that acknowledges the put, and in as many sites as it requested.
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -28,11 +30,12 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.core.quorum.sites import NodePredicate
 from dynamo.core.values import dvv
 from dynamo.core.values.context import peek
+from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.checkers.disks import DotChecker, clock_of
 from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.oracle import OK, Write
 from dynamo.sim.checkers.world_view import WorldView
-from dynamo.sim.hardware.machine import Disk
+from dynamo.sim.hardware.machine import Disk, Host
 
 NO_LIMIT = 1 << 30
 
@@ -114,6 +117,17 @@ class AckChecker:
                 write, primary, stored, node, self._needed_now(primary, before, node, acked)
             )
 
+    def check_reads(self, host: Host, outbox: list[tuple[Any, Message]]) -> None:
+        """Check that no response to a read shows a row whose background sync has not ended."""
+        for _, message in outbox:
+            if isinstance(message, m.Fetched | m.GetOk):
+                shown = message.obj if isinstance(message, m.Fetched) else message.check
+                if shown and any(
+                    shown in (record[:CHECKSUM_BYTES], record[CHECKSUM_BYTES:])
+                    for record in host.disk.unsynced_rows()
+                ):
+                    self._world.oracle.accuse("I12", b"", f"{host.name} returns an unsynced row")
+
     def _needed_now(
         self, put: m.Put, before: dict[str, int], node: str, acked: Iterable[str]
     ) -> dict[str, int]:
@@ -167,7 +181,8 @@ class AckChecker:
         def has_put(disk: Disk) -> bool:
             if not put.flags & m.SLOPPY and disk.peek(OBJECTS, storage_key) is None:
                 return False  # it has at most a hint
-            return any(self._has(disk, storage_key, each.put_id, durable) for each in stored)
+            synced = durable or disk.durability == "fsync"
+            return any(self._has(disk, storage_key, each.put_id, synced) for each in stored)
 
         for name in world.network.in_site(site, names):
             host = world.hosts[name]

@@ -41,7 +41,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 counters increase; peers detect a rolled-back disk; if two processes with one name
                 reach the ring, only one serves
   I12  whole    a put is on W disks when it is acknowledged, or on one if it is degraded, and
-                synced if it requested that
+                synced if it requested that; at "fsync", puts and reads depend only on synced rows
   I13  whole    an operation finishes by its deadline, and succeeds if enough nodes were reachable
                 throughout (`availability`)
   I14  whole    every response and commit has exactly the bytes that were written; no record is

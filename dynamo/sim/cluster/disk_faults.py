@@ -6,6 +6,7 @@ and is recorded in the trace.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable
 
 from dynamo.core.base.spaces import EXPIRY
@@ -43,6 +44,18 @@ class DiskFaults:
         self.note_loss(name)
         self._world.record("power lost", name, lost)
         return lost
+
+    def cut_power(self, host: Host, rng: random.Random) -> None:
+        """Lose writes whose background sync has not ended. No guarantee is weakened by that."""
+        world, disk = self._world, host.disk
+        records = disk.unsynced_rows()
+        for put_id, uid in world.uids.items():
+            if any(put_id in record for record in records):
+                world.oracle.writes[uid].kept = False  # unless acknowledged, it may now vanish
+        lost = disk.lose_power(rng.randrange(disk.unsynced + 1))
+        disk.may_have_lost_unsynced = True
+        world.mark("power cut before a background sync")
+        world.record("power lost", host.name, lost)
 
     def forget(self, name: str, space: int, storage_key: bytes) -> None:
         self._world.kill(name)

@@ -81,6 +81,7 @@ class World:
         check_rows_every: int = 50,
         durability: str = "fsync",
         interval_ms: int = 0,
+        sync_ms: int = 0,
         drift: Sequence[int] = (),
         zones: Sequence[str] = (),
     ) -> None:
@@ -93,7 +94,7 @@ class World:
         self.table = self.census.table
         self.addresses, self.address_of = self.census.addresses, self.census.address_of
         self._rng = random.Random(f"{seed}/hosts")
-        self._disks = partial(Disk, durability, interval_ms)
+        self._disks = partial(Disk, durability, interval_ms, sync_ms)
         self._drift = dict(zip(names, drift, strict=False))
         self.hosts = {name: self._host(name) for name in names}
         self.clones = Clones(self)
@@ -124,6 +125,7 @@ class World:
         self._split = split
         self._notice_lost = notice_lost
         self._work_ms = work_ms
+        self._sync_ms = sync_ms
         self._step_ms = 0  # the duration of the step whose messages are being sent
         self._check_rows_every = check_rows_every * CHECK_EVERY
         self._event_queue = EventQueue()
@@ -174,9 +176,9 @@ class World:
 
     @property
     def trip_ms(self) -> int:
-        """The maximum normal delay of a frame, including the wait for its host's turn."""
+        """The maximum normal delay of a frame, including the wait for its host's turn and disk."""
         weather = self.network.weather
-        return weather.delay_ms + weather.jitter_ms + self._work_ms
+        return weather.delay_ms + weather.jitter_ms + self._work_ms + self._sync_ms
 
     @property
     def is_clear(self) -> bool:
@@ -325,6 +327,8 @@ class World:
         host.node = None
         host.doom = ""
         host.disk.crash()
+        if host.disk.slow_syncs and host.disk.unsynced:
+            self._disk_faults.cut_power(host, self._rng)
         host.queue.clear()
         if host.capacity is not None:
             host.capacity.admission = Admission()
@@ -339,6 +343,9 @@ class World:
         node, clean = host.node, False
         if node is not None and not host.paused:
             with contextlib.suppress(SimulatedCrash, StoreError):
+                clock_ms = host.clock(self.now_ms)
+                host.disk.wrote = False
+                self._send(host, node, node.finish_sync(clock_ms, wait=True), clock_ms)
                 node.close()
                 clean = True
         self.kill(name)
@@ -422,6 +429,7 @@ class World:
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         outbox: list[tuple[Any, Message]] = []
+        syncs_begun = disk.syncs_begun
         try:
             if not disk.dirty:  # a scrub that the simulator started is committed by a full step
                 outbox = _single_read(node, clock_ms, inbox, now_ms + host.wall_ms)
@@ -439,7 +447,33 @@ class World:
             self._crash(host)
             return
         disk.stepping = False
+        if disk.syncs_begun != syncs_begun:
+            self._schedule_sync_end(host, node)
         self._finish_step(host, node, inbox, outbox, clock_ms)
+
+    def _schedule_sync_end(self, host: Host, node: Node) -> None:
+        longest_ms = max(host.disk.sync_ms, host.capacity.sync_ms if host.capacity else 0)
+        at_ms = self.now_ms + self._rng.randint(1 + longest_ms // 2, longest_ms)
+        self.at(at_ms, self._end_sync, host, node, host.disk.syncs_begun)
+
+    def _end_sync(self, host: Host, node: Node, number: int) -> None:
+        if host.node is not node or host.disk.syncs_begun != number or not node.syncs.is_syncing:
+            return  # the node has crashed, or has waited for the sync in a step
+        if host.paused or host.disk.dirty:
+            self._schedule_sync_end(host, node)
+            return
+        clock_ms, host.disk.wrote = host.clock(self.now_ms), True
+        try:
+            outbox = node.finish_sync(clock_ms)
+        except StoreError:
+            self.mark("died of a background sync")
+            self._crash(host)
+            return
+        if node.syncs.is_syncing:
+            self._schedule_sync_end(host, node)
+        if outbox and (self.tracing or self.logging):
+            self.record("step", host.name, 0, outbox)
+        self._send(host, node, outbox, clock_ms)
 
     def _finish_step(
         self,
@@ -462,7 +496,8 @@ class World:
         if (inbox or outbox) and (self.tracing or self.logging):
             self.record("step", host.name, len(inbox), outbox)
         if capacity is not None:
-            self._step_ms = capacity.finish_step(node, disk.wrote, now_ms)
+            has_synced = disk.wrote and not node.syncs.is_syncing
+            self._step_ms = capacity.finish_step(node, has_synced, now_ms)
         if outbox or host.doom:
             self._send(host, node, outbox, clock_ms)
         self._step_ms = 0
@@ -521,6 +556,8 @@ class World:
             self.mark("died after commit")
             self._crash(host)
             return
+        if host.disk.slow_syncs and host.disk.unsynced:
+            self.acks.check_reads(host, outbox)
         batches: dict[str, list[Message]] = {}
         once: dict[str, None] = {}  # receivers of forwarded client requests
         named, clones = self._client_scheduler.names, self.clones

@@ -6,6 +6,9 @@ A process can crash at three points in a step (N1 defines the required result):
     after the commit     the rows are stored, but no further message is sent
     while sending        the rows are stored, and some messages are sent
 
+A disk with `sync_ms` syncs in the background. A crash then also cuts the power, which loses any
+suffix of the batches that are not synced yet.
+
 The disk survives a crash. These disk faults can be injected:
 
     full         free space is below the reserve, and `has_free_space` is false
@@ -28,7 +31,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dynamo.core.base import frames
-from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.base.spaces import DEFERRABLE, HINTS, OBJECTS
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.capacity import Capacity
@@ -52,9 +55,13 @@ class SimulatedCrash(Exception):
 class Disk(MemoryStore):
     """A durable disk. If `doomed`, the process crashes before the next commit with writes."""
 
-    def __init__(self, durability: str = "fsync", interval_ms: int = 0) -> None:
+    def __init__(self, durability: str = "fsync", interval_ms: int = 0, sync_ms: int = 0) -> None:
         super().__init__()
         self.durability = durability
+        self.sync_ms = sync_ms
+        self.slow_syncs = bool(sync_ms) and durability == "fsync"
+        self.syncs_begun = 0
+        self._syncing = 0  # how many of the unsynced batches the running sync covers
         self.doomed = False
         self.fsync_fails = ""  # the fate of the next batch: "kept" or "lost"
         self.wrote = False  # the last commit had something to write
@@ -75,26 +82,49 @@ class Disk(MemoryStore):
             self._compact()
         return self.durability == "fsync" and bool(self._undo)
 
+    def defer(self) -> list[bytes] | None:
+        if self._reported or any(space not in DEFERRABLE for space, _, _ in self._undo):
+            return None
+        keys = [key for _, key, _ in self._undo]
+        if keys:
+            self._write_batch(synced=False)
+        return keys
+
+    def begin_sync(self) -> None:
+        self._syncing = len(self._unsynced)
+        self.syncs_begun += 1
+
+    def finish_sync(self) -> int | None:
+        if self.fsync_fails:
+            self.fsync_fails = ""
+            raise StoreFailed("the disk failed to sync")
+        del self._unsynced[: self._syncing]
+        return self.sync_ms * 1_000
+
     def commit(self, sync: bool = False) -> None:
-        self.wrote = bool(self._undo)
-        if not self.wrote:
-            if self._unsynced:
-                self._sync_if_due(sync)
-            super().commit(sync)
+        if self._undo:
+            self._write_batch(sync or self._is_sync_due())
             return
+        self.wrote = False
+        if self._unsynced and (sync or self._is_sync_due()):
+            self._sync()
+        super().commit(sync)
+
+    def _write_batch(self, synced: bool) -> None:
+        self.wrote = True
         if self.doomed:
             self.may_have_lost_unsynced = True
             self._notify(self._undo, False)
             raise SimulatedCrash
-        if self.fsync_fails:
+        if self.fsync_fails and (synced or not self.slow_syncs):
             self._fail_to_sync()
         # The node's response to these flags is now on disk.
         self.unclean = self.may_have_lost_unsynced = self.undeleted = False
         changes = self._undo[:]
-        if self.durability == "interval":
-            self._unsynced.append(changes)
-            self._sync_if_due(sync)
-        super().commit(sync)
+        self._unsynced.append(changes)
+        if synced:
+            self._sync()
+        super().commit()
         self._notify(changes, True)
         if self.compacts:
             self._compact()
@@ -107,10 +137,12 @@ class Disk(MemoryStore):
         if self.watch is not None:
             self.watch(changes, kept)
 
-    def _sync_if_due(self, sync: bool) -> None:
-        if self._unsynced and (sync or self.now_ms - self._synced_ms >= self._interval_ms):
-            self._synced_ms = self.now_ms
-            self._unsynced.clear()
+    def _is_sync_due(self) -> bool:
+        return self.durability != "interval" or self.now_ms - self._synced_ms >= self._interval_ms
+
+    def _sync(self) -> None:
+        self._synced_ms = self.now_ms
+        self._unsynced.clear()
 
     def _fail_to_sync(self) -> None:
         self.may_have_lost_unsynced = True
@@ -118,6 +150,7 @@ class Disk(MemoryStore):
         self.fsync_fails = ""
         if kept:
             self._undo.clear()
+            self._unsynced += [changes] if self.slow_syncs else []
             self._used = True
         self._notify(changes, kept)
         raise StoreFailed("the disk failed to sync")
@@ -174,6 +207,16 @@ class Disk(MemoryStore):
     def unsynced(self) -> int:
         """The number of batches that a power failure could lose."""
         return len(self._unsynced)
+
+    def unsynced_rows(self) -> list[bytes]:
+        """Return the object and hint records that a power failure could lose."""
+        changed = {(space, key): None for batch in self._unsynced for space, key, _ in batch}
+        return [
+            record
+            for space, key in changed
+            if space in (OBJECTS, HINTS) and (record := self.peek(space, key))
+            if record != self.synced(space, key)
+        ]
 
     def restore(self, snapshot: Snapshot) -> None:
         self._unsynced.clear()

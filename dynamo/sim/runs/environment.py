@@ -118,7 +118,8 @@ def slow_links(scenario: Draw, rng: random.Random) -> Draw:
 def with_feasible_deadlines(scenario: Draw) -> Draw:
     """Raise deadlines that are too short for the slowest link, where no request could finish."""
     config = scenario.config
-    trip_ms = 2 * (scenario.weather.delay_ms + scenario.site_delay_ms + scenario.work_ms)
+    host_ms = scenario.work_ms + scenario.sync_ms
+    trip_ms = 2 * (scenario.weather.delay_ms + scenario.site_delay_ms + host_ms)
     return configured(
         scenario,
         timeout_ms_max=max(config.timeout_ms_max, 5 * trip_ms),

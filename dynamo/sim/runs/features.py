@@ -60,6 +60,7 @@ RING = {
     "quorums": _feature(env.quorums, chance=0.25),
     "zones": _feature(option(zones=(("a", "b"), ("a", "b", "c")))),
     "interval durability": _feature(env.interval_durability),
+    "background syncs": _feature(option(sync_ms=(1, 3, 8)), seen="background_syncs", chance=0.5),
     "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
 }
 _INVALIDATING = dedicated_clients(800, invalidate=1)
@@ -179,7 +180,9 @@ FAULTS = {
 FEATURES = RING | ACTIONS | CALL_OPTIONS | SETTINGS | OPERATIONS | FAULTS
 
 # Pairs that no seed combines, in the order of `FEATURES`, each with the reason.
-ILLEGAL: dict[Pair, str] = {}
+ILLEGAL: dict[Pair, str] = {
+    ("interval durability", "background syncs"): "commits do not wait for a sync at that level",
+}
 
 
 def exercised(drawn: Iterable[str], marks: Mapping[str, int]) -> list[str]:

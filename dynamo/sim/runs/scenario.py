@@ -44,6 +44,7 @@ class Draw:
     faults: tuple[Fault, ...] | None = None
     durability: str = "fsync"
     interval_ms: int = 0  # the time between syncs at durability "interval"
+    sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
     # How fast each monotonic clock runs, in parts per million above true.
     drift: tuple[int, ...] = ()
     forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their probabilities
@@ -114,7 +115,7 @@ class Draw:
         lines = [
             f"seed {self.seed} ({self.profile}): {self.nodes} nodes, load {self.load_ms} ms, "
             f"work_ms {self.work_ms}, {' '.join(odd)}",
-            f"  disks {self.durability} {self.interval_ms or ''}".rstrip(),
+            f"  disks {self.durability} {self.interval_ms or self.sync_ms or ''}".rstrip(),
             f"  settings {_non_defaults(self.config)}",
             f"  network {_non_defaults(self.weather)}",
         ]

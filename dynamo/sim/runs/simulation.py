@@ -157,6 +157,7 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
         work_ms=scenario.work_ms,
         durability=scenario.durability,
         interval_ms=scenario.interval_ms,
+        sync_ms=scenario.sync_ms,
         drift=scenario.drift,
         zones=scenario.zones,
     )

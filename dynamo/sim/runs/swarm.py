@@ -44,9 +44,9 @@ def choose(seed: int, chances: Mapping[str, float] | None = None) -> tuple[str, 
     for name, feature in FEATURES.items():
         if roll(name) < chances.get(name, 0) and feature.needs in ("", *chosen):
             chosen.append(name)
-    for pair in ILLEGAL:
-        if all(name in chosen for name in pair):
-            chosen.remove(random.Random(f"{seed}/{pair}").choice(pair))
+    for first, second in ILLEGAL:
+        if first in chosen and second in chosen:
+            chosen.remove(second)
     return tuple(chosen)
 
 

@@ -20,6 +20,7 @@ import shutil
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from pathlib import Path
 
 from dynamo.fsync import sync, sync_data
@@ -171,9 +172,12 @@ class SqliteStore(DiskStore):
         else:
             self._checkpoint_error = ""
 
-    def _sync_log(self) -> None:
+    def _log_sync(self) -> Callable[[], None]:
+        return partial(self._flush_log, self._commits)
+
+    def _flush_log(self, commits: int) -> None:
         sync_data(self._log_file)
-        os.pwrite(self._counter_file, database.encode_counter(self._commits), 0)
+        os.pwrite(self._counter_file, database.encode_counter(commits), 0)
 
     def _persist(self, what: str, write: Callable[[], None]) -> None:
         try:
@@ -239,6 +243,7 @@ class SqliteStore(DiskStore):
         """Return the committed state, which another thread can save. Raises StoreError."""
         if not self._open:
             self._raise_closed()
+        self._await_sync()
         if self._has_unsynced:
             self._persist("a commit", self._sync_log)
             self._has_unsynced = False
