@@ -61,6 +61,7 @@ def measure(size: int, calls: int) -> Costs:
         costs["set: discard one"] = cost(lambda i: members.discard(f"new:{i}"), calls)
         costs["map: change one"] = cost(lambda _: increment(names[:1]), calls)
         costs["set: read"] = cost(lambda _: members.value, calls)
+        costs["set: contains"] = cost(lambda i: f"user:{i}" in members, calls)
         costs["set: discard 100"] = cost(lambda _: members.discard(*names[:100]), 1)
         visits = dict.fromkeys(names, 1) | {names[0]: 1 + calls}
         if members.value != set(names[100:]) or kv["visits"] != visits:

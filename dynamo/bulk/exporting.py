@@ -30,7 +30,7 @@ from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import BadLine, format_line, parse_line
 from dynamo.client.api.raw import Raw
-from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
+from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Level, bucket_name
 from dynamo.core.base import messages as m
@@ -284,19 +284,12 @@ def export_keys(
     while not walk.complete:
         rows = _fetch(raw, walk, on_stall)
         lines = []
-        for row in rows:
-            context, values = row.response.context, row.response.values
+        for full, row in rows:
+            values = row.values
             totals.siblings += len(values)
+            payloads = [value[m.VALUE_PAYLOAD] for value in values]
             ends_ms = [value[m.VALUE_EXPIRES_MS] if len(value) > 2 else 0 for value in values]
-            lines.append(
-                format_line(
-                    row.full,
-                    [value[m.VALUE_PAYLOAD] for value in values],
-                    context,
-                    ends_ms,
-                    bool(row.response.identical),
-                )
-            )
+            lines.append(format_line(full, payloads, row.context, ends_ms, bool(row.identical)))
         text = b"".join(lines)
         write(text)
         totals.keys += len(rows)
@@ -304,13 +297,15 @@ def export_keys(
         advance(len(rows))
 
 
-def _fetch(raw: Raw, walk: ScanWalk, on_stall: Callable[[DynamoError], None]) -> list[ScannedKey]:
+def _fetch(
+    raw: Raw, walk: ScanWalk, on_stall: Callable[[DynamoError], None]
+) -> list[tuple[bytes, m.ScanRow | m.GetOk]]:
     """Fetch the next keys, retrying temporary errors for up to `STALL_S`."""
     give_up_s = time.monotonic() + STALL_S
     waiting = False
     while True:
         try:
-            return raw.fetch(walk)
+            return raw.fetch_values(walk)
         except DynamoError as error:
             if not error.retryable or time.monotonic() >= give_up_s:
                 raise

@@ -97,11 +97,12 @@ def format_line(
 ) -> bytes:
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
-    line = b'{"bucket":%b,"key":%b,"siblings":[%b],"context":%b%b%b}\n' % (
-        _to_json(key_json(groups.split(full).bucket)),
-        _to_json(key_field(full)),
+    bucket, group, key = groups.split(full)
+    line = b'{"bucket":%b,"key":%b,"siblings":[%b],"context":"%b"%b%b}\n' % (
+        _to_json(key_json(bucket)),
+        _to_json(key_field(full) if group else key_json(key)),
         b",".join(map(_sibling, payloads)),
-        _to_json(Context(context).to_token()),
+        Context(context).to_token().encode(),
         ends,
         b',"identical":true' if identical else b"",
     )
@@ -124,24 +125,26 @@ def key_label(full: bytes) -> str:
     return entry_text(group, sort_keys.decode(key)) if group else key_text(key)
 
 
-def _wrapped(what: str, raw: bytes) -> bytes:
-    return _to_json({what: b64encode(raw).decode()})
+def _wrapped(what: bytes, raw: bytes) -> bytes:
+    return b'{"%b":"%b"}' % (what, b64encode(raw))
 
 
 def _sibling(payload: bytes) -> bytes:
     """A payload as plain JSON where that is exact, else wrapped."""
+    if payload[:1] != _TAG:
+        return _wrapped(b"raw", payload)
     try:
         # Test the round trip, because a codec can write any bytes.
         value = _unpack(payload[1:])
         if type(value) is bytes:
-            text = _wrapped("b64", value)
+            text = _wrapped(b"b64", value)
         else:
             text = _to_json(value)
         if _payload(_of_json(text)) == payload:
             return text
     except (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError):
         pass
-    return _wrapped("raw", payload)
+    return _wrapped(b"raw", payload)
 
 
 # --- parsing ----------------------------------------------------------------------------------

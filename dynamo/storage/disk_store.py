@@ -151,6 +151,10 @@ class DiskStore(ABC):
         """Return up to `rows_max` rows before `end`, last first."""
 
     @abstractmethod
+    def _first_keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Return the first committed keys of a range. It may stop early, as at corruption."""
+
+    @abstractmethod
     def _apply(self, deleted: Sequence[KeyRange], changes: Changes, sync: bool) -> None:
         """Delete the ranges and then make the changes, atomically."""
 
@@ -258,6 +262,14 @@ class DiskStore(ABC):
         if not self._open:
             self._raise_closed()
         return pages(partial(self._page, space, end), start, limit)
+
+    def keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        if not self._open:
+            self._raise_closed()
+        is_changed = self._deleted_ranges or self._dirty_between(space, start, end)
+        keys = [] if is_changed or start >= end else self._first_keys(space, start, end, limit)
+        rest = self.scan(space, keys[-1] + b"\0" if keys else start, end, limit - len(keys))
+        return keys + [key for key, _ in rest]
 
     def scan_reverse(
         self, space: int, start: bytes, end: bytes, limit: int | None = None

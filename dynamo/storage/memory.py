@@ -133,6 +133,9 @@ class MemoryStore:
             self._raise_closed()
         return pages(partial(self._page, space, end), start, limit)
 
+    def keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        return [key for key, _ in self.scan(space, start, end, limit)]
+
     def scan_reverse(
         self, space: int, start: bytes, end: bytes, limit: int | None = None
     ) -> Iterator[Row]:

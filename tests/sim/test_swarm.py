@@ -90,6 +90,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             39730,
             40217,
             40469,
+            40552,
         ],
     ),
 )

@@ -22,6 +22,7 @@ from dynamo.client.calls.changes import (
     RegisterChanges,
     SetChanges,
     check_codec,
+    contains,
     update,
     value,
 )
@@ -60,6 +61,10 @@ class _Wire:
 
     def get(self) -> Any:
         return self._view._driver.run(value(self._view._calls, self._key, self._kind))
+
+    def contains(self, element: Hashable) -> bool:
+        is_member: bool = self._view._driver.run(contains(self._view._calls, self._key, element))
+        return is_member
 
     def __repr__(self) -> str:
         return f"<{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}>"
@@ -189,7 +194,7 @@ class Set(_Set[set[Any], None]):
     __slots__ = ()
 
     def __contains__(self, element: Hashable) -> bool:
-        return element in self.value
+        return self._wire.contains(element)
 
 
 class Register(_Register[Any, None]):

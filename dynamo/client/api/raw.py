@@ -131,6 +131,11 @@ class Raw:
             scanned = list(iter(walk.take, None))
         return scanned
 
+    def fetch_values(self, walk: ScanWalk) -> list[tuple[bytes, m.ScanRow | m.GetOk]]:
+        """Like `fetch`, but faster, and with only the full keys and their results."""
+        self._driver.run_batch(walk.fetch())
+        return walk.take_values()
+
     # --- single keys --------------------------------------------------------------------------
 
     def get(self, full: bytes, weight_bytes: int = 0) -> Flow[tuple[bytes, list[bytes]]]:

@@ -20,7 +20,7 @@ from dynamo.client.calls.call_context import CallContext, WriteArgs
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context_cache import logical_time
-from dynamo.client.encoding.codec import Coder
+from dynamo.client.encoding.codec import AUTO, Coder
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import Op
@@ -36,6 +36,11 @@ Put = Callable[[list[Change]], R]
 # Set elements and register values always use this codec. Equal elements need equal bytes, and a
 # node must merge them without knowing the bucket's codec.
 PLAIN = Coder()
+# The ranges of encoded elements that are booleans, floats, or extension types such as Decimal.
+_OTHER_NUMBERS = [
+    (bytes([AUTO, low]), bytes([AUTO, high]))
+    for low, high in ((0xC2, 0xC4), (0xC7, 0xCC), (0xD4, 0xD9))
+]
 # A low estimate of how many changes of one update a node applies per millisecond.
 CHANGES_PER_MS = 100
 
@@ -226,14 +231,40 @@ def update(
 
 def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
+    return _query(calls, key, kind, lambda payload: _shown(key, cv.decode(payload)))
+
+
+def contains(calls: CallContext, key: Key, element: Hashable) -> Flow[bool]:
+    """Read a set and look for an element, if possible without decoding the others."""
+
+    def search(payload: bytes) -> bool:
+        if type(element) in (str, bytes, int):
+            with suppress(CodecError, *cv.UNREADABLE):
+                elements = packed.Branch(cv.SET, packed.decode(payload).store)
+                is_found = bool(elements.get(_element(element)))
+                if is_found or _has_one_encoding(elements, element):
+                    return is_found
+        return element in _shown(key, cv.decode(payload))
+
+    return _query(calls, key, cv.SET, search)
+
+
+def _has_one_encoding(elements: packed.Branch, element: Hashable) -> bool:
+    """Whether no element of another type can equal this one, as 1.0 and True equal 1."""
+    if type(element) is int:
+        return not any(elements.has_between(*span) for span in _OTHER_NUMBERS)
+    return type(element) in (str, bytes)
+
+
+def _query(calls: CallContext, key: Key, kind: int, evaluate: Callable[[bytes], R]) -> Flow[R]:
     full = calls.full_key(key)
     contexts, began = calls.context_cache(), logical_time()
     op = yield from _read(calls, full, calls.deadline_ms())
     read: m.GetOk = response_of(op)
-    decoded = _shown(key, cv.decode(_payload(key, read, kind)))
+    result = evaluate(_payload(key, read, kind))
     calls.classify_read(op)
     contexts.read(full, began, read.context, calls.clock.now_ms())
-    return decoded
+    return result
 
 
 def _shown(key: Key, state: cv.CrdtState) -> Any:
@@ -288,7 +319,7 @@ class _Removes:
         Its own encoding is always included, because the same block may have added it.
         """
         own = _element(element)
-        if type(element) in (str, bytes):  # equal to no other type
+        if _has_one_encoding(elements, element):
             return [own]
         if elements not in self._indexes:
             index = self._indexes[elements] = {}

@@ -3,6 +3,9 @@
     list    each replica of a partition lists its keys, page by page in storage order
     read    each key that any replica lists is read at r, and yielded if it has a value
 
+The lists include checksums, and each replica adds a share of the small values. If all replicas list
+a key with the same checksum, that value is the result of its read, and no get is sent.
+
 Keys are visited by partition and then by storage key, not alphabetically, so a position is one
 storage key. A range is complete once max(R, N-W+1) synced replicas have listed it: a write
 acknowledged at the ring's W is on W of N replicas, so one of them has it or its successor. During
@@ -36,15 +39,17 @@ from __future__ import annotations
 
 import binascii
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable
-from itertools import chain, islice
+from itertools import chain, compress, islice, repeat
 from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
 
 from dynamo.client.calls.batch import BatchFlow, Flow, batch
+from dynamo.client.calls.results import Results
 from dynamo.client.calls.spare_requests import cancelling_spare
 from dynamo.client.errors import (
     AccessDenied,
@@ -61,13 +66,18 @@ from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.storage_keys import full_key_of, leaf_of, partition_of_storage_key
+from dynamo.core.base.storage_keys import (
+    POSITION_BYTES,
+    full_key_of,
+    leaf_of,
+    partition_of_storage_key,
+)
 from dynamo.core.cluster import ring as rings
 from dynamo.core.quorum.levels import resolve_level
 
 PAGE_ROWS = 256  # per request, which a node handles in one step
 PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys read, and rows listed, per fetch
-WINDOW_MAX = 8  # partitions listed concurrently while they are small
+WINDOW_MAX = 32  # partitions listed concurrently while they have few matching keys
 READ_BYTES = 8 << 20  # approximate value bytes per fetch
 READ_KEYS_MIN = 4
 LEFT_OUT = 8  # fetches that skip an unresponsive replica
@@ -96,12 +106,27 @@ class ScannedKey(NamedTuple):
 class _Listing(NamedTuple):
     """The storage keys that one replica listed. `upto` is b"" at the end of the partition."""
 
-    keys: list[bytes]
+    keys: dict[bytes, bytes]  # with their checksums, or b"" where those are not known
+    rows: dict[bytes, m.ScanRow]
     upto: bytes
     stamp: int  # register epoch and replica count (see `ScanIs`); 0 if it does not count
+    name: str
+    page: Op  # the last request
+    began: int  # the logical time before the first
+
+
+def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
+    """Return a result on which these listings agree, as if a get had read it."""
+    page, names = lists[0].page, [listing.name for listing in lists]
+    op = Op(m.Get, full, page.deadline_ms)
+    op.response = m.GetOk(0, row.context, row.values, names, identical=row.identical)
+    op.started_ms, op.ended_ms = page.started_ms, page.ended_ms
+    op.done, op.coordinator, op.asked = True, page.coordinator, page.asked
+    return ScannedKey(full, op, min(listing.began for listing in lists))
 
 
 Listings = dict[tuple[int, str], _Listing]  # by partition and replica
+Agreed = tuple[m.ScanRow, list[_Listing]]
 Flows = Iterable[tuple[Any, Flow[Any]]]
 
 
@@ -149,7 +174,11 @@ class ScanWalk:
             self._front = after
         self._taken = self._read_upto = self._front
         self._keys: deque[bytes] = deque()  # listed and not read, as storage keys
-        self._ready: deque[ScannedKey] = deque()
+        self._agreed: dict[bytes, Agreed] = {}  # those among them that need no get
+        self._with_values = False
+        self._storage_keys: dict[int, dict[bytes, bytes]] = {}  # of the current lists, by partition
+        self._ready: deque[tuple[bytes, Agreed | Op]] = deque()  # storage key, and its read
+        self._began = 0  # the logical time before those gets
         self._left_out: dict[str, int] = {}  # replica -> fetches that skip it
         self._pace = PACE_MIN
         self._window = 1
@@ -161,10 +190,20 @@ class ScanWalk:
         """Return the next key, or None if `fetch` must run first."""
         if not self._ready:
             return None
-        scanned = self._ready.popleft()
-        storage_key = rings.storage_key(scanned.full, self.partitions)
+        storage_key, read = self._ready.popleft()
         self._taken = (partition_of_storage_key(storage_key), storage_key)
-        return scanned
+        full = full_key_of(storage_key)
+        return (
+            ScannedKey(full, read, self._began) if isinstance(read, Op) else _as_read(full, *read)
+        )
+
+    def take_values(self) -> list[tuple[bytes, m.ScanRow | m.GetOk]]:
+        """Instead of `take`, return all keys that are ready, with only their results."""
+        ready, self._ready = self._ready, deque()
+        return [
+            (key[POSITION_BYTES:], read.response if isinstance(read, Op) else read[0])
+            for key, read in ready
+        ]
 
     @property
     def partitions(self) -> int:
@@ -202,6 +241,8 @@ class ScanWalk:
         Raises ScanUnavailable. It can be called again after any error.
         """
         self._taken = self.position
+        params = self._get(b"", None).params
+        self._with_values = params.pr in (0, params.r)  # lists only come from primary replicas
         while not self._ready and not self.complete:
             if self._ring is None:
                 yield from self._learn()
@@ -341,10 +382,14 @@ class ScanWalk:
     def _pages(self, name: str, spot: Position, heard: Listings, full_timeout: bool) -> Flow[None]:
         """List `pace` rows from one replica into `heard`, page by page."""
         partition, start = spot
-        keys: list[bytes] = []
-        upto, stamp, rows = start, -1, self._pace
+        keys: dict[bytes, bytes] = {}
+        values: dict[bytes, m.ScanRow] = {}
+        # Replicas that are being skipped have no share. If they are needed after all, gets follow.
+        sharing = [x for x in self._asked(partition) if not self._left_out.get(x)]
+        share = (sharing.index(name), len(sharing)) if self._with_values and name in sharing else ()
+        upto, stamp, rows, began = start, -1, self._pace, self._clock()
         while rows > 0:
-            op = self._page_op(name, partition, upto, min(rows, PAGE_ROWS), full_timeout)
+            op = self._page_op(name, (partition, upto), min(rows, PAGE_ROWS), full_timeout, share)
             yield op
             if op.response is None:
                 self._left_out[name] = LEFT_OUT
@@ -360,7 +405,9 @@ class ScanWalk:
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
                     "an older one: upgrade the nodes, or connect without via="
                 )
-            keys += self._checked(page.keys, partition)
+            listed, last = self._checked(page.keys, partition), op
+            keys.update(zip(listed, chain(page.checks, repeat(b"")), strict=False))
+            values.update(compress(zip(listed, page.rows, strict=False), page.rows))
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
             rows -= PAGE_ROWS
             if page.upto and page.upto <= upto:
@@ -368,56 +415,54 @@ class ScanWalk:
             upto = page.upto
             if not upto:
                 break
-        heard[partition, name] = _Listing(keys, upto, max(stamp, 0))
+        heard[partition, name] = _Listing(keys, values, upto, max(stamp, 0), name, last, began)
 
     def _page_op(
-        self, name: str, partition: int, start: bytes, rows: int, full_timeout: bool
+        self, name: str, spot: Position, rows: int, full_timeout: bool, share: tuple[int, ...]
     ) -> Op:
         assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
         until_ms = self._until(None if full_timeout else self._options.timeout_ms / 4_000)
         via = self._options.via  # if set, that node relays the request
         replica = name if via else ""
-        params = ScanParams(partition, self._ring.version, 0, self.match, start, rows, replica, 1)
+        (partition, start), version = spot, self._ring.version
+        params = ScanParams(partition, version, 0, self.match, start, rows, replica, 1, *share)
         return Op(m.Scan, b"", until_ms, params, tries=TRIES, pin=via or name)
 
     def _checked(self, keys: list[Any], partition: int) -> list[bytes]:
-        storage_keys = []
-        for key in keys:
-            storage_key = (
-                rings.storage_key(key, self._partitions) if type(key) is bytes and key else b""
-            )
-            if (
-                not storage_key
-                or partition_of_storage_key(storage_key) != partition
-                or not groups.matches(key, self.match)
-            ):
+        """Return the storage keys of a page, which mostly has the same keys on each replica."""
+        known = self._storage_keys.setdefault(partition, {})
+        head, match = partition.to_bytes(2, "big"), self.match
+        for key in [key for key in keys if type(key) is not bytes or key not in known]:
+            is_valid = type(key) is bytes and key and (not match or groups.matches(key, match))
+            storage_key = rings.storage_key(key, self._partitions) if is_valid else b""
+            if not storage_key.startswith(head):
                 raise Malformed(f"a replica of partition {partition} listed a key outside the scan")
-            storage_keys.append(storage_key)
-        return storage_keys
+            known[key] = storage_key
+        return list(map(known.__getitem__, keys))
 
     def _absorb(self, spots: list[Position], heard: Listings) -> bool:
         """Advance as far as enough replicas have listed. Returns False if there is no progress."""
-        before, through = self._front, 0
+        before, through, count = self._front, 0, len(self._keys)
         for partition, _ in spots:
             lists = _of(partition, heard)
             if not self._enough(partition, lists) and not self._are_left(partition, heard):
                 break
             # Stop at the slowest replica's position, since it has not listed anything beyond.
             end = min((listings.upto for listings in lists if listings.upto), default=b"")
-            named = {
-                storage_key
-                for listings in lists
-                for storage_key in listings.keys
-                if not end or storage_key <= end
-            }
-            self._keys.extend(sorted(named))
+            named = sorted(set[bytes]().union(*(listing.keys for listing in lists)))
+            named = named[: bisect_right(named, end)] if end else named
+            self._keys.extend(named)
+            if self._with_values and not self.missing:
+                self._agreed |= _agreed(lists, end)
             following = self._partitions if groups.is_grouped(self.match) else partition + 1
             self._front = (partition, end) if end else (following, b"")
             if end:
                 break
             through += 1
-        self._window = min(self._window * 2, WINDOW_MAX) if through == len(spots) else 1
+        # List as many partitions at once as are likely to have `pace` keys.
+        fitting = self._pace * through // max(1, len(self._keys) - count)
+        self._window = max(1, min(4 * through, fitting, WINDOW_MAX)) if through == len(spots) else 1
         return self._front != before
 
     def _enough(self, partition: int, lists: list[_Listing]) -> bool:
@@ -444,6 +489,7 @@ class ScanWalk:
 
     def _grow(self) -> None:
         self._tries = 0
+        self._storage_keys.clear()
         self._pace = min(self._pace * PACE_GROWTH, PACE_MAX)
         self._left_out = {name: left - 1 for name, left in self._left_out.items() if left > 1}
 
@@ -471,33 +517,43 @@ class ScanWalk:
 
     def _read(self) -> Fetch:
         """Read the next keys, and list further ones meanwhile."""
+        agreed = self._agreed
         affordable = READ_BYTES // self._value_bytes if self._value_bytes else PACE_MIN
-        count = min(len(self._keys), self._pace, max(affordable, READ_KEYS_MIN))
+        count = max(affordable, READ_KEYS_MIN)
         # Remove keys only once they are read, because the caller may be interrupted and resume.
-        storage_keys = list(islice(self._keys, count))
-        ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
-        spots = self._next_positions() if ahead else []
-        began = self._clock()
-        reads = ((storage_key, self._get_one(storage_key)) for storage_key in storage_keys)
-        heard: Listings = {}
-        results = yield from self._run(chain(self._ask(spots, heard), reads), spots, heard)
-        if ahead:
-            self._absorb(spots, heard)
-        self._grow()
-        size = 0
+        storage_keys = list(islice(self._keys, self._pace))
+        unread = [key for key in storage_keys if key not in agreed]
+        if len(unread) > count:
+            del storage_keys[storage_keys.index(unread[count]) :], unread[count:]
+        began, results = self._clock(), Results()
+        if unread:
+            ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
+            spots = self._next_positions() if ahead else []
+            reads = ((storage_key, self._get_one(storage_key)) for storage_key in unread)
+            heard: Listings = {}
+            results = yield from self._run(chain(self._ask(spots, heard), reads), spots, heard)
+            if ahead:
+                self._absorb(spots, heard)
+            self._grow()
+        size, self._began, last = 0, began, b""
         for storage_key in storage_keys:
-            error = results.failed.get(storage_key)
-            if error is not None:
-                if not self._ready:
-                    raise self._unreadable(storage_key, error)
-                return
-            self._keys.popleft()
-            self._read_upto = (partition_of_storage_key(storage_key), storage_key)
-            scanned = ScannedKey(full_key_of(storage_key), results.found[storage_key], began)
-            if scanned.response.values:
-                self._ready.append(scanned)
-                size += sum(len(value[m.VALUE_PAYLOAD]) for value in scanned.response.values)
-        self._value_bytes = max(size // count, 1)
+            read = agreed.pop(storage_key, None) or results.found.get(storage_key)
+            if read is None:
+                break
+            last = self._keys.popleft()
+            if isinstance(read, Op):
+                values = read.response.values
+                size += sum(len(value[m.VALUE_PAYLOAD]) for value in values)
+            else:
+                values = read[0].values
+            if values:
+                self._ready.append((storage_key, read))
+        if last:
+            self._read_upto = (partition_of_storage_key(last), last)
+        if read is None and not self._ready:
+            raise self._unreadable(storage_key, results.failed[storage_key])
+        if unread and read is not None:
+            self._value_bytes = max(size // len(unread), 1)
 
     def _get_one(self, storage_key: bytes) -> Flow[Op]:
         op = self._get(full_key_of(storage_key), self._count(partition_of_storage_key(storage_key)))
@@ -531,6 +587,20 @@ class ScanWalk:
         )
         stopped.__cause__ = error
         return stopped
+
+
+def _agreed(lists: list[_Listing], end: bytes) -> dict[bytes, Agreed]:
+    """Return the results of the keys up to `end` that all listings have with the same checksum."""
+    checks = lists[0].keys
+    for other in lists[1:]:
+        if other.keys != checks:
+            checks = dict(checks.items() & other.keys.items())
+    return {
+        key: (row, lists)
+        for listing in lists
+        for key, row in listing.rows.items()
+        if key in checks and (not end or key <= end)
+    }
 
 
 def _of(partition: int, heard: Listings) -> list[_Listing]:

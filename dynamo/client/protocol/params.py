@@ -74,6 +74,8 @@ class ScanParams(Params, frozen=True):
     limit: int
     node: str = ""
     groups: int = 0
+    share: int = 0
+    shares: int = 0
 
 
 class RangeParams(Params, frozen=True):

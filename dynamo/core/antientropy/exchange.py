@@ -12,7 +12,7 @@ is unsynced and pulls data through `copying`, at a limited rate, from replicas t
 
 A node syncs with each peer every `exchange_ms`. To avoid sending objects twice, one node of each
 pair goes first for a partition, and the other rechecks LATE_MS later. An unsynced replica does not
-wait.
+wait, and its synced peers leave the walk to it.
 
 `schedule` orders the tree walks. A difference must persist before it is repaired, unless the sync
 was triggered by a returning peer, an unsynced partition, `wait_converged` or an operator. A
@@ -359,6 +359,9 @@ class Exchange:
         self.stats["differences"] += 1
         lacks = self.sync_status.needs_sync_with(partition, name)
         lacks = lacks or self.verification.needs(partition, name)
+        if partition in peer.unsynced and not lacks and partition not in self.sync_status.unsynced:
+            peer.deferred.pop(partition, None)
+            return  # the peer pulls whole pages, which costs much less than pushing each row
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

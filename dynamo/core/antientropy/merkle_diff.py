@@ -55,6 +55,7 @@ class TreeWalk:
         "end",
         "first_req",
         "immediate",
+        "is_filling",
         "keys",
         "partition",
         "peer",
@@ -80,6 +81,7 @@ class TreeWalk:
         self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
         self.skipped = False  # some leaves or rows were skipped: they changed, or there was no room
         self.rows = self.bytes = 0  # rows received; bytes received and sent
+        self.is_filling = False  # this node had no rows in the range of the latest page
         self.keys = 0  # number of keys that differed
         # `peer_remains` is set if the peer must receive all of this node's rows. `pushed` then maps
         # each key sent to (the context sent, the context that the peer had).
@@ -146,6 +148,7 @@ class MerkleDiff:
         limit, size = self._config.exchange_rows, self._sender.page_bytes(walk.peer, walk.kind)
         rows, upto = read_page(self._replica, walk.at, end, spans, limit, size)
         page = [[storage_key, record[:CHECKSUM_BYTES]] for storage_key, record in rows]
+        walk.is_filling = not rows
         asked = [span for span in spans[:SPANS_MAX] if span[0] < upto]
         wait_ms = self._config.background_timeout_ms
         self.stats["exchange_pages"] += 1

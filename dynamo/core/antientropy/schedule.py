@@ -244,7 +244,7 @@ class WalkSchedule:
 
     def _advance(self, walk: TreeWalk, rows: int, size: int, now_ms: int) -> None:
         if not walk.copying:
-            self._throttle.charge_page(rows, size, now_ms)
+            self._throttle.charge_page(rows, size, now_ms, walk.is_filling)
             self._continue(walk, now_ms)
             return
         self._copies.on_page(walk, now_ms)

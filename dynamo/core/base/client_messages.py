@@ -205,6 +205,10 @@ class Scan(Request, tag=6):
     limit: int
     node: str = ""  # the replica to relay this to; "" for the receiver itself
     groups: int = 0  # 1: the client understands grouped keys; otherwise meeting one is an error
+    # Unless `shares` is 0, the page has checksums, and the values of the small rows whose checksum
+    # begins with a byte equal to `share` modulo `shares`. Ignored before 0.6.0.
+    share: int = 0
+    shares: int = 0
 
 
 class Span(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -356,12 +360,23 @@ class StatusIs(Answer, tag=21):
     node: str = ""  # echoes `Status.node`
 
 
+class ScanRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """One replica's result for a read of a listed key. See `GetOk` for the fields."""
+
+    context: bytes
+    values: list[Any]
+    identical: int
+
+
 class ScanIs(Answer, tag=22):
     keys: list[Any]
     upto: bytes  # the cursor; b"" at the end of the partition
     # 0 if this replica does not count; otherwise (ver * 4 + phase) * 256 + the replica count
     stamp: int
     node: str = ""  # echoes `Scan.node`; releases before 0.4.0 ignore that and omit this
+    # With `shares`, each key's checksum and result. Keys without a live value may then be listed.
+    checks: list[bytes] = []
+    rows: list[ScanRow | None] = []
 
 
 class RangeIs(Answer, tag=24):

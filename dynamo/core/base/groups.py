@@ -93,6 +93,11 @@ def matches(full: bytes, match: bytes) -> bool:
     return full.startswith(match) or (is_grouped(full) and as_plain(full).startswith(match))
 
 
+def prefixes_of_matches(match: bytes) -> tuple[bytes, ...]:
+    """Return prefixes, one of which begins every full key that `matches`."""
+    return (match,) if not match or is_grouped(match) else (match, b"\0" + match[: 1 + match[0]])
+
+
 def label(full: bytes) -> str:
     """Name a key without its bucket, for reports: KEY, or GROUP/KEY."""
     _, group, key = split(full)

@@ -7,6 +7,8 @@ The numbers are big-endian, so each partition and each leaf is one contiguous ra
 
 from __future__ import annotations
 
+POSITION_BYTES = 4  # the partition and the leaf
+
 
 def partition_of_storage_key(storage_key: bytes) -> int:
     """Return the partition of a storage key. A truncated key from a peer does not raise."""

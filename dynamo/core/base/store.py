@@ -55,6 +55,10 @@ class Store(Protocol):
         """
         ...
 
+    def keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        """Like `scan`, but faster and without values. An engine may still have to read them."""
+        ...
+
     def scan_reverse(
         self, space: int, start: bytes, end: bytes, limit: int | None = None
     ) -> Iterator[Row]:

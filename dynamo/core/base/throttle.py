@@ -21,6 +21,8 @@ DEFAULT_BYTES_PER_S = Config().exchange_bytes_per_s
 # A token bucket holds the tokens for this much time.
 BURST_MS = 250
 ROW_BYTES = 512
+# Rows that fill an empty range need no comparison or merge, and cost this many times less.
+FILL_FACTOR = 4
 # A request costs its sender 0.3 ms, on a machine where a row costs 0.04 ms. If requests were free,
 # many would be sent at once and their responses would arrive in one step.
 REQUEST_BYTES = 5_000
@@ -123,9 +125,14 @@ class RepairThrottle:
         """Charge for one request."""
         self._bucket.take(REQUEST_BYTES, now_ms, self.backoff)
 
-    def charge_page(self, rows: int, size: int, now_ms: int) -> None:
-        """Charge for a page that was compared or transferred."""
-        self._bucket.take(size + rows * ROW_BYTES, now_ms, self.backoff)
+    def charge_page(self, rows: int, size: int, now_ms: int, is_new: bool = False) -> None:
+        """Charge for a page that was compared or transferred, or whose rows are all new."""
+        if not is_new:
+            self._bucket.take(size + rows * ROW_BYTES, now_ms, self.backoff)
+        elif self.is_busy(now_ms) or self.rate < DEFAULT_BYTES_PER_S:
+            self._bucket.take(size + rows * ROW_BYTES // FILL_FACTOR, now_ms, self.backoff)
+        else:  # there is neither a client to delay nor an operator's lower limit
+            self._bucket.take(size, now_ms, 1 / FILL_FACTOR)
 
     def ready_at_ms(self, now_ms: int, urgent: bool = False) -> int:
         """Return when the next page may be requested: never while paused, unless it is urgent."""

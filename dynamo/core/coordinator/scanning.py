@@ -6,7 +6,8 @@
 A page merges object rows and hint rows and lists the keys with a live value. It reflects only this
 node: an omitted key may exist elsewhere, and a listed key may have been deleted. The client
 therefore queries enough replicas and reads the listed keys. `synced` says whether this node's
-omissions count toward R (R4, X1).
+omissions count toward R (R4, X1). On request, a page has each row's checksum and a share of the
+small values, which saves the read if the replicas agree.
 
 A corrupt record is quarantined, as on any read, and the same page reports `synced` 0. So does a
 node that does not currently serve reads for the partition. As with GET, the request has no epoch to
@@ -15,42 +16,52 @@ check.
 A client that can reach only one node (`via=`) names a replica in each SCAN (see `relay`).
 
 Up to `QUEUE_MAX` pages are queued; further requests get OVERLOADED. After handling requests, a step
-examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds the delay for gets. A
-page of 256 rows of 400 bytes takes 0.7 ms, in memory or in RocksDB.
+examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds the delay for gets.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
-from heapq import merge
-from itertools import groupby
-from typing import Any
+from typing import Any, NamedTuple
 
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, OBJECTS
-from dynamo.core.base.storage_keys import full_key_of
+from dynamo.core.base.storage_keys import POSITION_BYTES
+from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
+from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import RELAYS_MAX as RELAYS_MAX
 from dynamo.core.coordinator.relay import Relay
+from dynamo.core.coordinator.requests import response_values
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-ROWS_MAX = 1_000  # examined per page, whatever the client's limit
+ROWS_MAX = 1_000  # listed per page, whatever the client's limit
 STEP_ROWS = 256  # a step starts no further page after examining this many
 PAGE_BYTES = 1 << 20  # of rows examined
 RESPONSE_BYTES = 256 << 10  # of keys
+VALUE_BYTES = 2 << 10  # a larger row needs a get, which bounds the memory of a client
+SAMPLE_ROWS = 16
+SKIPS_PER_ROW = 8  # this many keys can be skipped for the cost of listing one
+SKIPPED_BYTES = 4 << 20  # the expected size of the rows skipped per page, which RocksDB reads
 QUEUE_MAX = 256
 
-Row = tuple[bytes, int, bytes]  # storage key, space, record
+
+class _Selection(NamedTuple):
+    """The matching rows of one space. `upto` is the last key examined, or b"" at the end."""
+
+    rows: list[Row]
+    upto: bytes
+    cost: int  # in matching rows
+    size: int  # the bytes examined
 
 
 class Scanning:
@@ -128,58 +139,115 @@ class Scanning:
     # --- one page -----------------------------------------------------------------------------
 
     def _page(self, request: m.Scan) -> tuple[int, int, m.ScanIs]:
-        """Return the response, and the number of rows and bytes examined."""
-        partition, start = request.arc, request.start
+        """Return the response, its cost in rows, and the number of bytes examined."""
+        partition, match = request.arc, request.match
         low, high = ring.partition_range(partition)
-        if groups.is_prefix(head := groups.prefix_of(request.match)):
+        if groups.is_prefix(head := groups.prefix_of(match)):
             first = ring.storage_key(head, self._table.partitions)
             low, high = max(low, first), min(high, first + sort_keys.END)
+        start = request.start + b"\0" if request.start else low
         limit = min(request.limit, ROWS_MAX)
-        keys: list[bytes] = []
+        rows, upto, cost, size = self._select(OBJECTS, start, high, match, limit)
+        listed = {
+            storage_key: record
+            for storage_key, record in rows
+            if (request.shares > 0 and intact(storage_key, record))
+            or self.has_live_value(storage_key, OBJECTS, record)
+        }
+        if self._hints.has_pending(partition):
+            hints = self._select(HINTS, start, upto + b"\0" if upto else high, match, limit)
+            upto, cost, size = hints.upto or upto, cost + hints.cost, size + hints.size
+            for storage_key, record in hints.rows:
+                if self.has_live_value(storage_key, HINTS, record):
+                    listed[storage_key] = b""  # it needs a get
+            in_order = [key for key in sorted(listed) if not upto or key <= upto]
+            upto = in_order[limit - 1] if len(in_order) > limit else upto
+            listed = {key: listed[key] for key in in_order[:limit]}
+        keys = [storage_key[POSITION_BYTES:] for storage_key in listed]
+        checks, values = self._values(keys, list(listed.values()), request)
+        stamp = self._stamp(partition)
+        return cost, size, m.ScanIs(request.req, keys, upto, stamp, request.node, checks, values)
+
+    def _select(self, space: int, start: bytes, end: bytes, match: bytes, limit: int) -> _Selection:
+        """Return up to `limit` matching rows. A sample decides whether to search by key alone."""
+        if not match or limit <= SAMPLE_ROWS:
+            return self._read_rows(space, start, end, match, limit)
+        sample = self._read_rows(space, start, end, match, SAMPLE_ROWS)
+        if not sample.upto or sample.size >= PAGE_BYTES:
+            return sample
+        is_sparse = len(sample.rows) * SKIPS_PER_ROW <= SAMPLE_ROWS
+        are_small = sample.size * SKIPS_PER_ROW * limit <= SAMPLE_ROWS * SKIPPED_BYTES
+        read = self._search_keys if is_sparse and are_small else self._read_rows
+        rows, upto, cost, size = read(space, sample.upto + b"\0", end, match, limit - SAMPLE_ROWS)
+        return _Selection(sample.rows + rows, upto, sample.cost + cost, sample.size + size)
+
+    def _read_rows(
+        self, space: int, start: bytes, end: bytes, match: bytes, limit: int
+    ) -> _Selection:
+        rows: list[Row] = []
         examined = size = key_bytes = 0
-        upto = b""
-        # Grouped by key, so that a page never ends between a key's object row and its hint row.
-        rows = self._rows(start + b"\0" if start else low, high, limit)
-        for storage_key, group in groupby(rows, key=_storage_key):
-            key = full_key_of(storage_key)
-            for _, space, record in group:
-                examined += 1
-                size += len(record)
-                named = bool(keys) and keys[-1] == key
-                if (
-                    not named
-                    and groups.matches(key, request.match)
-                    and self.has_live_value(storage_key, space, record)
-                ):
-                    keys.append(key)
-                    key_bytes += len(key)
-            limit -= 1
-            if limit <= 0 or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
-                upto = storage_key
-                break
-        return (
-            examined,
-            size,
-            m.ScanIs(request.req, keys, upto, self._stamp(partition), request.node),
+        for row in self._store.scan(space, start, end, limit):
+            examined += 1
+            size += len(row[1])
+            if not match or groups.matches(row[0][POSITION_BYTES:], match):
+                rows.append(row)
+                key_bytes += len(row[0])
+            if examined == limit or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
+                return _Selection(rows, row[0], examined, size)
+        return _Selection(rows, b"", examined, size)
+
+    def _search_keys(
+        self, space: int, start: bytes, end: bytes, match: bytes, limit: int
+    ) -> _Selection:
+        keys = self._store.keys(space, start, end, limit * SKIPS_PER_ROW)
+        upto = keys[-1] if len(keys) == limit * SKIPS_PER_ROW else b""
+        prefixes = groups.prefixes_of_matches(match)
+        rows: list[Row] = []
+        size = 0
+        for key in [key for key in keys if key.startswith(prefixes, POSITION_BYTES)]:
+            if groups.matches(key[POSITION_BYTES:], match) and (row := self._store.get(space, key)):
+                rows.append((key, row))
+                size += len(key) + len(row)
+                if len(rows) == limit or size >= RESPONSE_BYTES:
+                    upto = key
+                    break
+        return _Selection(rows, upto, len(rows) + len(keys) // SKIPS_PER_ROW, size)
+
+    def _values(
+        self, keys: list[bytes], records: list[bytes], request: m.Scan
+    ) -> tuple[list[bytes], list[m.ScanRow | None]]:
+        """Return the checksums of all records, and the results of those in the requested share."""
+        share, shares = request.share, request.shares
+        if shares <= 0:
+            return [], []
+        return [record[:CHECKSUM_BYTES] for record in records], [
+            self._read(key, record)
+            if 0 < len(record) <= VALUE_BYTES and record[0] % shares == share
+            else None
+            for key, record in zip(keys, records, strict=True)
+        ]
+
+    def _read(self, key: bytes, record: bytes) -> m.ScanRow | None:
+        visibility, properties = self._visibility, self._cluster.properties
+        if properties and properties_of(properties, key).r:
+            return None  # a get applies the bucket's level
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
+        values, identical = visibility.live_values(clock), False
+        if len(values) > 1:
+            values = visibility.visible_values(clock, visibility.is_last_write_wins(key))
+            identical = len(values) > 1 and dvv.are_identical(values)
+        return m.ScanRow(
+            visibility.seal_context(key, clock), response_values(values), int(identical)
         )
 
-    def _rows(self, start: bytes, end: bytes, limit: int) -> Iterator[Row]:
-        """Lazily yield object rows and hint rows in key order."""
-
-        def tagged(space: int) -> Iterator[Row]:
-            for storage_key, record in self._store.scan(space, start, end, limit):
-                yield storage_key, space, record
-
-        return merge(tagged(OBJECTS), tagged(HINTS))
+    def _obj(self, storage_key: bytes, record: bytes) -> bytes:
+        if intact(storage_key, record):
+            return record[CHECKSUM_BYTES:]
+        return self._replica.obj(storage_key)  # quarantines the record
 
     def has_live_value(self, storage_key: bytes, space: int, record: bytes) -> bool:
         """Whether a reader of this row alone would see a value."""
-        if space == HINTS:
-            obj = self._hints.peek(storage_key)
-        elif intact(storage_key, record):
-            obj = record[CHECKSUM_BYTES:]
-        else:
-            obj = self._replica.obj(storage_key)  # quarantines the record
+        obj = self._hints.peek(storage_key) if space == HINTS else self._obj(storage_key, record)
         return bool(obj) and bool(self._visibility.live_values(dvv.decode(obj)))
 
     def _stamp(self, partition: int) -> int:
@@ -193,7 +261,3 @@ class Scanning:
         if self._me not in local.readers or local.refusal or not is_synced:
             return 0
         return (ownership.ver << 2 | ownership.phase) << 8 | len(local.readers)
-
-
-def _storage_key(row: Row) -> bytes:
-    return row[0]

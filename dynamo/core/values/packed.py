@@ -229,6 +229,12 @@ class Branch:
         """All elements or fields, before any changes."""
         return _entries(self.kind, _decoded(self._store))[0]
 
+    def has_between(self, low: bytes, high: bytes) -> bool:
+        """Whether a set had an element with low <= element < high, before any changes."""
+        if isinstance(self._entries, SortedArray):
+            return self._entries.has_between(low, high)
+        return any(low <= element < high for element in self._entries)
+
     def get(self, key: Any) -> Stored:
         """The store of an element or field."""
         return self.changes[key] if key in self.changes else self._entries.get(key) or []

@@ -55,6 +55,10 @@ class SortedArray:
         start, end = self._search(key)
         return self._entries[start][1] if start < end else None
 
+    def has_between(self, low: Any, high: Any) -> bool:
+        """Whether any key is in the range low <= key < high."""
+        return self._search(low)[0] < self._search(high)[0]
+
     def replaced(self, changes: dict[Any, Any]) -> Raw | None:
         """The array with new values, where an empty value deletes. None if no entry is left."""
         parts: list[bytes | memoryview] = []

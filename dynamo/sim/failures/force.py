@@ -174,9 +174,9 @@ def _copies_lost(real: Real, roll: Roll) -> Real:
 def _answer_lost(real: Real, roll: Roll) -> Real:
     """The response to a client is lost, so it retries or never learns the outcome."""
 
-    def reply(self: Replies, client: Any, message: m.Message, step: int = -1) -> None:
-        if not roll():
-            real(self, client, message, step)
+    def reply(self: Replies, client: Any, message: m.Message, *rest: Any) -> None:
+        if type(client) is str or not roll():
+            real(self, client, message, *rest)
 
     return reply
 

@@ -220,12 +220,16 @@ class Drill:
         """Return whether each call succeeds. Those that are expected to are retried."""
         results = dict.fromkeys(calls, False)
         for attempt in range(CALL_TRIES):
-            ops = {x: self._op(x) for x in calls if not results[x] and (calls[x] or not attempt)}
-            self._submit([(call.site, op) for call, op in ops.items()])
-            for call, op in ops.items():
-                results[call] = op.response is not None
-                if results[call] and call.kind != GET:
-                    self._written.append((op.ended_ms, call.site, op.key))
+            due = [x for x in calls if not results[x] and (calls[x] or not attempt)]
+            # The drill's own calls can overload a ring, so a retry stays within its limit.
+            size = self._world.config.pending_ops_max if attempt else len(calls) + 1
+            for at in range(0, len(due), size):
+                ops = {call: self._op(call) for call in due[at : at + size]}
+                self._submit([(call.site, op) for call, op in ops.items()])
+                for call, op in ops.items():
+                    results[call] = op.response is not None
+                    if results[call] and call.kind != GET:
+                        self._written.append((op.ended_ms, call.site, op.key))
         return results
 
     def _op(self, call: Call) -> Op:

@@ -17,6 +17,7 @@ A corrupt page header or pointer can still hide rows until a scan or `verify` re
 from __future__ import annotations
 
 import errno
+import operator
 import os
 import sqlite3
 import struct
@@ -52,6 +53,7 @@ _SELECT = (
 _GET = _SELECT.format("key = ?1") + "WHERE key >= ?1 ORDER BY key LIMIT 1"
 _FORWARD = _SELECT.format("key < ?2") + "WHERE key >= ?1 ORDER BY key"
 _REVERSE = _SELECT.format("key >= ?1") + "WHERE key < ?2 ORDER BY key DESC"
+_KEYS = f"SELECT key, key_sum FROM {_BY_KEY} WHERE key >= ? AND key < ? ORDER BY key LIMIT ?"
 KEY_BEFORE = f"SELECT key, key_sum FROM {_BY_KEY} WHERE key < ? ORDER BY key DESC LIMIT 1"
 KEY_FROM = f"SELECT key, key_sum FROM {_BY_KEY} WHERE key >= ? ORDER BY key LIMIT 1"
 
@@ -198,6 +200,16 @@ def read_rows(
                 raise Corrupt("a row is out of order or does not match its checksum")
             start, end = (start, key) if reverse else (key + b"\0", end)
             yield key[1:], row[3]
+
+
+def read_keys(connection: sqlite3.Connection, start: bytes, end: bytes, limit: int) -> list[bytes]:
+    """Like `read_rows`, but only the first keys, from the index. It does not verify the end."""
+    _check_key(connection.execute(KEY_BEFORE, (start,)).fetchone())
+    rows = connection.execute(_KEYS, (start, end, limit)).fetchall()
+    keys = [key for key, key_sum in rows if type(key) is bytes and crc32(key) == key_sum]
+    if len(keys) < len(rows) or not all(map(operator.lt, keys, [*keys[1:], end])):
+        raise Corrupt("a key is out of order or does not match its checksum")
+    return [key[1:] for key in keys]
 
 
 def write_rows(

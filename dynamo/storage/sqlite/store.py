@@ -146,6 +146,12 @@ class SqliteStore(DiskStore):
         except _ERRORS as error:
             raise self._stop("a read", error) from error
 
+    def _first_keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
+        try:
+            return database.read_keys(self._db, _PREFIX[space] + start, _bound(space, end), limit)
+        except _ERRORS as error:
+            raise self._stop("a read", error) from error
+
     # --- Batches ---------------------------------------------------------------------------------
 
     def _apply(self, deleted: Sequence[KeyRange], changes: Changes, sync: bool) -> None:
