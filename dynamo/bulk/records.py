@@ -25,6 +25,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import datetime
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 import msgspec
@@ -32,7 +33,7 @@ import msgspec
 from dynamo.bulk.crdt_states import is_state
 from dynamo.client.api.raw import Stored
 from dynamo.client.calls.responses import Identical
-from dynamo.client.causality.context import Context
+from dynamo.client.causality.context import TOKEN_VERSION, Context, to_text
 from dynamo.client.encoding.codec import AUTO, CUSTOM_TAG_MIN, PICKLE, Coder
 from dynamo.client.errors import CodecError
 from dynamo.client.formatting import (
@@ -97,16 +98,21 @@ def format_line(
 ) -> bytes:
     """The line of one key, with its newline. `ends_ms`: when each expires, 0 for never."""
     ends = b',"expires_ms":%b' % _to_json(list(ends_ms)) if any(ends_ms) else b""
-    bucket, group, key = groups.split(full)
+    head = full[: 1 + full[0]]
     line = b'{"bucket":%b,"key":%b,"siblings":[%b],"context":"%b"%b%b}\n' % (
-        _to_json(key_json(bucket)),
-        _to_json(key_field(full) if group else key_json(key)),
+        _bucket_field(head if full[0] else groups.prefix_of(full)),
+        _to_json(key_json(full[len(head) :]) if full[0] else key_field(full)),
         b",".join(map(_sibling, payloads)),
-        Context(context).to_token().encode(),
+        to_text(TOKEN_VERSION, context).encode(),
         ends,
         b',"identical":true' if identical else b"",
     )
     return line if line.isascii() and b"\x7f" not in line else escaped_json(line.decode()).encode()
+
+
+@lru_cache(maxsize=256)
+def _bucket_field(head: bytes) -> bytes:
+    return _to_json(key_json(groups.split(head).bucket))
 
 
 def key_field(full: bytes) -> object:

@@ -87,14 +87,12 @@ def entry_json(group: str | bytes | None, key: SortKey) -> dict[str, Any]:
 
 def key_json(key: SortKey) -> Any:
     """Convert a key for JSON: text, an integer, {"b64": ...} or {"datetime": ...}."""
-    if not isinstance(key, str | bytes | int):
-        return {"datetime": key.isoformat()}
     if isinstance(key, bytes):
         try:
             return key.decode()
         except UnicodeDecodeError:
             return {"b64": base64.b64encode(key).decode()}
-    return key
+    return key if isinstance(key, str | int) else {"datetime": key.isoformat()}
 
 
 def value_json(value: Any, depth: int = 0) -> Any:

@@ -9,11 +9,12 @@ prevented by the keyed hash that the node puts inside the context.
 from __future__ import annotations
 
 import binascii
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import urlsafe_b64decode
 from enum import Enum
 from typing import Final
 from zlib import crc32
 
+_URL_SAFE = bytes.maketrans(b"+/", b"-_")
 TOKEN_VERSION = 1
 _HEAD = 5
 
@@ -62,8 +63,8 @@ class Context:
 
 def to_text(version: int, raw: bytes) -> str:
     """Encode a token. The version identifies the kind of content."""
-    body = bytes([version]) + crc32(raw).to_bytes(4, "big") + raw
-    return urlsafe_b64encode(body).decode("ascii").rstrip("=")
+    body = (version << 32 | crc32(raw)).to_bytes(5, "big") + raw
+    return binascii.b2a_base64(body).translate(_URL_SAFE, b"=\n").decode("ascii")
 
 
 def from_text(version: int, token: str, what: str) -> bytes:

@@ -24,12 +24,14 @@ Source: Dynamo §4.7.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import chain
+from typing import Any
 
 from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
@@ -214,14 +216,10 @@ class MerkleDiff:
         if not all(type(storage_key) is bytes for storage_key in want):
             raise Malformed("KEYS_ARE requests an invalid key")
         before = walk.bytes
-        received: dict[bytes, bytes] = {}
-        for pair in message.objs:
-            if type(pair) is not list or list(map(type, pair)) != [bytes, bytes]:
-                raise Malformed("KEYS_ARE objs are [storage key, obj]")
-            storage_key, obj = pair
-            self._take(walk, storage_key, obj)
-            received[storage_key] = obj
-            walk.bytes += len(storage_key) + len(obj)
+        received = self._checked(walk.partition, message.objs)
+        for storage_key in self._insert_new(walk, received):
+            self._take(walk, storage_key, received[storage_key])
+        walk.bytes += sum(map(len, received)) + sum(map(len, received.values()))
         for storage_key in want:
             self._push(walk, storage_key, received.get(storage_key, b""))
         walk.rows += len(message.objs)
@@ -232,14 +230,34 @@ class MerkleDiff:
         self.stats["exchange_bytes"] += walk.bytes - before
         self.stats["compare_bytes"] += sum(map(len, want))
 
-    def _take(self, walk: TreeWalk, storage_key: bytes, obj: bytes) -> None:
-        if (
-            storage_key != ring.storage_key(full_key_of(storage_key), self._config.partitions)
-            or not obj
-        ):
-            raise Malformed("KEYS_ARE with a misplaced key")
-        if partition_of_storage_key(storage_key) != walk.partition:
+    def _checked(self, partition: int, pairs: list[Any]) -> dict[bytes, bytes]:
+        """Return a page's objects by storage key. Raises `Malformed`."""
+        if {*map(type, pairs)} - {list} or {*map(len, pairs)} - {2}:
+            raise Malformed("KEYS_ARE objs are [storage key, obj]")
+        if {*map(type, chain.from_iterable(pairs))} - {bytes}:
+            raise Malformed("KEYS_ARE objs are pairs of byte strings")
+        objs, partitions = dict(pairs), self._config.partitions
+        for key, obj in objs.items():
+            if key != ring.storage_key(key[POSITION_BYTES:], partitions) or not obj:
+                raise Malformed("KEYS_ARE with a misplaced key")
+        if objs and {*map(partition_of_storage_key, (min(objs), max(objs)))} != {partition}:
             raise Malformed("KEYS_ARE with a key from another partition")
+        return objs
+
+    def _insert_new(self, walk: TreeWalk, objs: dict[bytes, bytes]) -> list[bytes]:
+        """Store the objects that fill an empty range, and return the keys that need `_take`."""
+        if (
+            not (objs and walk.is_filling)
+            or not self._replica.has_room(max(objs.values(), key=len))
+        ):
+            return list(objs)
+        others = self._replica.insert_new(
+            walk.partition, objs, self._heard(walk.partition, walk.peer)
+        )
+        self.stats["exchange_pulled"] += len(objs) - len(others)
+        return others
+
+    def _take(self, walk: TreeWalk, storage_key: bytes, obj: bytes) -> None:
         if not self._replica.has_room(obj):
             walk.skipped = True  # retried until there is room
             return

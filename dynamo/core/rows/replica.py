@@ -11,7 +11,7 @@ Source: Dynamo §4.4.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
@@ -335,6 +335,32 @@ class Replica:
         `superseded` lists put ids that the sender knows to be superseded. Raises `Malformed`.
         """
         return self.accept(partition, storage_key, obj, superseded, b"")[0]
+
+    def insert_new(
+        self, partition: int, objs: dict[bytes, bytes], superseded: Container[bytes]
+    ) -> list[bytes]:
+        """Store the objects that need no merge, and return the storage keys of the others.
+
+        That is true of nearly every row of a refill. `merge` gives the same result twice as slowly.
+        """
+        present = self._store.keys(OBJECTS, min(objs), max(objs) + b"\0", len(objs))
+        if self.has_lost_rows or len(present) == len(objs):
+            return list(objs)
+        others, has_row, own = [], set(present), self.identity.prefix(partition)
+        for storage_key, obj in objs.items():
+            clock = dvv.decode(obj)
+            values = clock[0][dvv.VALUES] if len(clock) == 1 else dvv.values_of(clock)
+            if len(values) != 1 or own in obj or storage_key in has_row:
+                others.append(storage_key)
+                continue
+            put_id, flags, _, expires_ms, _ = values[0]
+            if put_id in superseded or put_id in self.superseded_ids:
+                others.append(storage_key)
+                continue
+            if flags & ~dvv.PLAIN or expires_ms or self.expiry_index.partitions:
+                self.expiry_index.update(storage_key, clock, self.superseded_ids, self._now)
+            self._write(storage_key, b"", obj)
+        return others
 
     def accept(
         self,
