@@ -562,7 +562,7 @@ def test_pages_form_a_quorum_only_with_the_same_ownership_version(hand):
 
 
 def lists(version: int, owners: int) -> _Listing:
-    return _Listing([], b"", version << 8 | owners)
+    return _Listing({}, {}, b"", version << 8 | owners, "n1", Op(m.Scan, b"", 0), 0)
 
 
 def test_r_all_requires_every_replica(hand):
@@ -700,6 +700,7 @@ def test_a_read_that_fails_stops_the_walk_before_its_key(hand):
     order = Walker(hand).all()
     real = Walker.run
     bad = order[10]
+    hand.forget_row("n1", bad)  # the replicas must differ for a get to be sent
 
     def failing(self, op: Op) -> None:
         if op.kind == m.Get and op.key == hand.full(bad):

@@ -13,7 +13,7 @@ from dynamo.sim.runs import regressions
 from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
-from dynamo.sim.runs.swarm import choose
+from dynamo.sim.runs.swarm import choose, generate
 from tests.support.repetitions import slow_after
 
 
@@ -95,7 +95,11 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
     ),
 )
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
-    report = run(draw(seed, "swarm"), tracing=False)
+    scenario = draw(seed, "swarm")
+    if 100 < seed < 40_700:  # it found its fault before the generator had this feature
+        features = tuple(name for name in scenario.features if name != "background syncs")
+        scenario = replace(generate(seed, features, "swarm"), drills=scenario.drills)
+    report = run(scenario, tracing=False)
     assert not report.violations, report.story()
 
 

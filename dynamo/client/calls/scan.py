@@ -42,7 +42,7 @@ from base64 import urlsafe_b64decode, urlsafe_b64encode
 from bisect import bisect_right
 from collections import Counter, deque
 from collections.abc import Callable, Generator, Iterable
-from itertools import chain, compress, islice, repeat
+from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -407,7 +407,7 @@ class ScanWalk:
                 )
             listed, last = self._checked(page.keys, partition), op
             keys.update(zip(listed, chain(page.checks, repeat(b"")), strict=False))
-            values.update(compress(zip(listed, page.rows, strict=False), page.rows))
+            values |= {key: row for key, row in zip(listed, page.rows, strict=False) if row}
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
             rows -= PAGE_ROWS
             if page.upto and page.upto <= upto:

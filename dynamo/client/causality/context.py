@@ -9,11 +9,13 @@ prevented by the keyed hash that the node puts inside the context.
 from __future__ import annotations
 
 import binascii
+import re
 from base64 import urlsafe_b64decode
 from enum import Enum
 from typing import Final
 from zlib import crc32
 
+_FORBIDDEN = re.compile("[+/= \n\t]")
 _URL_SAFE = bytes.maketrans(b"+/", b"-_")
 TOKEN_VERSION = 1
 _HEAD = 5
@@ -71,7 +73,7 @@ def from_text(version: int, token: str, what: str) -> bytes:
     """Decode the result of `to_text`. Raises ValueError for any other input."""
     if not isinstance(token, str):
         raise ValueError(f"a {what} token must be a str, not {type(token).__name__}")
-    if not token.isascii() or set(token) & set("+/= \n\t"):
+    if not token.isascii() or _FORBIDDEN.search(token):
         raise ValueError(f"not a {what} token: it contains invalid characters")
     try:
         body = urlsafe_b64decode(token + "=" * (-len(token) % 4))

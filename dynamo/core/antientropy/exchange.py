@@ -359,9 +359,6 @@ class Exchange:
         self.stats["differences"] += 1
         lacks = self.sync_status.needs_sync_with(partition, name)
         lacks = lacks or self.verification.needs(partition, name)
-        if partition in peer.unsynced and not lacks and partition not in self.sync_status.unsynced:
-            peer.deferred.pop(partition, None)
-            return  # the peer pulls whole pages, which costs much less than pushing each row
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

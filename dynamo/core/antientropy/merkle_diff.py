@@ -246,9 +246,8 @@ class MerkleDiff:
 
     def _insert_new(self, walk: TreeWalk, objs: dict[bytes, bytes]) -> list[bytes]:
         """Store the objects that fill an empty range, and return the keys that need `_take`."""
-        if (
-            not (objs and walk.is_filling)
-            or not self._replica.has_room(max(objs.values(), key=len))
+        if not (objs and walk.is_filling) or not self._replica.has_room(
+            max(objs.values(), key=len)
         ):
             return list(objs)
         others = self._replica.insert_new(

@@ -24,6 +24,8 @@ from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.safety.sync_status import SyncStatus
 
+REFILLING_MS = 2_000  # a refilling peer requests roots more often than this
+
 
 class WalkSchedule:
     """A node's in-flight and queued tree walks."""
@@ -104,10 +106,13 @@ class WalkSchedule:
         """
         unsynced = self._sync_status.unsynced
         paused = self._throttle.paused or self._sender.repair_wait_ms(name)
+        # A peer that is refilling pulls whole pages, which costs much less than pushing each row.
+        pulled = peer.unsynced if self._turn.now_ms < peer.refilled_ms + REFILLING_MS else ()
         partition_ids = [
             partition
             for partition in peer.differing
-            if partition not in walked and not (paused and partition not in unsynced)
+            if partition not in walked
+            and (partition in unsynced or not (paused or partition in pulled))
         ]
         partition_ids.sort(key=peer.partition_ids.__getitem__)
         if unsynced:

@@ -13,12 +13,14 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
-from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Row, Scanning
+from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Scanning
 from dynamo.core.rows.replica import Replica
 
 # Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
 STEP_ROWS = 4 * ROWS_MAX
 SHORT_ROWS = 32
+
+Row = tuple[bytes, int, bytes]  # storage key, space, record
 
 
 class KeyPage(NamedTuple):

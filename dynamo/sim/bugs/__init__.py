@@ -37,6 +37,7 @@ from dynamo.sim.bugs import (
     replication,
     sites,
     slow_links,
+    syncs,
     watches,
 )
 from dynamo.sim.bugs.registry import InjectedBug, Patcher
@@ -70,6 +71,7 @@ BUGS: dict[str, InjectedBug] = {
         combinations,
         partial,
         diagnostics,
+        syncs,
     )
     for bug in module.bug.entries
 }

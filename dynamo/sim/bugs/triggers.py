@@ -118,7 +118,7 @@ def scenario_with(
         "load_ms": 1_500, "every_ms": 100, "longest_ms": 300, "steps": (),
         "encode": False, "split": False, "work_ms": 0, "singly": False, "durability": "fsync",
         "interval_ms": 0, "drift": (), "forced": (), "broken": (), "core_ms": 0, "zones": (),
-        "weather": NetworkConditions(jitter_ms=2),
+        "sync_ms": 0, "weather": NetworkConditions(jitter_ms=2),
     }  # fmt: skip
 
     def trigger(scenario: Draw) -> Draw:

@@ -330,7 +330,7 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     assert any(w1 in ids for msg in replies for _, ids in msg.dead), "c received the put id"
     assert w1 not in hand.nodes[c].replica.superseded_ids
     hand.heal()
-    hand.settle(1_500)
+    hand.settle(5_000)
     assert w1 in hand.nodes[c].replica.superseded_ids
     assert hand.values(c) == ["w2"]
 
