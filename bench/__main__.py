@@ -14,7 +14,7 @@ from bench.compare import suite as compare
 from bench.faults import bad_node, outage, overload, reunion
 from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
-from bench.peers import slow_member
+from bench.peers import slow_disk, slow_member
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
 from bench.scale import scatter
@@ -46,6 +46,8 @@ def main(argv: list[str] | None = None) -> int:
     options = arguments.parse(argv)
     command = {"list": _list, "report": _report, "verify": _verify}.get(options.command, _measure)
     try:
+        if getattr(options, "slow_disk", False):
+            slow_disk.restart(sys.argv[1:] if argv is None else argv)
         with StopSignals():
             return command(options)
     except CorruptValue as error:

@@ -154,6 +154,7 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add("--workloads", listed(str), "workloads from `list`")
     add("--in-flight", listed(IN_FLIGHT), "numbers of concurrent operations")
     add("--durability", ("fsync", "interval", "both"), "when writes reach the disk")
+    add("--slow-disk", bool, "add 2 ms to every sync and 0.5 ms to every round trip (Linux)")
 
     common = f"--durability --size --in-flight --seconds --repeats {OUTPUT}"
     add = command("scale", "measure cost by ring size and data size", scale.Config, common)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 from bench.common.stores import STORES, store
 from bench.compare import stats
 from bench.load.measure import Setup, Trial, noop_rate, started
+from bench.peers import slow_disk
 from bench.peers.servers import PeerFailed, versions
 from dynamo import sources
 from dynamo.bench.engine.pool import Progress
@@ -57,6 +58,7 @@ class Config:
     workloads: tuple[str, ...] = ("put", "get", "get-any")
     in_flight: tuple[int, ...] = (1, 16, 64)
     durability: str = "both"
+    slow_disk: bool = False
     seconds: float = 2.0
     warm_up_s: float = 0.5
     repeats: int = 3
@@ -117,6 +119,10 @@ def run(config: Config, progress: Progress) -> Json:
     cells = [_cell(*key, candidate, runs[key]) for key in runs for candidate in runs[key]]
     verdicts = {label: reports.data_verdict(each) for label, each in checks.items()}
     about = "{size} B; processes={processes}; {repeats} x {seconds:g} s, warm-up {warm_up_s:g} s"
+    if config.slow_disk:
+        about += (
+            f"; syncs {slow_disk.SYNC_MS} ms and round trips {slow_disk.ROUND_TRIP_MS} ms longer"
+        )
     build = "compiled" if sources.compiled() else "not compiled"
     return document(
         "peers",
@@ -168,7 +174,11 @@ def _cell(workload: str, in_flight: int, candidate: Candidate, runs: Rounds) -> 
         "harness-bound": not all(each["harness"]["valid"] for each in repeats),
         "one at a time": candidate.name in EMBEDDED,
     }
-    return combine(repeats)["all"] | {
+    combined = combine(repeats)
+    return combined["all"] | {
+        "get_p99_ms": combined["read"]["figures"].get("response.p99_ms")
+        if "read" in combined
+        else None,
         "workload": workload,
         "store": candidate.label,
         "in_flight": in_flight,
@@ -185,7 +195,7 @@ def _cell(workload: str, in_flight: int, candidate: Candidate, runs: Rounds) -> 
 
 
 def report(result: Json) -> Report:
-    names = ["workload", "in flight", "store", "ops/s", "±", "failed", "p50 ms", "p99"]
+    names = ["workload", "in flight", "store", "ops/s", "±", "failed", "p50 ms", "p99", "get p99"]
     rows, repeated = [], result["config"]["repeats"] > 1
     for cell in result["cells"]:
         shown = reports.rate_and_latencies(cell)
@@ -198,6 +208,7 @@ def report(result: Json) -> Report:
         row.append(f"{cell['spread']['ops_s']:.0%}" if repeated else "–")
         row.append(reports.share(failed_of(cell), cell.get("due", 0)))
         row += [reports.latency(cell, shown, f"response.{name}") for name in ("p50_ms", "p99_ms")]
+        row.append(reports.digits(cell["get_p99_ms"]) if cell.get("get_p99_ms") else "")
         row += [stats.ratio_and_range(cell[f]) if cell.get(f) else "" for f in RATIOS.values()]
         rows.append([*row, ", ".join(cell["marks"])])
     verdicts = [(each["good"], each["text"]) for each in result["verdicts"]]

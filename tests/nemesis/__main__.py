@@ -43,6 +43,7 @@ def main(argv: list[str] | None = None) -> int:
         default="mixed",
         help="storage engine of the nodes (default: SQLite on the even-numbered ones)",
     )
+    run.add_argument("--sync-ms", type=int, default=0, help="delay of every sync of every node")
     run.add_argument(
         "--runs", type=int, help="number of runs, with seeds S, S.1, ... (default: one per mix)"
     )
@@ -73,7 +74,8 @@ def _run(options: argparse.Namespace) -> int:
     try:
         for number, mix in zip(range(runs), itertools.cycle(options.mix), strict=False):
             seed = options.seed if not number else f"{options.seed}.{number}"
-            results.append(_one(Plan(mix, seed, options.minutes, options.engine), options.keep))
+            plan = Plan(mix, seed, options.minutes, options.engine, options.sync_ms)
+            results.append(_one(plan, options.keep))
     finally:
         if runs > 1:
             print("", *summary(results, runs), sep="\n", flush=True)

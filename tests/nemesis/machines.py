@@ -74,8 +74,11 @@ class Proxies:
 class Machines(Ring):
     """Nodes n1, n2, ..., and the operations that faults apply to them."""
 
-    def __init__(self, nodes: int, path: Path, engine: str = "mixed", **options: Any) -> None:
-        """With `engine` "mixed", the even-numbered nodes use SQLite."""
+    def __init__(
+        self, nodes: int, path: Path, engine: str = "mixed", sync_ms: int = 0, **options: Any
+    ) -> None:
+        """With `engine` "mixed", the even-numbered nodes use SQLite. `sync_ms` slows all disks."""
+        self._sync_ms = sync_ms
         self._engine = engine
         super().__init__(nodes, path, "fsync", options)
         self._proxies = Proxies()
@@ -191,7 +194,7 @@ class Machines(Ring):
         file = self.path / name / "faults"
         with open(file, "r+b" if file.exists() else "wb") as held:
             frozen_ns = int(self.frozen_s.get(name, 0.0) * 1e9)
-            fields = (clock_ns, sync_errno, free_bytes, sync_ms, frozen_ns)
+            fields = (clock_ns, sync_errno, free_bytes, sync_ms or self._sync_ms, frozen_ns)
             held.write(struct.pack("qqqqq", *fields))
 
     def data(self, name: str) -> Path:

@@ -45,12 +45,13 @@ class Plan(NamedTuple):
     seed: str
     minutes: float
     engine: str = "mixed"
+    sync_ms: int = 0
 
     @property
     def command(self) -> str:
         return (
             f"python -m tests.nemesis run --minutes {self.minutes:g} --seed {self.seed} "
-            f"--mix {self.mix} --engine {self.engine}"
+            f"--mix {self.mix} --engine {self.engine} --sync-ms {self.sync_ms}"
         )
 
 
@@ -68,7 +69,7 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
         if not shim:
             say("no C compiler: skipping the freeze, clock, sync, stall and full faults")
         nemesis = NemesisRun(plan, directory, say)
-        with Machines(NODES, directory / "ring", plan.engine) as machines:
+        with Machines(NODES, directory / "ring", plan.engine, plan.sync_ms) as machines:
             nemesis.run_faults(machines, events)
             nemesis.settle(machines)
             nemesis.read(machines)

@@ -175,7 +175,7 @@ def test_runs_cycle_through_mixes_and_print_totals(
 # --- real runs ------------------------------------------------------------------------------------
 
 
-def run(minutes: float, mix: str, code: int = 0) -> str:
+def run(minutes: float, mix: str, code: int = 0, sync_ms: int = 0) -> str:
     done = subprocess.run(
         [
             sys.executable,
@@ -188,6 +188,7 @@ def run(minutes: float, mix: str, code: int = 0) -> str:
             "1",
             "--mix",
             mix,
+            f"--sync-ms={sync_ms}",
         ],
         cwd=ROOT,
         stdout=subprocess.PIPE,
@@ -213,6 +214,13 @@ def test_kills_and_partitions_lose_no_write_in_a_ring_of_mixed_engines() -> None
 @pytest.mark.parametrize("mix", [*mixes.kinds_of("all"), *mixes.MIXES])
 def test_run_of_every_mix_is_valid(mix: str) -> None:
     print(run(1.0, mix))
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_kills_and_failed_syncs_lose_no_write_on_slow_disks() -> None:
+    print(run(1.0, "kill,crash,restart,sync", sync_ms=3))
 
 
 @pytest.mark.net

@@ -111,18 +111,18 @@ class _Listing(NamedTuple):
     upto: bytes
     stamp: int  # register epoch and replica count (see `ScanIs`); 0 if it does not count
     name: str
-    page: Op  # the last request
-    began: int  # the logical time before the first
+    page: Op  # the first request
+    began: int  # the logical time before it
 
 
 def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
-    """Return a result on which these listings agree, as if a get had read it."""
+    """Return a result on which these listings, earliest first, agree, as if a get had read it."""
     page, names = lists[0].page, [listing.name for listing in lists]
     op = Op(m.Get, full, page.deadline_ms)
     op.response = m.GetOk(0, row.context, row.values, names, identical=row.identical)
     op.started_ms, op.ended_ms = page.started_ms, page.ended_ms
     op.done, op.coordinator, op.asked = True, page.coordinator, page.asked
-    return ScannedKey(full, op, min(listing.began for listing in lists))
+    return ScannedKey(full, op, lists[0].began)
 
 
 Listings = dict[tuple[int, str], _Listing]  # by partition and replica
@@ -384,6 +384,7 @@ class ScanWalk:
         partition, start = spot
         keys: dict[bytes, bytes] = {}
         values: dict[bytes, m.ScanRow] = {}
+        first: Op | None = None
         # Replicas that are being skipped have no share. If they are needed after all, gets follow.
         sharing = [x for x in self._asked(partition) if not self._left_out.get(x)]
         share = (sharing.index(name), len(sharing)) if self._with_values and name in sharing else ()
@@ -405,7 +406,7 @@ class ScanWalk:
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
                     "an older one: upgrade the nodes, or connect without via="
                 )
-            listed, last = self._checked(page.keys, partition), op
+            listed, first = self._checked(page.keys, partition), first or op
             keys.update(zip(listed, chain(page.checks, repeat(b"")), strict=False))
             values |= {key: row for key, row in zip(listed, page.rows, strict=False) if row}
             stamp = page.stamp if stamp in (-1, page.stamp) else 0
@@ -415,7 +416,8 @@ class ScanWalk:
             upto = page.upto
             if not upto:
                 break
-        heard[partition, name] = _Listing(keys, values, upto, max(stamp, 0), name, last, began)
+        assert first is not None, "a page was received"
+        heard[partition, name] = _Listing(keys, values, upto, max(stamp, 0), name, first, began)
 
     def _page_op(
         self, name: str, spot: Position, rows: int, full_timeout: bool, share: tuple[int, ...]
@@ -591,6 +593,7 @@ class ScanWalk:
 
 def _agreed(lists: list[_Listing], end: bytes) -> dict[bytes, Agreed]:
     """Return the results of the keys up to `end` that all listings have with the same checksum."""
+    lists = sorted(lists, key=lambda listing: listing.began)
     checks = lists[0].keys
     for other in lists[1:]:
         if other.keys != checks:

@@ -9,8 +9,8 @@ The oracle also sees every read and write, so lost and resurrected values break 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
-from typing import Any
+from collections.abc import Callable, Generator, Sequence
+from typing import Any, cast
 
 from msgspec.structs import replace
 
@@ -18,7 +18,7 @@ from dynamo.client.calls import clearing, conditional
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.results import etag_of
-from dynamo.client.calls.scan import Position, ScanWalk
+from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError, PreconditionFailed
@@ -40,8 +40,21 @@ VERBS = ("add", "put", "delete", "touch")
 SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
 
 
+class ObservedWalk(ScanWalk):
+    """A scan that reports the results that came with the lists, for which no get was sent."""
+
+    on_listed: Callable[[Op], None]
+
+    def take(self) -> ScannedKey | None:
+        if (scanned := super().take()) and not scanned.op.sent:
+            self.on_listed(scanned.op)
+        return scanned
+
+
 class ConditionalCalls(StrictReadCalls):
     """Also lists keys at a quorum, allowing each page the time that a default client would."""
+
+    on_listed: Callable[[Op], None]
 
     def scan_full_keys(
         self, match: bytes, after: Position | str | None, r: Level | None, partial: bool
@@ -50,7 +63,9 @@ class ConditionalCalls(StrictReadCalls):
             return self.get_op(full, self.deadline_ms())
 
         options = Options(tries=self.options.tries, via=self.options.via)
-        return ScanWalk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
+        walk = ObservedWalk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
+        walk.on_listed = self.on_listed
+        return walk
 
 
 class Call(SimulatedBucket):
@@ -101,6 +116,10 @@ class Call(SimulatedBucket):
         else:
             yield [op]
         if known is not None:
+            self.reads.setdefault(op.key, []).append(known)
+
+    def on_listed(self, op: Op) -> None:
+        if known := self._client.on_read(op, self.calls.levels, None):
             self.reads.setdefault(op.key, []).append(known)
 
     def _begin(self, op: Op) -> Write:
@@ -208,6 +227,7 @@ def clear(client: SimClient, bucket: bytes = BUCKET) -> Lane:
         if any(write.status != OK or write.attempts > 1 for write in writes):
             return  # a delayed attempt could beat the later writes
     call = Call(client, "delete_all")
+    cast(ConditionalCalls, call.calls).on_listed = call.on_listed
     flow = clearing.delete_all(call.calls, prefix, None, None)
     try:
         ops = next(flow)

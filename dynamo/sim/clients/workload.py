@@ -399,7 +399,7 @@ class SimClient(Caller):
         """Execute a get and check its result."""
         before = self._through.get(op.key)
         yield [op]
-        return self._on_read(op, levels, before)
+        return self.on_read(op, levels, before)
 
     def reading(
         self, key: bytes, levels: Levels, flags: int, profile: ClientProfile | None = None
@@ -415,7 +415,7 @@ class SimClient(Caller):
             pin=self._pin(),
         )
 
-    def _on_read(
+    def on_read(
         self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
     ) -> KnownState | None:
         if op.response is None:
