@@ -85,7 +85,9 @@ def main(command: list[str]) -> int:
         slack.write("1000")
     calls = "fsync,fdatasync"
     delay = f"inject={calls}:delay_exit={SYNC_MS * 1_000}"
-    strace = ["strace", "-fqq", "--seccomp-bpf", "-o", os.devnull, "-e", f"trace={calls}"]
+    # strace stops a new thread at every system call until it makes a traced one. All make these.
+    traced = f"trace={calls},set_robust_list,sigaltstack"
+    strace = ["strace", "-fqq", "--seccomp-bpf", "-o", os.devnull, "-e", traced]
     with subprocess.Popen([*strace, "-e", delay, *command], env=os.environ | {ACTIVE: "1"}) as run:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # the command gets it too, and needs the link
         threading.Thread(target=_delay_packets, args=(device,), daemon=True).start()
