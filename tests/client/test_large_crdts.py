@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from decimal import Decimal
 from unittest.mock import patch
 
 import pytest
@@ -31,6 +32,26 @@ def test_single_changes_expand_only_their_own_entries(kv):
         fields.counter("c").increment()
     assert 0 < expand.call_count < 10
     assert kv["m"] == {"s": {*names, "new"}, "c": 1}
+
+
+@pytest.mark.parametrize("size", [3, 2_000])
+def test_membership_test_decodes_no_other_element(kv, size):
+    members = kv.set("s")
+    members.add(*range(size), *map(str, range(size)), b"raw", -(2**40))
+    with patch.object(cv, "unpack_leaf", wraps=cv.unpack_leaf) as expand:
+        assert all(x in members for x in (0, size - 1, "1", b"raw", -(2**40)))
+        assert not any(x in members for x in (size, -1, "raw", b"1", ""))
+    assert not expand.called
+    assert "1" not in kv.set("missing")
+
+
+@pytest.mark.parametrize("stored", [1, 1.0, True, Decimal("1.00")])
+@pytest.mark.parametrize("size", [0, 2_000])
+def test_membership_test_uses_python_equality(kv, stored, size):
+    members = kv.set("s")
+    members.add(stored, *range(2, size))
+    assert all(x in members for x in (1, 1.0, True, Decimal(1)))
+    assert not any(x in members for x in (0, "1", "\ud800", object(), 2**70))
 
 
 def test_discarding_many_elements_is_linear_and_uses_python_equality(kv):

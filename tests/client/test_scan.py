@@ -18,7 +18,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
+from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX, VALUE_BYTES
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
@@ -563,6 +563,64 @@ def test_pages_form_a_quorum_only_with_the_same_ownership_version(hand):
 
 def lists(version: int, owners: int) -> _Listing:
     return _Listing({}, {}, b"", version << 8 | owners, "n1", Op(m.Scan, b"", 0), 0)
+
+
+def gets_of(walker: Walker) -> list[str]:
+    return [ring.split_key(op.key)[1].decode() for _, op in walker.asked if op.kind is m.Get]
+
+
+def test_only_large_or_differing_values_need_a_get(hand):
+    hand.put("n1", "x" * (VALUE_BYTES + 1), key="large", put_id="large")
+    hand.delete("n1", "deleted", key="k2")
+    hand.lose = lambda src, dst, message: dst == "n3"
+    hand.put("n1", "newer", key="k1")
+    hand.heal()
+    walker = Walker(hand)
+    assert sorted(walker.all()) == sorted({*everything(), "large"} - {"k2"})
+    assert sorted(gets_of(walker)) == ["k1", "large"]
+
+
+def test_scan_needs_no_get_while_a_replica_stays_down(hand):
+    hand.kill("n2")
+    walker = Walker(hand)
+    assert sorted(walker.all()) == everything()
+    assert len(gets_of(walker)) < len(everything()) / 2
+
+
+def test_scan_returns_the_same_entries_as_reads():
+    with SimRing(nodes=3) as simulated:
+        kv = simulated.client()
+        kv.put("expiring", 1, ttl=60)
+        kv.put("expired", 1, ttl=0.01)
+        kv.counter("counter").increment(3)
+        for value in "ab":
+            kv.put("siblings", value, context=None)
+        simulated.advance(1)
+        entries = list(kv.scan())
+        assert sorted(entry.key for entry in entries) == ["counter", "expiring", "siblings"]
+        for entry in entries:
+            read = kv.read(entry.key)
+            fields = ("siblings", "context", "expires", "degraded")
+            assert [getattr(entry, x) for x in fields] == [getattr(read, x) for x in fields]
+
+
+@pytest.mark.parametrize("match", [b"\x07default000012", b"\x07default0000", b"\x05other"])
+def test_search_by_key_finds_the_same_keys_in_fewer_pages(match):
+    hand, partition = full_partition(5_000)
+    stored = [key[4:] for key, _ in hand.stores["n1"].scan(OBJECTS, *ring.partition_range(0))]
+    listed, start, pages = [], b"", 0
+    while start or not pages:
+        response = ask(hand, "n1", partition, match=match, start=start, limit=256)
+        assert len(response.keys) <= 256
+        listed, start, pages = listed + response.keys, response.upto, pages + 1
+    assert listed == [key for key in stored if key.startswith(match)]
+    assert pages == 3 or len(listed) == len(stored)
+
+
+def test_large_rows_are_not_skipped_by_key():
+    """RocksDB reads the values of the keys that it skips."""
+    hand, partition = full_partition(200, value_bytes=20_000)
+    assert page(hand, "n1", partition, match=b"\x05other", limit=256)[1]
 
 
 def test_r_all_requires_every_replica(hand):

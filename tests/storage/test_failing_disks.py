@@ -156,6 +156,34 @@ def test_remount_after_file_system_shutdown_reports_lost_unsynced_writes(
     assert found_after(disk.data) == (True, False, [b"confirmed"])
 
 
+DEFERRED = """
+import select, sys
+from pathlib import Path
+from dynamo.storage import open_store
+
+store = open_store(Path(sys.argv[1]), "fsync", "ring", "n1")
+syncer = store.allow_background_syncs()
+store.put(0, b"confirmed", b"1")
+store.defer()
+store.begin_sync()
+select.select([syncer.descriptor], [], [])
+assert store.finish_sync() is not None
+for number in range(10):
+    store.put(0, b"ahead", b"%d" % number * 1000)
+    store.defer()
+print("written", flush=True)
+sys.stdin.read()
+"""
+
+
+@on_each_engine
+def test_power_failure_keeps_what_a_background_sync_covered(disk: Disk) -> None:
+    kill_ahead_of_a_sync(disk.data, disk.shut_down, DEFERRED)
+    assert disk.unmount()
+    assert disk.mount()
+    assert found_after(disk.data) == (True, False, [b"confirmed"])
+
+
 @on_each_engine
 def test_killed_process_loses_nothing_if_the_file_system_stayed_up(disk: Disk) -> None:
     kill_ahead_of_a_sync(disk.data)

@@ -1,4 +1,4 @@
-"""All stores scan in reverse, over the open batch and past corruption."""
+"""All stores scan in reverse and by key alone, over the open batch and past corruption."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.engines import ENGINES
 
 
 @pytest.mark.parametrize("engine", ["auto", *ENGINES])
-def test_a_reverse_scan_is_the_forward_scan_reversed(engine, tmp_path, monkeypatch):
+def test_reverse_and_key_scans_agree_with_the_forward_scan(engine, tmp_path, monkeypatch):
     monkeypatch.setattr(contract, "PAGE_ROWS", 3)
     rng = random.Random(1)
     durability = "memory" if engine == "auto" else "interval"
@@ -34,6 +34,20 @@ def test_a_reverse_scan_is_the_forward_scan_reversed(engine, tmp_path, monkeypat
         start, end, limit = key(), key(), rng.choice((None, 0, 1, 3, 7))
         expected = list(store.scan(HINTS, start, end))[::-1][:limit]
         assert list(store.scan_reverse(HINTS, start, end, limit)) == expected
+        keys = [key for key, _ in store.scan(HINTS, start, end, limit or 50)]
+        assert store.keys(HINTS, start, end, limit or 50) == keys
+    store.close()
+
+
+@pytest.mark.rocksdb
+def test_a_key_scan_reports_a_corrupt_block_and_continues(tmp_path):
+    rows = Rows(tmp_path / "n1")
+    table = tables(rows.path)[-1]
+    overwrite(table, table.stat().st_size // 2)
+    store, losses = open_with_losses(rows.path)
+    keys = store.keys(OBJECTS, b"", b"\xff", 1_000_000)
+    assert losses
+    assert keys == [key for key, _ in store.scan(OBJECTS)]
     store.close()
 
 

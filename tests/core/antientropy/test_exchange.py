@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT, PendingComparisons
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import CORRUPT, OBJECTS
+from dynamo.core.base.spaces import CORRUPT, EXPIRY, OBJECTS
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
@@ -112,6 +112,43 @@ def test_wiped_node_becomes_ready_only_after_it_is_refilled():
     hand.lose = lambda src, dst, message: isinstance(message, m.Roots)
     hand.run(4)
     assert node.ready, "the synced state of partitions survives a restart"
+
+
+def test_refill_pulls_pages_and_gives_the_same_rows_as_merging():
+    hand = ManualRing(partitions=4)
+    load(hand, 50)
+    hand.put("n1", "expiring", key="ttl", ttl_ms=60_000)
+    hand.delete("n1", "tombstone", key="deleted")
+    for name in hand.names:
+        hand.put(name, name, key="siblings", mode=m.BLIND)
+    hand.settle(50)
+    indexed = [key for key, _ in hand.stores["n2"].scan(EXPIRY)]
+    hand.kill("n2")
+    hand.wipe("n2")
+    hand.sent.clear()
+    node = hand.start("n2")
+    hand.run(1_000)
+    assert node.ready
+    assert not [x for _, _, x in hand.sent if isinstance(x, m.Replicate)]
+    assert list(hand.stores["n2"].scan(OBJECTS)) == list(hand.stores["n1"].scan(OBJECTS))
+    assert [key for key, _ in hand.stores["n2"].scan(EXPIRY)] == indexed != []
+    node.check_rows()
+
+
+def test_refill_keeps_a_write_that_arrives_before_its_page():
+    hand = ManualRing(partitions=2)
+    hand.put("n1", "old")
+    hand.kill("n2")
+    hand.wipe("n2")
+    hand.hold = lambda src, dst, message: isinstance(message, m.KeysAre)
+    hand.start("n2")
+    hand.run(300)
+    assert hand.held
+    hand.put("n1", "new")
+    hand.lose = lambda src, dst, message: True
+    hand.release()
+    hand.run(5)
+    assert hand.values("n2") == ["new"]
 
 
 def test_a_fresh_ring_is_ready_once_its_members_have_met():
