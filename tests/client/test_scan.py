@@ -600,7 +600,7 @@ def test_scan_returns_the_same_entries_as_reads():
         assert sorted(entry.key for entry in entries) == ["counter", "expiring", "siblings"]
         for entry in entries:
             read = kv.read(entry.key)
-            fields = ("siblings", "context", "expires", "degraded")
+            fields = ("siblings", "context", "expires_at", "degraded")
             assert [getattr(entry, x) for x in fields] == [getattr(read, x) for x in fields]
 
 
