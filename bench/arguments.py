@@ -222,7 +222,7 @@ def _partial_failure_commands(command: Callable[..., Command]) -> None:
     about = "compare latency over time with etcd and NATS while one member is slow"
     add = command("slow-member", about, slow_member.Config, f"--rate --seconds --timeout {OUTPUT}")
     add("--stores", listed(pattern("(dynamo|etcd|nats)", "dynamo,etcd", str)), "stores to measure")
-    add("--fault", tuple(impairments.OF_A_PROCESS), "how the member is slow")
+    add("--fault", (*impairments.OF_A_PROCESS, slow_member.MAJORITY_DOWN), "what goes wrong")
 
     about = "measure how fast hints drain over links with limited bandwidth"
     add = command("drain", about, drain.Config, f"--size --seconds {OUTPUT}")

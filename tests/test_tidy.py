@@ -57,12 +57,13 @@ BELOW = {
     "examples": "dynamo",
     "testing": "sim bulk embedded",
     "integrations": "embedded",
-    "dynamo": "collector embedded",  # the public API in `dynamo/__init__.py`
+    "dynamo": "collector embedded merge",  # the public API in `dynamo/__init__.py`
     "collector": "client server",
     "bulk": "admin datafiles server",
     "embedded": "admin server",
     "admin": "client",
     "datafiles": "client",
+    "merge": "client",
     "web": "client",
     "sim": "storage",  # and the pure modules of the client
     "server": "net storage",

@@ -37,6 +37,16 @@ def paused_repeatedly(paused_s: float, running_s: float, pid: int) -> Iterator[N
 
 
 @contextmanager
+def paused(pid: int) -> Iterator[None]:
+    """Stop a process, which then looks like an unreachable machine."""
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+
+@contextmanager
 def slow_disk(pid: int) -> Iterator[None]:
     """Delay each sync by `SYNC_MS`. strace also makes the other system calls a little slower."""
     if missing := absent([("strace", "apt-get install strace")], []):

@@ -2,17 +2,20 @@
 
 The slow member is either the leader, to which the client is connected, or a follower. In dynamo,
 the primary takes the place of the leader. Half of the operations are reads, in an open loop.
+
+The fault "majority down" instead stops both other members, and dynamo uses `always_available`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass
 
 from bench.common.monitor import owners_of
 from bench.common.stores import RunningStore, store
-from bench.faults.impairments import OF_A_PROCESS
+from bench.faults.impairments import OF_A_PROCESS, paused
 from bench.faults.traffic import Traffic
 from dynamo.bench.engine.drivers import StoreDriver, connected
 from dynamo.bench.engine.loops import run_interruptible
@@ -24,6 +27,7 @@ from dynamo.bench.target import PRODUCTION
 
 KEYS, SIZE, DETECTION_S = 1_000, 100, 5.0
 ROLES = ("leader", "follower")
+MAJORITY_DOWN, FOLLOWERS = "majority down", "both followers"
 
 
 @dataclass(frozen=True)
@@ -35,20 +39,23 @@ class Config:
     timeout_s: float = 1.0
 
 
-def _member(running: RunningStore, role: str) -> int:
-    """Return the process id of the leader, or of a follower."""
+def _members(running: RunningStore, role: str) -> list[int]:
+    """Return the process ids of the members with a role."""
     leader = running.leader
     if (ring := running.ring) is not None:
         leader = ring.nodes.index(owners_of(ring)[0][0])
-    return running.pids[(leader + ROLES.index(role)) % len(running.pids)]
+    offsets = (1, 2) if role == FOLLOWERS else (ROLES.index(role),)
+    return [running.pids[(leader + offset) % len(running.pids)] for offset in offsets]
 
 
-async def _scenario(driver: StoreDriver, pid: int, config: Config) -> Json:
+async def _scenario(driver: StoreDriver, pids: list[int], config: Config) -> Json:
     traffic = Traffic(driver.read, driver.update, KEYS, SIZE, config.timeout_s, Exception)
     async with traffic.running(config.rate):
         await asyncio.sleep(config.seconds / 3)
         began_s = traffic.mark("slow")
-        with OF_A_PROCESS[config.fault](pid):
+        with ExitStack() as faults:
+            for pid in pids:
+                faults.enter_context(OF_A_PROCESS.get(config.fault, paused)(pid))
             await asyncio.sleep(DETECTION_S + config.seconds * 2 / 3)
         ended_s = traffic.mark("recovered")
         await asyncio.sleep(config.seconds * 2 / 3)
@@ -60,22 +67,26 @@ async def _scenario(driver: StoreDriver, pid: int, config: Config) -> Json:
     }
 
 
-async def _measure(running: RunningStore, pid: int, config: Config) -> Json:
-    async with connected(running.spec) as driver:
-        return await _scenario(driver, pid, config)
+async def _measure(running: RunningStore, pids: list[int], config: Config) -> Json:
+    spec = running.spec
+    if running.ring is not None and config.fault == MAJORITY_DOWN:
+        spec = spec | {"always_available": True}
+    async with connected(spec) as driver:
+        return await _scenario(driver, pids, config)
 
 
 def run(config: Config, progress: Progress) -> Json:
     missing = {name: why for name in config.stores if (why := store(name).missing())}
-    cells = [(name, role) for name in config.stores if name not in missing for role in ROLES]
+    roles = (FOLLOWERS,) if config.fault == MAJORITY_DOWN else ROLES
+    cells = [(name, role) for name in config.stores if name not in missing for role in roles]
     options, rows = {"timeout_s": config.timeout_s, "knobs": PRODUCTION}, []
     for name, role in cells:
         progress(f"{name}, slow {role}", len(rows) / len(cells))
         with store(name).start(3, "fsync", options) as running:
             time.sleep(1)
-            measured = run_interruptible(_measure(running, _member(running, role), config))
+            measured = run_interruptible(_measure(running, _members(running, role), config))
         rows.append({"store": name, "role": role, **measured})
-    about = f"3 members, {config.fault} on one, {config.rate:g} ops/s; the columns for the fault "
+    about = f"3 members, {config.fault}, {config.rate:g} ops/s; the columns for the fault "
     about += f"begin {DETECTION_S:g} s after it"
     return document("slow-member", config, about=about, rows=rows, missing=missing)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from itertools import chain
 from typing import Any
 
-from bench.peers.slow_member import ROLES
 from bench.peers.suite import EMBEDDED, RATIOS
 from dynamo.bench.results import plots
 from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
@@ -243,15 +242,16 @@ def outage(result: Json) -> Plot:
 
 def slow_member(result: Json) -> Plot:
     """Each store's p99 over time, with a slow leader and with a slow follower."""
-    figure, axes = canvas(len(ROLES), 5.4, sharex=True, sharey=True)
+    roles = dict.fromkeys(row["role"] for row in result["rows"])
+    figure, axes = canvas(len(roles), 5.4, sharex=True, sharey=True)
     names = {"dynamo": "dynamo", "etcd": "etcd", "nats": "NATS"}
-    for axis, role in zip(axes, ROLES, strict=True):
+    for axis, role in zip(axes, roles, strict=True):
         for row in [row for row in result["rows"] if row["role"] == role]:
             times, p99 = zip(*((x["at_s"] + 0.5, x["p99_ms"]) for x in row["series"]), strict=True)
             tint = colour(list(names).index(row["store"]))
             axis.plot(times, p99, color=tint, label=names[row["store"]])
         plain_ms(axis, "p99 [ms]")
-        axis.set_title(f"One slow {role}: {result['config']['fault']}")
+        axis.set_title(f"{role.capitalize()}: {result['config']['fault']}")
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
     axes[-1].set_xlabel("time [s]")
     draw_marks(list(axes), {"repeats": result["rows"][:1]})

@@ -2,8 +2,10 @@
 
     django.sessions, flask, asgi    session adapters
     django.cache, flask_caching     cache adapters
+    limits                          rate limit storage for Flask-Limiter and slowapi
     sessions, session_records       the session implementation, and its reads and writes
     cache, cache_errors             the cache implementation, and IGNORE_EXCEPTIONS
+    patterns                        Redis's key patterns
     connections                     one client per process and location
     threads                         blocking calls from coroutines
 
@@ -19,6 +21,6 @@ from typing import TYPE_CHECKING
 if not TYPE_CHECKING:  # type checkers must report unknown names
 
     def __getattr__(name: str) -> ModuleType:
-        if name in ("asgi", "django", "flask", "flask_caching"):
+        if name in ("asgi", "django", "flask", "flask_caching", "limits"):
             return import_module(f"{__name__}.{name}")
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,4 +1,4 @@
-"""The cache behind the Django and Flask-Caching backends. It stores serialized values.
+"""The cache behind the Django, Flask-Caching and `limits` backends. It stores serialized values.
 
 Each call has its own `request` scope, so a write replaces the current value whatever the caller
 has read before. The newest sibling wins, which needs no bucket property.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from itertools import count
@@ -22,27 +22,32 @@ from typing import cast
 
 from dynamo.client import merge
 from dynamo.client.api.blocking import Bucket
-from dynamo.client.calls import writing
+from dynamo.client.calls import clearing, writing
 from dynamo.client.calls.edits import EditRejected, edit
 from dynamo.client.calls.responses import with_degraded
 from dynamo.client.calls.results import Results
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.callers import request
 from dynamo.client.encoding.codec import RAW, Coder
 from dynamo.client.errors import (
     ConfigurationError,
     ConflictError,
+    KeyMissing,
     OperationError,
     Overtaken,
     QuorumUnavailable,
 )
 from dynamo.core.base.messages import VALUE_PAYLOAD
+from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
+from dynamo.integrations.patterns import Pattern
 
 log = logging.getLogger("dynamo.integrations")
 
 BUCKET = "cache"
 KEY_BYTES_MAX = 512  # longer keys are hashed
+HASHED = b"\xff"  # the start of a hashed key; no text encodes to this
 UPDATE_ATTEMPTS = 5
 # The opcodes of pickle protocol 5 around an integer of eight bytes.
 INTEGER_PREFIX, INTEGER_SUFFIX = b"\x80\x05\x8a\x08", b"."
@@ -62,10 +67,12 @@ def pickled_integer(value: object) -> bytes | None:
 class Cache:
     """The keys of one bucket that start with `prefix`."""
 
-    def __init__(self, store: Store, prefix: str, options: ClientOptions | None = None) -> None:
+    def __init__(
+        self, store: Store, prefix: str, options: ClientOptions | None = None, bucket: str = BUCKET
+    ) -> None:
         if isinstance(store, Bucket) and cast(Coder, store._calls.coder).is_custom:
             raise ConfigurationError("a cache serializes its own values: remove the bucket's codec")
-        self._location = Location(store, BUCKET, options)
+        self._location = Location(store, bucket, options)
         self._prefix = prefix.encode()
         self._opened: tuple[int, Bucket[bytes]] | None = None  # with the process id
 
@@ -80,9 +87,9 @@ class Cache:
         return self._opened[1]
 
     def _key(self, key: str) -> bytes:
-        raw = str(key).encode(errors="surrogatepass")
+        raw = _encoded(key)
         if len(raw) > KEY_BYTES_MAX:
-            raw = b"\xff" + sha256(raw).digest()  # no text encodes to this
+            raw = HASHED + sha256(raw).digest()
         return self._prefix + raw
 
     def get(self, key: str) -> bytes | None:
@@ -119,6 +126,17 @@ class Cache:
                 return self._bucket.touch(self._key(key), ttl)
             except Overtaken:
                 return True  # the key existed, and a concurrent write has set its expiry since
+
+    def ttl(self, key: str) -> Ttl:
+        """Return the seconds until a key expires: None for never, and 0 if it has no value."""
+        try:
+            return self._bucket.ttl(self._key(key))
+        except KeyMissing:
+            return 0
+
+    def persist(self, key: str) -> bool:
+        """Remove a key's expiry, and return whether it had one."""
+        return bool(self.ttl(key)) and self.touch(key, None)
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it had a value."""
@@ -212,9 +230,53 @@ class Cache:
         with suppress(OperationError):
             self._bucket.delete(stored, context=self._bucket.read(stored).context)
 
-    def clear(self) -> None:
+    # --- scans, which cover one site and need a quorum --------------------------------------------
+
+    def clear(self) -> int:
+        """Delete all keys, and return their number."""
+        return self._delete_all(self._prefix, None)
+
+    def keys(self, pattern: str) -> Iterator[str]:
+        """Yield the keys that match a Redis pattern, in no order. Hashed keys are left out."""
+        compiled = Pattern(pattern)
+        with self._bucket.with_options(sites=1).scan(self._start(compiled)) as entries:
+            for entry in entries:
+                stored = entry.key.encode() if isinstance(entry.key, str) else entry.key
+                if (key := self._match(compiled, stored)) is not None:
+                    yield key
+
+    def delete_pattern(self, pattern: str) -> int:
+        """Delete the keys that match a Redis pattern, and return their number.
+
+        Hashed keys cannot be matched, so a pattern that could match one also deletes all of them.
+        """
+        compiled = Pattern(pattern)
+        if not compiled.is_bounded or len(_encoded(pattern)) > KEY_BYTES_MAX:
+            self._delete_all(self._prefix + HASHED, None)
+        return self._delete_all(
+            self._start(compiled),
+            lambda scanned: self._match(compiled, split_key(scanned.full)[1]) is not None,
+        )
+
+    def _start(self, pattern: Pattern) -> bytes:
+        return self._prefix + _encoded(pattern.prefix)[:KEY_BYTES_MAX]
+
+    def _match(self, pattern: Pattern, stored: bytes) -> str | None:
+        with suppress(UnicodeDecodeError):
+            key = stored[len(self._prefix) :].decode(errors="surrogatepass")
+            return key if pattern.matches(key) else None
+        return None
+
+    def _delete_all(self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None) -> int:
+        calls = self._bucket.with_options(sites=1)._calls
         with request():
-            self._bucket.with_options(sites=1).delete_all(self._prefix)  # a scan covers one site
+            flow = clearing.delete_all(calls, prefix, clearing.RATE, None, selects)
+            deleted: int = calls.driver.run_batch(flow)
+        return deleted
+
+
+def _encoded(key: str) -> bytes:
+    return str(key).encode(errors="surrogatepass")
 
 
 def _is_expired(ttl: Ttl) -> bool:

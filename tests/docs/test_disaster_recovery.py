@@ -134,6 +134,8 @@ class Deployment(Terminal):
             Step(command.replace("n3", name).replace("7003", f"700{name[1]}"), output)
             for command, output in steps(PAGE, RETURN)
         ]
+        metrics = self.with_free_ports(procedure[0].command)
+        self.run(f"until {metrics} | grep '^dynamo_keys 0'; do sleep 0.2; done")
         self.follow(procedure, {"dynamo quarantine": 4})
 
 
@@ -170,7 +172,8 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
     ring.write({"key4": None, "key5": "during the outage"})
-    ring.follow(steps(PAGE, NODE))
+    ring.await_down("n3")
+    ring.follow(steps(PAGE, NODE), {"dynamo health": 5})
     ring.verify("n1", "n2", "n4")
 
     ring.destroy("n4")  # without a replacement
@@ -237,6 +240,7 @@ def test_a_lost_site_is_removed_and_hands_off_its_writes_when_it_returns(ring: D
     ring.kill(*FIRST)
     ring.use(US_URL)
     ring.write({"key4": None, "key5": "during the outage"})
+    ring.await_down(*FIRST)
     ring.follow(steps(PAGE, SITE))
     ring.verify(*US)
 

@@ -19,7 +19,7 @@ from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, 
 
 INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
-WORDS_MAX = 35_000
+WORDS_MAX = 36_400
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
 OLD_RELEASE = re.compile(
     rf"(?<![\w.])(?!{re.escape(dynamo.__version__)})v?0\.\d\.\d(?!\.?\d)"
@@ -105,7 +105,7 @@ def escapes_the_tests(block: Block) -> bool:
         return False
     if block.language == "text":
         return bool(TYPED.search(block.text))
-    return block.language not in ("python", *COMMANDS) or bool(block.mark)
+    return block.language not in ("python", *COMMANDS) or block.mark in ("slow", "output")
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import subprocess
 import sys
 import tomllib
 from code import InteractiveConsole
@@ -14,14 +16,17 @@ from dynamo.cli import manual
 from tests.support import wheel
 from tests.support.links import broken_links, links
 from tests.support.pages import (
+    COMMANDS,
     COMMANDS_TIMEOUT_S,
     DOCS,
+    GENERATED,
     NEEDS_RING,
     PAGES,
     README,
     ROOT,
     Block,
     blocks,
+    check_output,
     commands,
     programs,
     run,
@@ -31,7 +36,10 @@ from tests.support.pages import (
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
-WITH_COMMANDS = [x for x in PAGES[1:] if x != RECOVERY and script(x.read_text("utf-8"))]
+HOSTS = DOCS / "operating/three-hosts.md"  # see tests/system
+WITH_COMMANDS = [
+    x for x in PAGES[1:] if x not in (RECOVERY, HOSTS) and script(x.read_text("utf-8"))
+]
 # The tasks that the index must link to directly. Each must work without the rest of its page.
 TASKS = (
     "developing/web-apps.md#django",
@@ -73,11 +81,12 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.net
 @pytest.mark.parametrize("page", [x for x in WITH_PROGRAMS if name(x) not in TASKS], ids=name)
 def test_the_examples_of_a_page_run(
-    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     text = page.read_text("utf-8")
     outcome = run(text, slow=False, name=page.name)
+    check_output(text, ("python",), capsys.readouterr().out)
     for variable, shown in outcome.items():
         if variable.startswith("shown"):  # output that the page displays
             assert f"{shown}\n" in [block.text for block in blocks(text)]
@@ -94,6 +103,7 @@ def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> N
         if task.startswith(name(page)) and has_earlier_commands(*task_text(task)):
             text = text.replace(task_text(task)[1], "")
     printed = type_in(script(text), tmp_path, None if page.parent.name == "internals" else site)
+    check_output(text, COMMANDS, printed)
     if page.name == "change-the-ring.md":
         assert printed.count("DONE: ") == 5, "join, leave, N twice, scatter width"
 
@@ -121,6 +131,8 @@ def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path
         shown.append(Block("sh", 0, "python task.py\n", ""))
     topic = task.replace(".md", "")
     printed = type_in([Block("sh", 0, f"dynamo docs {topic}\n", ""), *shown], tmp_path, site)
+    if has_earlier_commands(page, section):
+        check_output(section, COMMANDS, printed.partition("\n+ dynamo config init")[2])
     assert f"\n{re.findall('(?m)^#+ .*', section)[0]}\n" in printed
 
 
@@ -134,6 +146,22 @@ def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None
     text = "dynamo docs --json\ndynamo docs --search tombstone\n"
     printed = type_in([Block("sh", 0, text, "")], tmp_path, site)
     assert f'"file": "{docs}/index.md"' in printed
+
+
+@pytest.mark.thorough
+@pytest.mark.timeout(600)
+def test_the_examples_pass_mypy(tmp_path: Path) -> None:
+    """A reported line number is that of the page."""
+    for page in [README, *WITH_PROGRAMS]:
+        if page.parent.name != "internals" and page not in GENERATED:
+            lines: list[str] = []
+            for block in programs(page.read_text("utf-8"), slow=True):
+                lines += [""] * (block.line - 1 - len(lines)) + block.text.splitlines()
+            (tmp_path / f"page_{page.stem.replace('-', '_')}.py").write_text("\n".join(lines))
+    command = [sys.executable, "-m", "mypy", "--check-untyped-defs", "--follow-imports=silent", "."]
+    environment = os.environ | {"MYPYPATH": str(ROOT)}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
 
 
 class Console(InteractiveConsole):

@@ -10,6 +10,9 @@ stopped. If a page has this line, the commands of the installation page that sta
 before its own:
 
     <!-- needs: local ring -->
+
+A text block marked `<!-- output -->` must have been printed by the examples, in the page's order;
+"..." stands for any text. `<!-- may exit with 5 -->` allows that exit code in a block of commands.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import signal
 import socket
 import subprocess
 import sys
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -31,7 +35,7 @@ README = ROOT / "README.md"
 DOCS = ROOT / "dynamo" / "docs"
 PAGES = [README, *sorted(DOCS.rglob("*.md"))]
 FENCE = re.compile(r"```(\w*)$")
-MARK = re.compile(r"<!-- (slow|not run: \S.*) -->$")
+MARK = re.compile(r"<!-- (slow|output|may exit with \d|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
 COMMANDS = ("sh", "bash", "shell", "console")
 # Only for commands that hang. Linux shares the CPU between sessions, and all of a page's nodes are
@@ -44,7 +48,7 @@ class Block(NamedTuple):
     language: str
     line: int  # 1-based number of the block's first line of text
     text: str
-    mark: str  # "", "slow" or "not run: why"
+    mark: str  # "", "slow", "output", "may exit with N" or "not run: why"
 
 
 def blocks(markdown: str) -> list[Block]:
@@ -93,7 +97,27 @@ def local_ring() -> Block:
 def script(markdown: str) -> list[Block]:
     """Return the command blocks that a test of this page runs, in order."""
     first = [local_ring()] if NEEDS_RING in markdown.splitlines() else []
-    return first + [block for block in commands(markdown) if not block.mark]
+    return first + [
+        block for block in map(_allowing_exit_code, commands(markdown)) if not block.mark
+    ]
+
+
+def _allowing_exit_code(block: Block) -> Block:
+    if not block.mark.startswith("may exit"):
+        return block
+    lines = [f"{{ {line}\n}} || test $? = {block.mark[-1]}\n" for line in block.text.splitlines()]
+    return block._replace(text="".join(lines), mark="")
+
+
+def check_output(markdown: str, languages: tuple[str, ...], printed: str) -> None:
+    """Check the output that a page shows after its blocks in these languages."""
+    rest = re.sub(r"(?m)^\++ .*\n", "", printed)  # without the shell's trace
+    for example, output in pairwise(blocks(markdown)):
+        if output.mark == "output" and example.language in languages:
+            pattern = ".*?".join(map(re.escape, output.text.replace("...\n", "...").split("...")))
+            match = re.search(f"^{pattern}", rest, re.DOTALL | re.MULTILINE)
+            assert match, f"line {output.line} shows\n{output.text}but the output is\n{rest}"
+            rest = rest[match.end() :]
 
 
 def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]:

@@ -28,6 +28,7 @@ INTEGRATIONS = (
     "flask_caching.DynamoCache",
     "asgi.SessionMiddleware",
     "asgi.Session",
+    "limits.DynamoStorage",
 )
 SPECIAL_METHODS = {
     *("__getitem__", "__setitem__", "__delitem__", "__contains__"),

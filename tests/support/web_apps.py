@@ -149,10 +149,10 @@ def fastapi_app(**options: Any) -> Any:
 
 
 @contextmanager
-def serve(framework: str, url: str, uwsgi: bool = False) -> Iterator[str]:
+def serve(framework: str, url: str, uwsgi: bool = False, module: str = __name__) -> Iterator[str]:
     """Run the application with two worker processes, and yield its host:port."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        fd, factory = listener.fileno(), f"{__name__}:{framework}_app"
+        fd, factory = listener.fileno(), f"{module}:{framework}_app"
         host = f"127.0.0.1:{listener.getsockname()[1]}"
         if framework == "fastapi":
             command = f"uvicorn --fd {fd} --timeout-worker-healthcheck 60 --factory {factory}"

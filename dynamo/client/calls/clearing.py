@@ -8,7 +8,7 @@ are never decoded, so the flow works with any codec.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from itertools import islice
 
 from msgspec.structs import replace
@@ -28,9 +28,13 @@ ATTEMPTS = 4  # per key
 
 
 def delete_all(
-    calls: CallContext, prefix: Key, rate: float | None, progress: Progress | None
+    calls: CallContext,
+    prefix: Key,
+    rate: float | None,
+    progress: Progress | None,
+    selects: Callable[[ScannedKey], bool] | None = None,
 ) -> Generator[list[Op], list[Op], int]:
-    """Delete the keys that start with `prefix`, and return how many were deleted."""
+    """Delete the keys that start with `prefix` and pass `selects`, and return their number."""
     if rate is not None and (type(rate) not in (int, float) or not rate > 0):
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
     if progress is not None and not callable(progress):
@@ -41,7 +45,7 @@ def delete_all(
     try:
         while not walk.complete:
             yield from walk.fetch()
-            while group := list(islice(iter(walk.take, None), size)):
+            while group := list(islice(filter(selects, iter(walk.take, None)), size)):
                 yield from _pause(calls, next_ms)
                 if rate is not None:
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)

@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from datetime import timedelta
+from typing import Any, NoReturn
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.utils.module_loading import import_string
 
 from dynamo.client.encoding.pickling import decode, encode
-from dynamo.client.errors import ConfigurationError
+from dynamo.client.errors import ConfigurationError, NoSuchCall
 from dynamo.client.options import CACHE_OPTIONS, Options, with_keywords
 from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import ClientOptions, Store, joined
 from dynamo.integrations.django import checks
 from dynamo.integrations.django.async_methods import threaded
+from dynamo.integrations.patterns import escape
 
 Version = int | None
 
@@ -34,6 +37,8 @@ class DynamoCache(checks.CheckedCache, BaseCache):
         self._ignored = IgnoredErrors(options.pop(OPTION, False))
         store = joined(location or getattr(settings, "DYNAMO_URL", None))
         self._cache = Cache(store, "django:", _client_options(options))
+        reverse = params.get("REVERSE_KEY_FUNCTION")
+        self._reverse_key = import_string(reverse) if isinstance(reverse, str) else reverse
 
     def _key(self, key: str, version: Version) -> str:
         return str(self.make_and_validate_key(key, version))
@@ -113,6 +118,73 @@ class DynamoCache(checks.CheckedCache, BaseCache):
     def clear(self) -> None:
         with self._ignored:
             self._cache.clear()
+
+    # --- The calls of django-redis. `client` and `itersize` are accepted, and have no effect. -----
+
+    def ttl(self, key: str, version: Version = None, client: object = None) -> int | None:
+        """Return the seconds until a key expires: None for never, and 0 if it is missing."""
+        seconds: Ttl = 0
+        with self._ignored:
+            seconds = self._cache.ttl(self._key(key, version))
+        return None if seconds is None else round(seconds)
+
+    def persist(self, key: str, version: Version = None, client: object = None) -> bool:
+        """Remove a key's expiry, and return whether it had one."""
+        with self._ignored:
+            return self._cache.persist(self._key(key, version))
+        return False
+
+    def expire(
+        self, key: str, timeout: Ttl | timedelta, version: Version = None, client: object = None
+    ) -> bool:
+        """Set a key's expiry, and return whether the key exists."""
+        seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        return self.touch(key, seconds, version)
+
+    def keys(self, search: str, version: Version = None, client: object = None) -> list[str]:
+        """Return the keys that match a Redis pattern. This scans the ring."""
+        with self._ignored:
+            return list(self._matching(search, version))
+        return []
+
+    def iter_keys(
+        self, search: str, itersize: object = None, client: object = None, version: Version = None
+    ) -> Iterator[str]:
+        """Like `keys`, but lazily."""
+        with self._ignored:
+            yield from self._matching(search, version)
+
+    def delete_pattern(
+        self,
+        pattern: str,
+        version: Version = None,
+        prefix: str | None = None,
+        client: object = None,
+        itersize: object = None,
+    ) -> int:
+        """Delete the keys that match a Redis pattern, and return their number. This scans."""
+        with self._ignored:
+            return self._cache.delete_pattern(self._pattern(pattern, version, prefix))
+        return 0
+
+    def _pattern(self, pattern: str, version: Version, prefix: str | None = None) -> str:
+        prefix = self.key_prefix if prefix is None else prefix
+        shown_version = str(self.version if version is None else version)
+        return str(self.key_func(pattern, escape(prefix), escape(shown_version)))
+
+    def _matching(self, search: str, version: Version) -> Iterator[str]:
+        head = str(self.make_key("", version))
+        for key in self._cache.keys(self._pattern(search, version)):
+            yield self._reverse_key(key) if self._reverse_key else key.removeprefix(head)
+
+    @property
+    def lock(self) -> NoReturn:
+        """Raise an AttributeError that explains why there is no lock."""
+        raise NoSuchCall(
+            "the cache has no lock(), because both sides of a network partition could acquire it",
+            hint="Use a SQL database, as with select_for_update(), or etcd. If running the work "
+            "twice is harmless, cache.add(key, True, timeout) avoids most duplicates",
+        )
 
     aget = threaded(get)
     ahas_key = threaded(has_key)

@@ -1,7 +1,7 @@
 """The history of one key in a simulated ring, shown when a test fails.
 
 It lists client calls with their values and results, interleaved with faults. It then shows the
-messages between nodes and each replica's final state, from `dynamo.sim.tell`.
+messages between nodes and each replica's final state, from `timeline`.
 """
 
 from __future__ import annotations
@@ -19,10 +19,16 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.runs.application_ring import SimulatedCluster
 from dynamo.sim.runs.timeline import tell
-from dynamo.sim.runs.timeline_text import KNOWN, NAMES
+from dynamo.sim.runs.timeline_text import KNOWN, NAMES, fault_in_words
 
 HEAD = "dynamo: "
-SHOWN_EVENTS = ("fault", "killed", "start", "wiped", "taken back")
+SHOWN_EVENTS = {
+    "fault": "",
+    "killed": "killed",
+    "start": "started",
+    "wiped": "lost its disk",
+    "taken back": "was restored from an old disk image",
+}
 WIDEST = 110
 MESSAGE_LINES = 25
 
@@ -93,9 +99,9 @@ def _begun(name: str, op: Op) -> str:
         return f"{name}: delete ..."
     if op.flags & m.UPDATE:
         return f"{name}: {'; '.join(describe_update(op.params.payload))} ..."
-    how = {m.BLIND: " blindly", m.AUTO: "", m.CAUSAL: " over what it read"}[op.mode]
+    how = {m.BLIND: " with context=None", m.AUTO: "", m.CAUSAL: " after a read"}[op.mode]
     if op.flags & m.IF_SAME:
-        how = " over what it read"
+        how = " after a read"
     elif op.flags & m.UNREAD:
         how = " keeping unread siblings"
     return f"{name}: put {value_of(op.params.payload)!r}{how} ..."
@@ -113,19 +119,18 @@ def _ended(name: str, op: Op) -> str:
         return f"{name}: get -> {shown}"
     if isinstance(op.response, m.Conflict):
         return f"{name}: {what} -> conflicts with {' and '.join(map(repr, values))}"
-    beside = f", together with {' and '.join(map(repr, values))}" if values else ""
+    beside = f", with the siblings {' and '.join(map(repr, values))}" if values else ""
     return f"{name}: {what} -> ok{beside}"
 
 
 def _event(rest: list[Any]) -> str:
     what, *more = rest
     if what != "fault":
-        return f"     {more[0]} {'started' if what == 'start' else what}"
-    kind, host, for_ms, groups, _, amount_ms = (*more, 0, 0, 0, 0, 0)[:6]
-    text = f"     {kind} {_sides(groups) if groups else host or ''}".rstrip()
-    if amount_ms:
-        text += f" by {amount_ms} ms"
-    return text + (f", for {for_ms} ms" if for_ms else "")
+        return f"     {more[0]} {SHOWN_EVENTS[what]}"
+    if len(more) >= 6:  # a fault that the seed has drawn
+        return f"     {fault_in_words(what, more)[1]}"
+    kind, host, _, groups = (*more, 0, 0, 0)[:4]
+    return f"     {kind} {_sides(groups) if groups else host or ''}".rstrip()
 
 
 def _sides(groups: Any) -> str:

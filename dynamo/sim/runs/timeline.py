@@ -1,14 +1,13 @@
 """Renders the events that affected one key as a readable timeline.
 
-    The key k1 belongs to n1, n2 and n3. The violation was detected at 700 ms.
-      495  c3 to n1      puts c3.3 over c2.5
-      496  n1 to n2, n3  has written c3.3 as A2, and sends: c3.3 (A2), c2.5 (B1)
-      497  n2 to n1      has stored it
+    The replicas of k1 are n1, n2 and n3. The violation was detected at 700 ms.
+      495  c3 to n1      puts c3.3, replacing c2.5
+      496  n1 to n2, n3  stores c3.3 as version A2, and replicates: c3.3 (A2), c2.5 (B1)
+      497  n2 to n1      acknowledges c3.3
       545  n1            *** is killed
 
-A and B are vector clock actors. A2 is A's second write to this key, and "past A1" means that the
-first has been superseded. A timeline needs `run(seed, logging=True)`, which is off by default
-because it is by far the slowest part of a run.
+A and B are vector clock actors, and A2 is A's second write to this key. A timeline needs
+`run(seed, logging=True)`, which is off by default because it is by far the slowest part of a run.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ def tell(world: World, key: bytes, last: int = 80) -> str:
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     name = groups.label(key)
     when = f"at {timeline.until_ms} ms" if timeline.until_ms >= 0 else "at the end, at rest"
-    head = [f"The key {name} belongs to {listed(owners)}. The violation was detected {when}."]
+    head = [f"The replicas of {name} are {listed(owners)}. The violation was detected {when}."]
     if len(lines) > len(shown):
         head.append(f"  ... {len(lines) - len(shown)} earlier events are left out ...")
     return "\n".join([*head, *map(_laid_out, shown), *timeline.broken(), *timeline.end()])
@@ -107,7 +106,7 @@ class _Timeline:
     def end(self) -> list[str]:
         """Describe what each node held at that time, and the outcomes of the writes mentioned."""
         storage_key = ring.storage_key(self.key, self.world.config.partitions) if self.key else b""
-        lines = ["Then they held:"] if storage_key else []
+        lines = ["The replicas then had:"] if storage_key else []
         rows, hints = (
             (rows_of(self.world, storage_key), hints_of(self.world, storage_key))
             if storage_key
@@ -118,8 +117,8 @@ class _Timeline:
         for name, obj in rows.items() if storage_key else ():
             lines.append(f"         {name:16} {self._clock(obj)}")
         for name, (hint_targets, obj) in hints.items() if storage_key else ():
-            kept = self._clock(obj) if obj else "a hint that refers to its own row"
-            lines.append(f"         {name:16} for {listed(hint_targets)}: {kept}")
+            kept = self._clock(obj) if obj else "its own row"
+            lines.append(f"         {name:16} hint for {listed(hint_targets)}: {kept}")
         writes = [self.world.oracle.writes[uid] for uid in self._mentioned]
         lines += writes_in_words(self.world, sorted(writes, key=lambda write: write.begun_ms))
         return [*lines, *self.names.legend()]
@@ -161,21 +160,21 @@ class _Timeline:
         if write is None:
             return f"puts a value{again}{levels}"
         if write.delete:
-            return f"deletes the key ({write.uid}) {self._stopped(write, request)}{again}{levels}"
-        return f"puts {write.uid} {self._stopped(write, request)}{again}{levels}"
+            return f"deletes the key ({write.uid}){self._replacing(write, request)}{again}{levels}"
+        return f"puts {write.uid}{self._replacing(write, request)}{again}{levels}"
 
-    def _stopped(self, write: Write, put: m.Put) -> str:
+    def _replacing(self, write: Write, put: m.Put) -> str:
         if put.mode == m.AUTO and not put.context:
-            return "where there is nothing yet"
+            return ", expecting no value"
         if put.flags & m.UNREAD:
-            return "alongside unread siblings"
+            return ", keeping unread siblings"
         if put.mode == m.BLIND:
-            return "without a context"
+            return " without a context"
         if write.opaque:
-            return "over what it had seen"
+            return " with the context of its last read"
         covered = self.world.oracle.of(self.key).newest(write.past)
         only = ", and nothing else" if put.mode == m.AUTO else ""
-        return f"over {listed([other.uid for other in covered]) if covered else 'nothing'}{only}"
+        return f", replacing {listed(other.uid for other in covered) or 'nothing'}{only}"
 
     def _response(self, response: Any) -> str:
         if isinstance(response, m.Failed):
@@ -183,13 +182,13 @@ class _Timeline:
             return f"reports failure, {certain}: {response.text}"
         values = [self._payload(value[m.VALUE_PAYLOAD]) for value in response.values]
         if isinstance(response, m.Conflict):
-            return f"refuses, as it holds {listed(values)}"
+            return f"reports a conflict with {listed(values)}"
         if isinstance(response, m.GetOk):
-            return f"shows {listed(values) or 'nothing'}, from {listed(response.acked)}"
-        beside = f"; it holds {listed(values)}" if values else ""
+            return f"returns {listed(values) or 'nothing'}, from {listed(response.acked)}"
+        beside = f"; the siblings are {listed(values)}" if values else ""
         kept = [f"{name} for {hint_target}" for name, hint_target in response.stand_ins]
         fallbacks = f", with fallback nodes {listed(kept)}" if kept else ""
-        return f"says it is stored, by {listed(response.acked)}{fallbacks}{beside}"
+        return f"acknowledges the write, stored on {listed(response.acked)}{fallbacks}{beside}"
 
     def _among_nodes(self, source: str, message: Any) -> str:
         if isinstance(message, (m.Replicate, m.Fetch, m.AskId)):
@@ -200,15 +199,15 @@ class _Timeline:
         if isinstance(message, m.ReplicateOk):
             return self._stored(about, message)
         if isinstance(message, m.Fetched):
-            counts = "" if message.counts else ", which does not count"
+            counts = "" if message.counts else ", but does not count toward R"
             if message.status == m.SAME:
-                return f"holds the same{counts}"
-            return f"holds {self._clock(message.obj)}{counts}"
+                return f"has the same version{counts}"
+            return f"has {self._clock(message.obj)}{counts}"
         if isinstance(message, m.IdIs):
-            knows = "knows" if message.known else "does not know"
-            return f"{knows} {about}, and holds {self._clock(message.obj)}"
+            knows = "has applied" if message.known else "has not applied"
+            return f"{knows} {about}, and has {self._clock(message.obj)}"
         return (
-            ("refuses, because the partition's owners have changed")
+            ("rejects it, because the partition's replicas have changed")
             if isinstance(message, m.Refused)
             else ""
         )
@@ -216,29 +215,29 @@ class _Timeline:
     def _question(self, source: str, message: m.Replicate | m.Fetch | m.AskId) -> str:
         if isinstance(message, m.Fetch):
             self._peer_asks[message.req] = ""
-            return "asks what it holds"
+            return "requests its version"
         if isinstance(message, m.AskId):
             uid = self._peer_asks[message.req] = self._uid(message.put_id)
             self._mention(uid)
-            return f"asks whether it knows {uid}"
+            return f"asks whether it has applied {uid}"
         actor, obj = message.actor, message.obj
         keep = f", as a hint for {message.home}" if message.home else ""
         if actor:
             self.names.note(actor, source)
             uid, dot = self._newest(actor, obj)
             self._peer_asks[message.req] = uid
-            return f"has written {uid} as {dot}, and sends{keep}: {self._clock(obj)}"
+            return f"stores {uid} as version {dot}, and replicates{keep}: {self._clock(obj)}"
         self._peer_asks[message.req] = "it"
-        return f"sends what it holds{keep}: {self._clock(obj)}"
+        return f"sends its version{keep}: {self._clock(obj)}"
 
     def _stored(self, about: str, message: m.ReplicateOk) -> str:
         if message.status != m.STORED:
             why = {m.HINT_REFUSED: "no room for a hint", m.NO_SPACE: "its disk is full"}
-            return f"does not store {about}: {why.get(message.status, 'it keeps nothing')}"
-        more = f", and holds more: {self._clock(message.obj)}" if message.obj else ""
+            return f"does not store {about}: {why.get(message.status, 'it has no disk')}"
+        more = f", and also has: {self._clock(message.obj)}" if message.obj else ""
         if message.seen:
-            return f"has already seen that dot, up to {message.seen}, for another write{more}"
-        return f"has stored {about or 'it'}{more}"
+            return f"already has that version, up to {message.seen}, for another write{more}"
+        return f"acknowledges {about or 'it'}{more}"
 
     def _page(self, message: m.Keys | m.KeysAre) -> str:
         storage_key = ring.storage_key(self.key, self.world.config.partitions)
@@ -247,13 +246,13 @@ class _Timeline:
             inside = inside and message.start <= storage_key < message.end
             if inside:
                 self._peer_asks[message.req] = "it"
-            return "syncs the partition" if inside else ""
+            return "starts anti-entropy" if inside else ""
         if message.req not in self._peer_asks:
             return ""
         brought = [obj for other, obj in message.objs if other == storage_key]
         if brought:
-            return f"holds another row: {self._clock(brought[0])}"
-        return "wants the row" if storage_key in message.want else ""
+            return f"has a different version: {self._clock(brought[0])}"
+        return "requests the key" if storage_key in message.want else ""
 
     # --- describing values ----------------------------------------------------------------------
 
@@ -295,7 +294,7 @@ class _Timeline:
                 past.append(f"{name}{n - len(values)}")
         if not held and not past:
             return "an unreadable record"
-        gone = f"past {' '.join(past)}" if past else ""
+        gone = f"superseded: {' '.join(past)}" if past else ""
         return "; ".join(filter(None, [", ".join(held), gone]))
 
 

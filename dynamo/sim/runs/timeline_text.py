@@ -18,14 +18,19 @@ WRITES_MAX = 24
 # Faults as `nemesis` records them: kind, host, for_ms, groups, hold, amount.
 _FAULTS = {
     "kill": "{host} will be killed, for {for_ms} ms",
-    "before": "{host} dies in its next writing step, before it commits, for {for_ms} ms",
-    "after": "{host} dies in its next writing step, before it sends anything, for {for_ms} ms",
-    "sending": "{host} dies in its next writing step, while it sends, for {for_ms} ms",
+    "before": "{host} crashes in its next writing step, before it commits, for {for_ms} ms",
+    "after": "{host} crashes in its next writing step, before it sends anything, for {for_ms} ms",
+    "sending": "{host} crashes in its next writing step, while it sends, for {for_ms} ms",
     "loop": "{host} crashes repeatedly, for {for_ms} ms",
-    "blackout": "all nodes die, for {for_ms} ms",
+    "blackout": "all nodes crash, for {for_ms} ms",
     "pause": "{host} is paused for {for_ms} ms",
     "freeze": "{host} and its clock are paused for {for_ms} ms",
-    "slow": "frames of {host} take {amount} ms longer, for {for_ms} ms",
+    "slow": "messages of {host} take {amount} ms longer, for {for_ms} ms",
+    "stall": "{host} stalls repeatedly, for {for_ms} ms",
+    "slow-cpu": "{host} takes {amount} ms per message, for {for_ms} ms",
+    "slow-disk": "the disk of {host} takes {amount} ms per sync, for {for_ms} ms",
+    "lossy": "{host} loses {amount}% of its messages, for {for_ms} ms",
+    "thin": "the link of {host} is limited to {amount} kbit/s, for {for_ms} ms",
     "deaf": "{host} cannot receive, for {for_ms} ms",
     "mute": "{host} cannot send, for {for_ms} ms",
     "wipe": "{host} loses its disk, and is back after {for_ms} ms",
@@ -42,8 +47,8 @@ _FAULTS = {
 
 
 # The headings of a timeline's final sections.
-KNOWN = "What the clients know of these writes:"
-NAMES = "Names"
+KNOWN = "The outcomes of these writes:"
+NAMES = "Versions"
 
 
 def listed(things: Iterable[object]) -> str:
@@ -61,9 +66,10 @@ def fault_in_words(what: str, rest: Sequence[Any]) -> tuple[str, str]:
         if kind in _FAULTS:
             return host, _FAULTS[kind].format(host=host, for_ms=for_ms, amount=amount)
         sides = " | ".join(" ".join(group) for group in groups)
-        how = "is held back" if hold else "is lost"
-        cut = f", sides {sides}; traffic between them {how}" if groups else ""
-        return host, f"{kind} at {host} for {for_ms} ms{cut}"
+        how = "is delayed" if hold else "is lost"
+        if groups:
+            return host, f"network partition {sides} ({kind}): traffic {how} for {for_ms} ms"
+        return host, f"{kind} at {host} for {for_ms} ms"
     words = {
         "start": "starts",
         "killed": "is killed",
@@ -106,7 +112,7 @@ class ActorNames:
         if not self._letters:
             return []
         entries = [
-            f"{letter} is an actor of {self._nodes[actor]}"
+            f"{letter} is a vector clock actor of {self._nodes[actor]}"
             for actor, letter in self._letters.items()
             if actor in self._nodes
         ]
@@ -124,12 +130,12 @@ def writes_in_words(world: World, writes: Sequence[Write]) -> list[str]:
         over = listed([other.uid for other in history.newest(write.past)])
         what = "delete" if write.delete else "put"
         if write.opaque:
-            over = "what it had seen"
+            over = "what it had read"
         ended = f" to {write.ended_ms}" if write.ended_ms != NEVER_MS else ""
         attempts = f", {write.attempts} attempts" if write.attempts > 1 else ""
         how = outcomes.get(write.status, "failed")
         lines.append(
-            f"         {write.uid:16} {what} over {over or 'nothing'}, "
+            f"         {write.uid:16} {what} replacing {over or 'nothing'}, "
             f"{write.begun_ms}{ended} ms: {how}{attempts}"
         )
     return lines

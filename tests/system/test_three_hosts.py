@@ -1,0 +1,40 @@
+"""The walkthrough for three hosts, followed in network namespaces.
+
+The steps that need SSH and systemd are replaced by copying the same files and starting the nodes.
+"""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.machines import NET, Machines
+from tests.support.machines import machines as machines
+from tests.support.pages import COMMANDS, DOCS, blocks, check_output, script, shell_environment
+
+pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+
+
+def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path) -> None:
+    page = (DOCS / "operating/three-hosts.md").read_text("utf-8").replace("10.0.0.", f"{NET}.")
+    environment = shell_environment(tmp_path / "bin", None)
+
+    def on_workstation(commands: str) -> str:
+        shell = ["ip", "netns", "exec", machines.names[0], "bash", "-euc", f"exec 2>&1\n{commands}"]
+        done = subprocess.run(shell, cwd=tmp_path, env=environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+    configure, *later = (block.text for block in script(page))
+    printed = on_workstation(configure)
+    (settings,) = (block.text for block in blocks(page) if block.language == "toml")
+    for number in (1, 2, 3):
+        file = tmp_path / "prod" / f"n{number}.toml"
+        own = settings.replace(f"{NET}.1", f"{NET}.{number}")
+        file.write_text(file.read_text().replace("[node]\n", f"[node]\n{own}"))
+        machines.start(number, files="prod")
+    printed += on_workstation("".join(later))
+    print(printed)
+    check_output(page, COMMANDS, printed)
