@@ -70,8 +70,10 @@ def measure(size: int, calls: int) -> Costs:
 
 
 def measure_with(python: str, size: int, calls: int) -> Costs:
-    command = [python, "-I", __file__, "--json", f"--calls={calls}", str(size)]
-    costs: Costs = json.loads(subprocess.check_output(command))
+    """Measure this checkout, or the release that another interpreter has installed."""
+    script = ["-m", "bench.crdts"] if python == sys.executable else ["-I", __file__]
+    command = [python, *script, "--json", f"--calls={calls}", str(size)]
+    costs: Costs = json.loads(subprocess.check_output(command, cwd=Path(__file__).parents[1]))
     return costs
 
 

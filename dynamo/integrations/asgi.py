@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Literal, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar, overload
 
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.batch import Flow
@@ -87,7 +87,14 @@ class SessionMiddleware:
     and any others are client options.
     """
 
+    # mypy accepts the class in `add_middleware` only if `app` cannot clash with an option.
+    @overload
     def __init__(
+        self, app: App, /, store: Store | AsyncBucket[Any] = None, **options: Any
+    ) -> None: ...
+    @overload
+    def __init__(self, *, app: App, **options: Any) -> None: ...
+    def __init__(  # type: ignore[misc]
         self,
         app: App,
         store: Store | AsyncBucket[Any] = None,

@@ -52,7 +52,7 @@ def test_first_block_runs_the_demo_and_the_second_runs_the_tests(readme: str) ->
     shown = [block.text for block in commands(readme)]
     assert shown[0].startswith("python3 -m venv .venv &&")
     assert "pip install ." in shown[0]
-    assert shown[0].endswith(".venv/bin/dynamo demo\n")
+    assert shown[0].endswith(".venv/bin/dynamo demo --script\n")
     assert shown[1].startswith("python3 -m venv .venv &&")
     assert "pip install '.[test]'" in shown[1]
     assert shown[1].endswith("-m pytest\n")
