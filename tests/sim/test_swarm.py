@@ -30,8 +30,9 @@ def test_large_campaign_fails_if_no_single_seed_exercises_a_pair() -> None:
     totals = CampaignTotals(require_pairs=True)
     for seed in range(RARE_STATES_FROM):
         assert totals.clean
-        without = ("sites", "hot keys")[seed % 2]
-        totals.add(Outcome(seed, features=[name for name in FEATURES if name != without]))
+        illegal = ("interval durability", "background syncs")[seed // 2 % 2]
+        without = (("sites", "hot keys")[seed % 2], illegal)
+        totals.add(Outcome(seed, features=[name for name in FEATURES if name not in without]))
     assert totals.plain()["pairs_missed"] == ["sites + hot keys"]
     assert not totals.clean
     totals.add(Outcome(0, features=["sites", "hot keys"]))
