@@ -268,10 +268,10 @@ class Cache:
         return None
 
     def _delete_all(self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None) -> int:
-        calls = self._bucket.with_options(sites=1)._calls
+        bucket = self._bucket.with_options(sites=1)
         with request():
-            flow = clearing.delete_all(calls, prefix, clearing.RATE, None, selects)
-            deleted: int = calls.driver.run_batch(flow)
+            flow = clearing.delete_all(bucket._calls, prefix, clearing.RATE, None, selects)
+            deleted: int = bucket._driver.run_batch(flow)
         return deleted
 
 

@@ -17,12 +17,15 @@ A text block marked `<!-- output -->` must have been printed by the examples, in
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -129,6 +132,16 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
     return namespace
 
 
+@contextmanager
+def _fixed_ports() -> Iterator[None]:
+    """Wait until no other test process runs the manual's commands, which use fixed ports."""
+    with open(__file__) as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        _check_free(*range(7001, 7006), *range(7101, 7106))
+        yield
+
+
+@_fixed_ports()
 def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     """Run the command blocks in one shell in the empty `folder`, and return their output.
 
@@ -137,7 +150,6 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     lines = "set -euxo pipefail\n"
     lines += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
     lines += "".join(block.text for block in shown)
-    _check_free(*range(7001, 7006), *range(7101, 7106))
     shell = subprocess.Popen(
         ["bash", "-c", lines],
         cwd=folder,
@@ -169,7 +181,7 @@ def shell_environment(folder: Path, site: Path | None) -> dict[str, str]:
 
 
 def _check_free(*ports: int) -> None:
-    """Fail if any of these ports is in use. The manual's commands use fixed ports."""
+    """Fail if any of these ports is in use."""
     for port in ports:
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
