@@ -12,7 +12,7 @@ A restart, a lost disk, a removal or an added replica can leave a write that no 
 for. The *view* is a hash of a site's members and their runs, and of the other sites' replica
 counts. When it changes, each node of the site reports no bound until anti-entropy has verified all
 its rows (see `verification`). So does a node that has lost or refused a hint for another site,
-or has received rows from a removed node.
+has received rows from a removed node, or has just synced after losing writes.
 
 A replica in the target site can lose a write after acknowledging it. No bound is therefore reported
 for a site while any of its members is unsynced. Syncing restores those writes (Z3).
@@ -62,6 +62,7 @@ class SiteLag:
         self._view = 0
         self._own: Times = {}
         self._updated_step = -1
+        self._was_unsynced = False  # rows have arrived that no verification has covered
         self._heard: dict[str, tuple[int, Times]] = {}  # member -> its view and bounds
         self._unsynced: dict[str, int] = {}  # member -> whether it last reported being unsynced
         self._known: dict[str, Times] = {}  # by source site
@@ -106,9 +107,11 @@ class SiteLag:
             self._view, self._own = view, {}
             self._exchange.verify(now_ms)
         if not self._exchange.ready:
+            self._was_unsynced = True
             return  # the row of a lost hint may come back from another replica
-        if any(sites.of(name) != own for name in hints.missed):
+        if self._was_unsynced or any(sites.of(name) != own for name in hints.missed):
             self._exchange.verify(now_ms)
+        self._was_unsynced = False
         hints.missed.clear()
         held = [*map(sites.of, hints.pending), *self._exchange.verification.unverified_sites()]
         if own in held or not sites.knows(list(hints.pending)):
