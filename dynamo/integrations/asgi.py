@@ -90,7 +90,19 @@ class SessionMiddleware:
     # mypy accepts the class in `add_middleware` only if `app` cannot clash with an option.
     @overload
     def __init__(
-        self, app: App, /, store: Store | AsyncBucket[Any] = None, **options: Any
+        self,
+        app: App,
+        /,
+        store: Store | AsyncBucket[Any] = None,
+        *,
+        session_cookie: str = "session",
+        max_age: Seconds | None = MAX_AGE,
+        path: str = "/",
+        same_site: Literal["lax", "strict", "none"] = "lax",
+        https_only: bool = False,
+        domain: str | None = None,
+        partitioned: bool = False,
+        **options: Any,
     ) -> None: ...
     @overload
     def __init__(self, *, app: App, **options: Any) -> None: ...

@@ -44,7 +44,6 @@ class Draw:
     faults: tuple[Fault, ...] | None = None
     durability: str = "fsync"
     interval_ms: int = 0  # the time between syncs at durability "interval"
-    sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
     # How fast each monotonic clock runs, in parts per million above true.
     drift: tuple[int, ...] = ()
     forced: tuple[tuple[str, float], ...] = ()  # points of `force`, and their probabilities
@@ -63,6 +62,7 @@ class Draw:
     checks_drain: bool = False  # hints must drain at the speed of the limited link
     drills: bool = False  # finally, check the claims of the admin tools (see `drill`)
     features: tuple[str, ...] = ()  # the features that were drawn; only for reports
+    sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
 
     @property
     def names(self) -> list[str]:
