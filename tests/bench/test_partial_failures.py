@@ -52,3 +52,12 @@ def test_a_slow_member_is_measured_and_plotted(capsys, monkeypatch):
     result = run(capsys, words)
     assert [row["role"] for row in result["rows"]] == ["leader", "follower"]
     assert [plot.name for plot in charts.of_results([result])[0]] == ["slow-member"]
+
+
+@pytest.mark.thorough
+def test_one_node_of_three_keeps_serving(capsys, monkeypatch):
+    monkeypatch.setattr("bench.peers.slow_member.DETECTION_S", 2)
+    words = ["slow-member", "--stores", "dynamo", "--fault", "majority down", "--seconds", "2"]
+    (row,) = run(capsys, [*words, "--rate", "20", "--timeout", "5"])["rows"]
+    assert row["faulty"]["ok"] > 0
+    assert row["faulty"]["failed"] == 0
