@@ -12,7 +12,7 @@ is unsynced and pulls data through `copying`, at a limited rate, from replicas t
 
 A node syncs with each peer every `exchange_ms`. To avoid sending objects twice, one node of each
 pair goes first for a partition, and the other rechecks LATE_MS later. An unsynced replica does not
-wait, and its synced peers leave the walk to it.
+wait, and its synced peers leave the walk to it for as long as it makes progress.
 
 `schedule` orders the tree walks. A difference must persist before it is repaired, unless the sync
 was triggered by a returning peer, an unsynced partition, `wait_converged` or an operator. A

@@ -87,7 +87,7 @@ class ExchangeReplies:
         if ballots and (peer := self._peer_progress.peers.get(sender)):
             lacked = [row[0] for row in theirs if len(row) > 2 and row[0] in peer.partition_ids]
             if any(map(trees.root, lacked)):
-                peer.refilled_ms = sent_at_ms
+                peer.record_refill([row[1] for row in theirs if row[1]], sent_at_ms)
         superseded_ids = [
             [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
         ]

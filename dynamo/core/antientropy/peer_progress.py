@@ -14,6 +14,7 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.ring import COPYING, Ownership
 from dynamo.core.rows.replica import Replica
 
+REFILL_STALL_MS = 1_000  # a refilling peer sends its roots every 500 ms
 REQUESTS_KEPT = 8  # pending requests remembered per peer
 
 
@@ -28,7 +29,9 @@ class PeerSync:
         "full_due_ms",
         "keys",
         "partition_ids",
+        "pulls_until_ms",
         "recheck_ms",
+        "refill_roots",
         "refilled_ms",
         "skipped_rounds",
         "unsynced",
@@ -42,6 +45,8 @@ class PeerSync:
         self.deferred: dict[int, None] = {}  # left for the peer to walk; rechecked at `recheck_ms`
         self.recheck_ms = NEVER_MS
         self.refilled_ms = -NEVER_MS  # when the peer last synced existing rows after losing data
+        self.refill_roots: list[object] | None = None  # in its latest request during a refill
+        self.pulls_until_ms = 0  # its refill counts as stalled after this
         self.skipped_rounds: dict[int, int] = {}  # partition -> consecutive rounds
         self.unsynced: dict[int, None] = {}  # partitions that the peer reports as unsynced
         self.keys: dict[int, int] = {}  # partition -> rows that differed in the last walk
@@ -51,6 +56,12 @@ class PeerSync:
     def next_ms(self) -> int:
         """When the next request to this peer is due."""
         return min(self.due_ms, self.recheck_ms)
+
+    def record_refill(self, roots: list[object], now_ms: int) -> None:
+        """Record a refilling peer's non-empty roots, which change as long as it receives rows."""
+        self.refilled_ms = now_ms
+        if roots != self.refill_roots:
+            self.refill_roots, self.pulls_until_ms = roots, now_ms + REFILL_STALL_MS
 
     def found_equal(self, partition: int, now_ms: int) -> None:
         """Record that a partition matches, and clear its pending work."""

@@ -24,8 +24,6 @@ from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.safety.sync_status import SyncStatus
 
-REFILLING_MS = 2_000  # a refilling peer requests roots more often than this
-
 
 class WalkSchedule:
     """A node's in-flight and queued tree walks."""
@@ -107,7 +105,7 @@ class WalkSchedule:
         unsynced = self._sync_status.unsynced
         paused = self._throttle.paused or self._sender.repair_wait_ms(name)
         # A peer that is refilling pulls whole pages, which costs much less than pushing each row.
-        pulled = peer.unsynced if self._turn.now_ms < peer.refilled_ms + REFILLING_MS else ()
+        pulled = peer.unsynced if self._turn.now_ms < peer.pulls_until_ms else ()
         partition_ids = [
             partition
             for partition in peer.differing
@@ -269,7 +267,8 @@ class WalkSchedule:
             if peer.differing and self._detector.state(name) == "up":
                 free_ms = self._throttle.ready_at_ms(now_ms, self._urgent(peer))
                 free_ms = max(free_ms, self._sender.ready_at_ms(name, REPAIR))
-                for at_ms in free_ms, now_ms + self._sender.repair_wait_ms(name):
+                resumes_ms = now_ms + self._sender.repair_wait_ms(name)
+                for at_ms in free_ms, resumes_ms, peer.pulls_until_ms:
                     due = min(due, at_ms) if at_ms > now_ms else due
         return due
 

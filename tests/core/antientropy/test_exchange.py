@@ -8,7 +8,7 @@ import pytest
 from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT, PendingComparisons
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, EXPIRY, OBJECTS
-from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
@@ -367,7 +367,7 @@ def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
     assert any(w1 in ids for msg in replies for _, ids in msg.dead), "c received the put id"
     assert w1 not in hand.nodes[c].replica.superseded_ids
     hand.heal()
-    hand.settle(5_000)
+    hand.settle(1_500)
     assert w1 in hand.nodes[c].replica.superseded_ids
     assert hand.values(c) == ["w2"]
 
@@ -612,6 +612,17 @@ def test_pausing_repair_does_not_stop_an_unsynced_replica():
     hand.start("n3").exchange.throttle.paused = True
     hand.run(3_000)
     assert hand.nodes["n3"].ready
+
+
+@pytest.mark.parametrize(("share", "factor"), [(1.0, 4), (0.5, 1)])
+def test_idle_refill_exceeds_only_a_rate_that_was_not_lowered(share, factor):
+    rate = int(share * DEFAULT_BYTES_PER_S)
+    throttle, sent, now = RepairThrottle(rate, 0), 0, 0
+    while now < 10_000:
+        now = max(now + 1, throttle.ready_at_ms(now))
+        throttle.charge_page(0, 500_000, now, is_new=True)
+        sent += 500_000
+    assert sent / 10 == pytest.approx(factor * rate, rel=0.1)
 
 
 def test_repair_obeys_its_rate_limit_and_slows_down_under_client_load():
