@@ -22,9 +22,8 @@ def paused_repeatedly(paused_s: float, running_s: float, pid: int) -> Iterator[N
 
     def repeat() -> None:
         while not stop.is_set():
-            os.kill(pid, signal.SIGSTOP)
-            stop.wait(paused_s)
-            os.kill(pid, signal.SIGCONT)
+            with paused(pid):
+                stop.wait(paused_s)
             stop.wait(running_s)
 
     thread = threading.Thread(target=repeat, daemon=True)

@@ -105,7 +105,9 @@ def escapes_the_tests(block: Block) -> bool:
         return False
     if block.language == "text":
         return bool(TYPED.search(block.text))
-    return block.language not in ("python", *COMMANDS) or block.mark in ("slow", "output")
+    if block.language in COMMANDS and block.mark.startswith("may exit"):
+        return False
+    return block.language not in ("python", *COMMANDS) or bool(block.mark)
 
 
 @pytest.mark.parametrize(
@@ -114,6 +116,7 @@ def escapes_the_tests(block: Block) -> bool:
         Block("text", 1, "dynamo status\n", ""),
         Block("text", 1, "output\n$ ls\n", ""),
         Block("text", 1, "import dynamo\n", ""),
+        Block("python", 1, "x = 1\n", "may exit with 4"),
         Block("py", 1, "x = 1\n", ""),
         Block("", 1, "ls\n", ""),
     ],

@@ -107,6 +107,22 @@ def test_pattern_calls_need_a_quorum():
         assert cache.delete_pattern("page:*") == 1
 
 
+def test_key_with_siblings_is_listed_once_and_deleted():
+    with Ring(nodes=3) as ring:
+        sides = [DynamoCache(ring.client(via=x, always_available=True), {}) for x in ("n1", "n2")]
+        ring.partition({"n1"}, {"n2", "n3"})
+        ring.advance(10)
+        for side, timeout in zip(sides, (9_000, None), strict=True):
+            side.set("page:1", str(timeout), timeout)
+            ring.advance(1)
+        ring.heal()
+        ring.wait_converged()
+        cache = sides[0]
+        assert (cache.keys("page:*"), cache.get("page:1")) == (["page:1"], "None")
+        assert cache.ttl("page:1") is None
+        assert (cache.delete_pattern("page:*"), cache.get("page:1")) == (1, None)
+
+
 def test_lock_is_missing_and_says_why():
     cache = DynamoCache(FakeClient(), {})
     assert not hasattr(cache, "lock")
