@@ -290,6 +290,22 @@ def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt)
         assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
 
 
+def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():
+    with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.02, probe_timeout_ms=900) as ring:
+        kv, n1 = ring.client(site="eu"), node(ring, "n1")
+        ring.cut_off("us")
+        kv.put_many({"a": bytes(20_000), "b": bytes(20_000)}, timeout=0.1)
+        while len(n1.hint_delivery._in_flight) < 2:  # they fill the window, and are lost
+            ring.advance(0.01)
+        assert not n1.sender.repair_wait_ms("n2")
+        kv.put_many({f"k{i}": bytes(20_000) for i in range(50)}, timeout=0.1)
+        ring.heal()  # before the peer is marked down
+        ring.advance(0.5)
+        node(ring, "n2").exchange.hurry(["n1"])
+        assert seconds_to_receive(ring, ["n2"], 52) < 10
+        assert (total(ring, "exchange_pulled"), total(ring, "hints_unanswered")) == (0, 2)
+
+
 def test_the_window_doubles_in_each_round_trip_after_an_outage():
     with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.2, partitions=32) as ring:
         ring.cut_off("us")  # hints time out until the site is marked down

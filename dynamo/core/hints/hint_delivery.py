@@ -221,6 +221,8 @@ class HintDelivery:
             self._progress[hint_target] = Progress(now_ms, index.count)
         config, progress = self._config, self._progress[hint_target]
         progress.update_trend(now_ms, index.count)
+        if progress.keys:  # a backlog may have built up behind them, while the window is full
+            self._announce_if_backlog(hint_target, progress.bytes // len(progress.keys))
         has_more = len(index.queue) < STEP_HINTS and self._list(hint_target, index)
         divisor = max(self._throttle.backoff, BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1)
         bytes_max = progress.bytes + STEP_BYTES / divisor
@@ -296,15 +298,19 @@ class HintDelivery:
             dead=list(superseded),
             obj=obj,
         )
-        if not progress.is_failing and self._is_backlog(hint_target, len(obj)):
-            self._sender.announce_backlog(hint_target)
+        self._announce_if_backlog(hint_target, len(obj))
         size = len(storage_key) + len(obj) + ROW_OVERHEAD_BYTES
         self._sender.send(hint_target, HINTS, request, wait_ms, size)
 
-    def _is_backlog(self, hint_target: str, size: int) -> bool:
-        """Whether a target has many hints. `size` stands for those that refer to a local row."""
-        index = self._hints.pending[hint_target]
-        return index.count >= BACKLOG_HINTS or max(index.bytes, index.count * size) >= BACKLOG_BYTES
+    def _announce_if_backlog(self, hint_target: str, size: int) -> None:
+        """Defer anti-entropy with a target that has many hints, unless their delivery fails.
+
+        `size` stands for the hints that refer to a local row.
+        """
+        index, progress = self._hints.pending[hint_target], self._progress[hint_target]
+        is_large = max(index.bytes, index.count * size) >= BACKLOG_BYTES
+        if (is_large or index.count >= BACKLOG_HINTS) and not progress.is_failing:
+            self._sender.announce_backlog(hint_target)
 
     def _end(self, req: int) -> bool:
         """End a delivery, and return whether its hint has not been written since it was sent."""
