@@ -33,6 +33,7 @@ from dynamo.server.loop import Server
 log = logging.getLogger("dynamo.server")
 
 DRAIN_MS_MAX = 3_000
+REPLY_MS = 250  # for the response to the request to be sent, on a node that does not drain
 CHECK_MS = 1_000  # how often the secret file is looked for
 
 
@@ -51,7 +52,8 @@ class SecretRotation:
     def __init__(self, settings: Settings, node: Node, server: Server) -> None:
         self._settings, self._node, self._server = settings, node, server
         self._applied = self._wanted = settings.cluster
-        self._drain_began_ms, self._check_ms = -1, 0
+        self._began_ms, self._check_ms = -1, 0  # when the wait to bind the ports again began
+        self._is_draining = False
 
     def report(self) -> reports.SecretState:
         """Return the node's phase, and the access keys that may receive a secret."""
@@ -94,15 +96,17 @@ class SecretRotation:
             node.configured["secret"] = state if has_file else "missing"
         if wanted == self._applied:
             return
-        if wanted.secret != self._applied.secret and self._can_drain():
-            self._drain_began_ms = now_ms
-            node.cluster.drain(True)
-        if self._drain_began_ms >= 0:
-            wait_ms = DRAIN_MS_MAX if node.operations.pending else DRAIN_MS_MIN
-            if now_ms - self._drain_began_ms < wait_ms:
+        if wanted.secret != self._applied.secret and self._began_ms < 0:
+            self._began_ms, self._is_draining = now_ms, self._can_drain()
+            if self._is_draining:
+                node.cluster.drain(True)
+        if self._began_ms >= 0:
+            drain_ms = DRAIN_MS_MAX if node.operations.pending else DRAIN_MS_MIN
+            if now_ms - self._began_ms < (drain_ms if self._is_draining else REPLY_MS):
                 return
-            self._drain_began_ms = -1
-            node.cluster.drain(False)
+            self._began_ms = -1
+            if self._is_draining:
+                node.cluster.drain(False)
         self._server.use_secrets(wanted.secrets, rebind=wanted.secret != self._applied.secret)
         node.visibility.use_secrets(wanted.secret, wanted.other_secret)
         self._applied = wanted

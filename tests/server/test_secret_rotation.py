@@ -12,6 +12,7 @@ import pytest
 import dynamo
 from dynamo.admin.changes import send_change
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.errors import Unfinished
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
@@ -181,6 +182,22 @@ def test_an_interrupted_phase_survives_restarts_and_resumes(
     interrupt("retire")
     assert phases(capsys, "status") == ["current", "in use", "in use"]
     assert phases(capsys, "retire") == ["current"] * 3
+
+
+@on_processes
+def test_a_phase_is_confirmed_although_its_response_is_lost(
+    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ring.start(*NAMES)
+    ring.await_health()
+
+    def send(*args):
+        send_change(*args)
+        raise Unfinished("no response")
+
+    monkeypatch.setattr(commands, "send_change", send)
+    assert phases(capsys, "install") == ["installed"] * 3
+    assert phases(capsys, "use") == ["in use"] * 3
 
 
 @on_processes

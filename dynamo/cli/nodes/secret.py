@@ -7,6 +7,7 @@ command that was interrupted therefore continues when it is repeated.
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -114,7 +115,10 @@ class _Rotation:
     def _send(self, name: str, phase: str) -> None:
         connection, address = self._shell.connection, self.ring.nodes[name]
         sealed = self.secret.seal(self._states[name]["public"])
-        send_change(connection, ContactNode(name, address), reports.SET_SECRET, {"sealed": sealed})
+        contact = ContactNode(name, address)
+        # The response is lost if the node binds its ports first. Its state shows the outcome.
+        with suppress(Unfinished):
+            send_change(connection, contact, reports.SET_SECRET, {"sealed": sealed})
 
         def has_applied() -> bool:
             wait_s = connection.first_timeout
