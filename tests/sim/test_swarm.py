@@ -93,6 +93,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             40469,
             40552,
             41274,
+            41390,
         ],
     ),
 )

@@ -252,6 +252,11 @@ class ClusterState:
         if incarnation >= mine.incarnation:
             self._set("n/" + self.name, mine._replace(incarnation=incarnation + 1))
 
+    @property
+    def knows_all_partitions(self) -> bool:
+        """Whether this node has an ownership record for every partition."""
+        return not self._unknown_partitions
+
     def confirm(self) -> None:
         """Record that the cluster state has been received from another node (G5)."""
         if not self.confirmed:

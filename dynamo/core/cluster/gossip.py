@@ -357,7 +357,9 @@ class Gossip:
         if message.step == LAST and message.heard == self._run_id:
             self._peer_records[sender].same = not refused
             if self._cluster.is_member(sender):
-                self._cluster.confirm()  # G5
+                # G5. A sender that has lost its disk too may know only that it is a member.
+                if self._cluster.knows_all_partitions:
+                    self._cluster.confirm()
                 if self.querying_all:
                     self.replied[sender] = None
 
