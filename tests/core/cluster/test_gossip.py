@@ -193,6 +193,20 @@ def test_two_joiners_do_not_confirm_each_other():
     assert not some.cluster("n9").confirmed
 
 
+def test_two_empty_members_do_not_confirm_each_other():
+    """G5: a removed node tells each only that it is a member."""
+    some = Ring()
+    some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
+    some.start("n8", founders=())
+    some.start("n9", founders=(), seeds=["n8"])
+    for name in "n8", "n9":
+        some.cluster(name).merge_all([status_item(name)])
+    some.run(3000)
+    assert some.cluster("n8").member_names == {"n8", "n9"}
+    assert not some.cluster("n8").confirmed
+    assert not some.cluster("n9").confirmed
+
+
 # --- joining --------------------------------------------------------------------------------------
 
 
