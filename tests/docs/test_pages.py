@@ -138,6 +138,7 @@ def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path
 
 @pytest.mark.thorough
 @pytest.mark.net  # so that it runs with the tests that have already installed the wheel
+@pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None:
     docs = site / "dynamo" / "docs"
     installed = sorted(docs.rglob("*.md"))

@@ -136,7 +136,10 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
 def _fixed_ports() -> Iterator[None]:
     """Wait until no other test process runs the manual's commands, which use fixed ports."""
     with open(__file__) as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        # The next in line holds a second lock, so that no process takes the first twice in a row.
+        with open(Path(__file__).with_name("__init__.py")) as queue:
+            fcntl.flock(queue, fcntl.LOCK_EX)
+            fcntl.flock(lock, fcntl.LOCK_EX)
         _check_free(*range(7001, 7006), *range(7101, 7106))
         yield
 
