@@ -59,6 +59,21 @@ def test_the_status_has_the_lag_of_a_cut_off_site():
         assert ring.status()["lag"]["eu"]["us"] < 0.1
 
 
+def test_a_wiped_founder_refills_before_it_serves_after_replicas_were_added():
+    """Its initial ownership table lists no other replica to sync with."""
+    with Ring(nodes=3, n=1, partitions=4) as ring, ring.client() as kv:
+        ring.set_replicas(3)
+        kv.put_many(DATA, w=3).check()
+        ring.wipe("n1")
+        ring.world.held_down.clear()
+        ring.world.start("n1")
+        replica = ring.world.hosts["n1"].node.replica
+        while not all(map(replica.identity.counts_toward_r, range(4))):
+            assert not any(map(replica.identity.counts_toward_r, range(4))) or replica.keys
+            ring.advance(0.001)
+        assert replica.keys == len(DATA)
+
+
 def test_invalid_changes_are_rejected_and_change_nothing():
     with pytest.raises(RuntimeError, match="not open"):
         Ring().set_replicas(2)

@@ -26,6 +26,7 @@ from typing import Any
 
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.quorum import sites
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
@@ -40,6 +41,7 @@ class SyncStatus:
         self._config = context.config
         self._me = context.name
         self.stats = context.stats
+        self._cluster = context.component(ClusterState)
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
         self._ballots = context.component(Ballots)
@@ -110,6 +112,8 @@ class SyncStatus:
 
     def _check_synced(self, partition: int) -> None:
         synced_with, owners = self.unsynced[partition], self._table.owners(partition)
+        if not synced_with and not self._cluster.confirmed:
+            return  # the initial table may list this node alone, although replicas have been added
         if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
             del self.unsynced[partition], self._ballots_from[partition]
             self._replica.identity.set_synced(partition, True)
