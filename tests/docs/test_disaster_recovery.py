@@ -13,6 +13,9 @@ import pytest
 
 import dynamo
 import dynamo.admin
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.progress import wait_until
+from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
 from tests.support.gateway import until
 from tests.support.pages import DOCS, commands
@@ -94,6 +97,17 @@ class Deployment(Terminal):
     def await_down(self, *names: str) -> None:
         for name in names:
             self.run(f"until dynamo status | grep '{name} .* DOWN'; do sleep 0.2; done")
+
+    def await_lag_known_in_us(self) -> None:
+        """`dynamo status` shows the bound up to one poll before the other site has learned it."""
+        connection = AdminConnection(self.url(), 10)
+
+        def is_known() -> bool:
+            replies = collect_survey(connection).replies
+            known = {name: reply["lag"]["sites"] for name, reply in replies.items()}
+            return all("us" in known.get(name, {}).get("default", ()) for name in US)
+
+        assert wait_until(is_known, WAIT_S, 0.2)
 
     def write(self, changes: dict[str, Any], **options: Any) -> None:
         """Write the values, and delete the keys whose value is None."""
@@ -236,7 +250,7 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
 def test_a_lost_site_is_removed_and_hands_off_its_writes_when_it_returns(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
-    ring.run("until dynamo status | grep 'us has every write'; do sleep 0.2; done")
+    ring.await_lag_known_in_us()
     ring.kill(*FIRST)
     ring.use(US_URL)
     ring.write({"key4": None, "key5": "during the outage"})
