@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 from pathlib import Path
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -19,6 +20,7 @@ from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
 from dynamo.net.key_files import SecretFileError, read_client_key
 from dynamo.server.keyring import RingSecret, new_pair, read_ring_file
+from dynamo.server.secret_rotation import REPLY_MS, SecretRotation
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing, strict_load
 from tests.support.secure_ring import ring as ring
@@ -198,6 +200,18 @@ def test_a_phase_is_confirmed_although_its_response_is_lost(
     monkeypatch.setattr(commands, "send_change", send)
     assert phases(capsys, "install") == ["installed"] * 3
     assert phases(capsys, "use") == ["in use"] * 3
+
+
+def test_a_node_that_cannot_drain_responds_before_it_binds_its_ports_again() -> None:
+    node, server, settings = MagicMock(), Mock(), Mock()
+    node.cluster.closed = "not serving"
+    rotation = SecretRotation(settings, node, server)
+    rotation._wanted, rotation._check_ms = Mock(secrets=[b"new", b"old"]), 2 * REPLY_MS
+    for now_ms in 0, 1, REPLY_MS - 1:
+        rotation.poll(now_ms)
+        server.use_secrets.assert_not_called()
+    rotation.poll(REPLY_MS)
+    server.use_secrets.assert_called_once_with([b"new", b"old"], rebind=True)
 
 
 @on_processes
