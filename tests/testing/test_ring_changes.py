@@ -74,6 +74,30 @@ def test_a_wiped_founder_refills_before_it_serves_after_replicas_were_added():
         assert replica.keys == len(DATA)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_founders_that_were_wiped_together_sync_again_when_they_reach_the_ring(seed):
+    """Until then they cannot tell this from a first start, and sync under the initial table."""
+    with Ring(nodes=3, n=2, partitions=4, seed=seed) as ring, ring.client() as kv:
+        ring.set_replicas(3)
+        kv.put_many(DATA, w=3).check()
+        world, founders = ring.world, ("n1", "n2")
+        ring.kill("n3")
+        for name in founders:
+            ring.wipe(name)
+        for name in founders:
+            del world.held_down[name]
+            world.start(name)
+        ring.advance(5)
+        nodes = [world.hosts[name].node for name in founders]
+        assert all(node.replica.identity.serves_any_reads for node in nodes)
+        del world.held_down["n3"]
+        world.start("n3")
+        while any(node.cluster.table.n < 3 for node in nodes):
+            ring.advance(0.001)
+        assert not any(node.replica.identity.serves_any_reads for node in nodes)
+        assert {key: kv.get(key) for key in DATA} == DATA
+
+
 def test_invalid_changes_are_rejected_and_change_nothing():
     with pytest.raises(RuntimeError, match="not open"):
         Ring().set_replicas(2)

@@ -39,6 +39,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, Boot
+from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.duplicates import DuplicateDetector
@@ -184,7 +185,19 @@ class RollbackDetector:
             self._replica.events.append(("rolled back", self._item.number, held.number))
             self._replica.identity.roll_back()
             self._ballots.forget(now_ms)
+        else:
+            self._resync_moved_partitions()
         self._begin(held.number + 1)
+
+    def _resync_moved_partitions(self) -> None:
+        """Discard sync status that may have been reached under the initial table (X1).
+
+        Initial members that lose their disks together sync with each other, as on a first start.
+        """
+        identity = self._replica.identity
+        for partition, ownership in enumerate(self._cluster.table.ownerships):
+            if ownership.ver > FIRST_VER and identity.synced(partition):
+                identity.resync(partition)
 
     def _note_if_empty(self, now_ms: int) -> None:
         if self._replica.identity.is_new and self._empty_since_ms < 0:
