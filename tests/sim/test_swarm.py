@@ -95,6 +95,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             41274,
             41390,
             41972,
+            43079,
         ],
     ),
 )

@@ -37,7 +37,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows import replica
-from dynamo.sim.checkers.availability import settle_ms
+from dynamo.sim.checkers.availability import has_tiny_tables, settle_ms
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import across
@@ -221,8 +221,8 @@ class Drill:
         results = dict.fromkeys(calls, False)
         for attempt in range(CALL_TRIES):
             due = [x for x in calls if not results[x] and (calls[x] or not attempt)]
-            # The drill's own calls can overload a ring, so a retry stays within its limit.
-            size = self._world.config.pending_ops_max if attempt else len(calls) + 1
+            # The drill's own calls can overload a ring, so a retry stays within its limits.
+            size = 1 if attempt and has_tiny_tables(self._world.config) else len(calls) + 1
             for at in range(0, len(due), size):
                 ops = {call: self._op(call) for call in due[at : at + size]}
                 self._submit([(call.site, op) for call, op in ops.items()])
