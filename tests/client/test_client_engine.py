@@ -908,6 +908,16 @@ def test_timeout_error_lists_which_replicas_responded() -> None:
     assert error.timeout
 
 
+def test_refusal_after_an_uncertain_attempt_reports_no_quorum_counts() -> None:
+    harness = EngineHarness()
+    op = harness.put(tries=1)
+    (_, put) = harness.sent()[0]
+    harness.answer(A1, failed(put.req, m.DISK_FULL, "no space", required=0, received=0, maybe=1))
+    assert isinstance(op.error, errors.QuorumTimeout)
+    assert op.error.maybe_applied
+    assert "write to 'cart' was not confirmed in 0 ms (no space)" in str(op.error)
+
+
 def test_timeout_with_the_most_responses_is_reported() -> None:
     harness = EngineHarness()
     op = harness.put()

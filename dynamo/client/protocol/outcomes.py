@@ -198,8 +198,10 @@ def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.Q
     facts = _facts(op, now_ms)
     facts.update(required=needed, received=received, coordinator=node.name)
     facts["asked"] = len(parts)
+    # A refusal has no counts. It ends up here if an earlier attempt may have been applied.
+    outcome = f"got {received} of {needed} responses" if needed else "was not confirmed"
     return errors.QuorumTimeout(
-        f"{subject(op)} got {received} of {needed} responses in {now_ms - op.started_ms:,} ms "
+        f"{subject(op)} {outcome} in {now_ms - op.started_ms:,} ms "
         f"({'; '.join(parts) or failed.text})",
         hint=_hint(op),
         **facts,
