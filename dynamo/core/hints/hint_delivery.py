@@ -212,8 +212,10 @@ class HintDelivery:
             for name in [x for x, progress in self._progress.items() if not progress.keys]:
                 if name not in hints.pending or self._detector.state(name) is not UP:
                     del self._progress[name]
-            for hint_target, index in list(hints.pending.items()):
-                if self._detector.state(hint_target) is UP:
+            for hint_target in list(hints.pending):
+                # A corrupt hint that is found for one target may be the last one of another.
+                index = hints.pending.get(hint_target)
+                if index is not None and self._detector.state(hint_target) is UP:
                     self._send(hint_target, index, now_ms)
 
     def _send(self, hint_target: str, index: HintIndex, now_ms: int) -> None:

@@ -316,6 +316,29 @@ def test_corrupt_hint_does_not_occupy_the_only_delivery_slot():
     assert sum(hand.values(hint_target, key) == ["v1"] for key in keys) == len(keys) - 1
 
 
+def test_corrupt_hint_may_be_in_flight_to_a_second_target():
+    """Regression: the node crashed, because that target no longer had any hints."""
+    hand = ManualRing(nodes=3, exchange_ms=1_000_000)
+    a, b, c = hand.owners()
+    hand.kill(b)
+    hand.kill(c)
+    hand.run(500)
+    hand.put(a, "v1", w=1)
+    hints, store = hand.nodes[a].hints, hand.stores[a]
+    first, second = hints.pending
+    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    hand.start(second)
+    while not hints.unchanged:
+        hand.run(1)
+    store.put(HINTS, hand.storage_key(), store.get(HINTS, hand.storage_key())[:-1] + b"?")
+    store.commit()
+    hand.start(first)
+    hand.run(50)
+    assert hand.nodes[a].stats["hints_corrupt"] == 1
+    hand.settle()
+    assert hand.values(first) == hand.values(second) == ["v1"]
+
+
 def test_delivery_to_a_full_disk_backs_off_and_resumes():
     """Regression: a refused hint was resent immediately, keeping both nodes busy."""
     hand, hint_target, spare = away(background_timeout_ms=400)
