@@ -27,6 +27,7 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.quorum.levels import is_degradable, resolve_level
 
 # The requests that can be forwarded. A replica never forwards.
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
@@ -46,6 +47,7 @@ class ForwardOperation(Operation):
         "_replies",
         "_request",
         "_responded",
+        "_routing",
         "_stats",
         "_table",
         "_tried",
@@ -69,7 +71,7 @@ class ForwardOperation(Operation):
     ) -> None:
         super().__init__(client, request.req, request.key, storage_key, ownership, deadline_ms)
         self.size = len(request.value) if isinstance(request, m.Put) else 0
-        routing = forwarding.routing
+        routing = self._routing = forwarding.routing
         self._config = forwarding.config
         self._detector = routing.detector
         self._operations = forwarding.operations
@@ -120,7 +122,13 @@ class ForwardOperation(Operation):
         request = self._request
         if not isinstance(request, m.Put) or self._me in self._table.writers(self.partition):
             return False
-        return not request.flags & m.SLOPPY or request.pw != 0
+        if not request.flags & m.SLOPPY or request.pw:
+            return True
+        if request.flags & m.DEGRADE and is_degradable(request.w, request.flags):
+            return False
+        local = self._table.local(self.partition)
+        w = resolve_level(request.w, local.default_w, len(local.readers))
+        return 1 + len(self._routing.fallbacks(self.partition)) < w
 
     def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""

@@ -183,6 +183,16 @@ def test_forwarded_put_that_cannot_use_a_fallback_waits_for_a_slow_replica(optio
     assert isinstance(hand.answer(), m.PutOk)
 
 
+def test_forwarded_put_waits_for_slow_replicas_if_fallback_nodes_cannot_meet_w():
+    hand = ManualRing(nodes=4)
+    spare = next(name for name in hand.names if name not in hand.owners())
+    hand.hold = lambda src, dst, message: isinstance(message, m.Forwarded)
+    assert hand.put(spare, "v1", ms=4 * hand.config.replica_timeout_ms) is None
+    hand.release()
+    hand.run()
+    assert isinstance(hand.answer(), m.PutOk)
+
+
 def test_read_is_hedged_before_a_short_deadline():
     """I13 regression: the hedge delay, which follows p99, ran past the deadline."""
     hand = ManualRing(hedge_ms_max=200)
