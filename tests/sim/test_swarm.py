@@ -96,6 +96,9 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             41390,
             41972,
             43079,
+            43097,
+            43158,
+            43261,
         ],
     ),
 )

@@ -96,11 +96,12 @@ class AckChecker:
         if not isinstance(message, m.PutOk) or (client, message.req) not in self._puts:
             return
         world = self._world
+        write, put, before = self._puts[client, message.req]
+        removed = self._removed_sites(put, node) if put.sites > 1 else {}
         node = world.clones.names.get(node, node)
         if world.network.site_of(node) in world.oracle.isolated_sites and message.acked:
             node = message.acked[0]  # once it knows of the removal, it forwards to another site
         site = world.network.site_of(node)
-        write, put, before = self._puts[client, message.req]
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
         # With fallback nodes, a coordinator may not learn of a new N.
         acked = message.acked if put.flags & m.SLOPPY else ()
@@ -110,12 +111,19 @@ class AckChecker:
             self.acknowledged.append(Acknowledged(world.now_ms, site, write, node, stored_by))
         if message.degraded:
             needed = {at: min(w, 1) for at, w in needed.items()}
-        self._check(write, put, stored, node, needed)
+        self._check(write, put, stored, node, removed | needed)
         if put.pw:
             primary, before = self._primary[client, message.req]
-            self._check(
-                write, primary, stored, node, self._needed_now(primary, before, node, acked)
-            )
+            needed = self._needed_now(primary, before, node, acked)
+            self._check(write, primary, stored, node, dict.fromkeys(removed, 1) | needed)
+
+    def _removed_sites(self, put: m.Put, alias: str) -> dict[str, int]:
+        """Return W for the removed sites that a clone can reach, and does not know are removed."""
+        host, isolated = self._world.clones.hosts.get(alias), self._world.oracle.isolated_sites
+        if host is None or host.node is None:
+            return {}
+        known = self._needed(put, host.node.table, host.node.cluster.is_force_removed)
+        return {site: w for site, w in known.items() if site in isolated}
 
     def check_reads(self, host: Host, outbox: list[tuple[Any, Message]]) -> None:
         """Check that no response to a read shows a row whose background sync has not ended."""
