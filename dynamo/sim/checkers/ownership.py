@@ -3,7 +3,8 @@
 - I10: a stored record never regresses, and its lists have at most N distinct nodes of each site.
   Switched versions form one chain, in which each starts from the owners that the previous one ended
   with. A version leaves the chain if a majority of the sites stored it (Z1), and every node that
-  did has lost its disk or been forcibly removed, because no member can learn of it then.
+  voted for the switch or stored it has lost its disk or been forcibly removed. No member can learn
+  of the switch then.
 - I11: a departed node never rejoins or gains partitions, and incarnations increase.
 
 Paxos promises and votes maintain the chain. Without them, one side of a network partition could
@@ -21,6 +22,7 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.items import IN, KINDS, LEAVING, LEFT, UNKNOWN
 from dynamo.core.cluster.ring import DONE, SWITCHED, Ownership
 from dynamo.core.quorum.levels import quorum
+from dynamo.core.safety.paxos import AcceptorState
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Disk, Host
@@ -46,8 +48,10 @@ class OwnershipChecker(Checker):
         self._chains: dict[int, dict[int, tuple[str, ...]]] = {}  # partition -> version -> owners
         # The owners of moves that ended within a step, with an upper bound for their versions.
         self._unseen: dict[tuple[int, tuple[str, ...]], int] = {}
-        # (partition, version) -> the nodes that stored it in any phase, and on which disk
-        self._stored: dict[tuple[int, int], dict[str, Disk]] = {}
+        # (partition, version) -> the nodes that stored it in any phase
+        self._stored: dict[tuple[int, int], set[str]] = {}
+        # (partition, version) -> the nodes that voted for the switch or stored it, and their disks
+        self._informed: dict[tuple[int, int], dict[str, Disk]] = {}
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, key), before in first.items():
@@ -57,6 +61,10 @@ class OwnershipChecker(Checker):
                     self.oracle.accuse("I10", b"", f"{host.name} forgets {key.decode()}")
                 else:
                     self._compare(host, key.decode(), before, after)
+            elif space == RING and key[:2] == b"b/" and (after := host.disk.peek(RING, key)):
+                vote = AcceptorState(*_decode(after))
+                if not vote.abort:
+                    self._informed.setdefault((int(key[2:]), vote.about), {})[host.name] = host.disk
 
     def _compare(self, host: Host, key: str, before: bytes | None, after: bytes) -> None:
         kind = KINDS[key[0]]
@@ -71,7 +79,9 @@ class OwnershipChecker(Checker):
             if key[0] == "w" and old.status >= LEFT > new.status:
                 self.oracle.accuse("I11", b"", f"{host.name} takes {key[2:]} back into the ring")
         if key[0] == "r":
-            self._stored.setdefault((int(key[2:]), new.ver), {})[host.name] = host.disk
+            self._stored.setdefault((int(key[2:]), new.ver), set()).add(host.name)
+            if new.phase >= SWITCHED:
+                self._informed.setdefault((int(key[2:]), new.ver), {})[host.name] = host.disk
             if before is not None and _decides_alone(host, old.readers):
                 self._note_unseen_switch(host, int(key[2:]), old, new)
             self._check_register(host, int(key[2:]), new)
@@ -93,12 +103,12 @@ class OwnershipChecker(Checker):
         return max(self._chains.get(partition, {}).items(), default=first)
 
     def _is_destroyed(self, partition: int, ver: int) -> bool:
-        """Return whether a majority of the sites stored this version, and no member has it now."""
-        disks, site_of = self._stored.get((partition, ver), {}), self.world.network.site_of
+        """Return whether a majority of the sites stored this version, and its switch is lost."""
+        names, site_of = self._stored.get((partition, ver), ()), self.world.network.site_of
         sites = {*map(site_of, self._chains[partition].get(ver, ()))}
-        return len(sites & {*map(site_of, disks)}) >= quorum(len(sites)) and all(
+        return len(sites & {*map(site_of, names)}) >= quorum(len(sites)) and all(
             self.world.hosts[name].disk is not disk or self.world.census.forced(name)
-            for name, disk in disks.items()
+            for name, disk in self._informed.get((partition, ver), {}).items()
         )
 
     def _check_register(self, host: Host, partition: int, ownership: Ownership) -> None:
