@@ -118,10 +118,12 @@ class AckChecker:
             self._check(write, primary, stored, node, dict.fromkeys(removed, 1) | needed)
 
     def _removed_sites(self, put: m.Put, alias: str) -> dict[str, int]:
-        """Return W for the removed sites that a clone can reach, and does not know are removed."""
-        host, isolated = self._world.clones.hosts.get(alias), self._world.oracle.isolated_sites
+        """Return W for the removed sites that a coordinator does not know are removed."""
+        world = self._world
+        host = world.clones.hosts.get(alias) or world.hosts.get(alias)
         if host is None or host.node is None:
             return {}
+        isolated = world.oracle.isolated_sites - {host.node.cluster.sites.of(host.node.name)}
         known = self._needed(put, host.node.table, host.node.cluster.is_force_removed)
         return {site: w for site, w in known.items() if site in isolated}
 
