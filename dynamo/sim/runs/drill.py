@@ -221,16 +221,26 @@ class Drill:
         results = dict.fromkeys(calls, False)
         for attempt in range(CALL_TRIES):
             due = [x for x in calls if not results[x] and (calls[x] or not attempt)]
-            # The drill's own calls can overload a ring, so a retry stays within its limits.
-            size = 1 if attempt and has_tiny_tables(self._world.config) else len(calls) + 1
-            for at in range(0, len(due), size):
-                ops = {call: self._op(call) for call in due[at : at + size]}
+            # The drill's own calls can overload a ring, so a retry runs alone if that is likely.
+            is_alone = attempt and has_tiny_tables(self._world.config)
+            for batch in [[call] for call in due] if is_alone else [due]:
+                if is_alone:
+                    self._await_idle()
+                ops = {call: self._op(call) for call in batch}
                 self._submit([(call.site, op) for call, op in ops.items()])
                 for call, op in ops.items():
                     results[call] = op.response is not None
                     if results[call] and call.kind != GET:
                         self._written.append((op.ended_ms, call.site, op.key))
         return results
+
+    def _await_idle(self) -> None:
+        """Wait for earlier puts, which stay in flight while a replica does not store them."""
+        world = self._world
+        nodes = [host.node for host in world.hosts.values() if host.node]
+        until_ms = world.now_ms + self._limit_ms
+        while world.now_ms < until_ms and any(node.operations.pending for node in nodes):
+            world.run_until(world.now_ms + 10)
 
     def _op(self, call: Call) -> Op:
         """Return a request for a new key, which no hint can serve."""
