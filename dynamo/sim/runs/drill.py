@@ -33,7 +33,7 @@ from dynamo.client.protocol.params import GetParams, PutParams, RingParams
 from dynamo.core.admin import lag_reports
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.spaces import OBJECTS, RING
 from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows import replica
@@ -91,6 +91,10 @@ class Drill:
         site = network.in_site(network.site_of(name), self._ring.nodes)
         kinds = ["kill", "wipe", "fill disk", "crash site"]
         kind = self._rng.choice(kinds + ["cut off site", "wipe site"] * self._ring.is_multi_site)
+        names = [name] if kind == "wipe" else site
+        disks = [world.hosts[x].disk for x in self._ring.nodes if x not in names]
+        if kind.startswith("wipe") and not any(x.peek(RING, b"confirmed") == b"" for x in disks):
+            kind = "crash site"  # only an operator can recover a ring whose state is on no disk
         world.record("fault", f"drill: {kind}", name)
         if kind == "kill":
             world.kill(name)
@@ -99,7 +103,7 @@ class Drill:
         elif kind == "cut off site":
             network.cut(across([site, [x for x in world.hosts if x not in site]]), False)
         else:
-            for each in (names := [name] if kind == "wipe" else site):
+            for each in names:
                 world.lose_power(each, 0) if kind == "crash site" else world.wipe(each)
             for each in names:
                 world.start(each)
