@@ -103,6 +103,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             44115,
             44770,
             44877,
+            45102,
         ],
     ),
 )

@@ -148,6 +148,8 @@ class AvailabilityChecker(Checker):
 
     def _had_time(self, op: Op, started_ms: int, silent: int, is_spanning: int) -> bool:
         world = self.world
+        if has_tiny_tables(world.config):  # rejections for overload may have used up the time
+            started_ms = max(started_ms, op.asked_ms)
         time_ms = min(op.deadline_ms - started_ms, world.config.timeout_ms_max)
         if world.config.replica_timeout_ms < 2 * world.trip_ms:
             return False  # replicas time out before they can respond
