@@ -247,7 +247,7 @@ def test_retiring_site_does_not_forward_a_put_to_the_site_that_replaces_it():
     commit(hand, "n1")
     hand.until(lambda: all(x.table.ownerships[hand.partition()].next for x in hand.nodes.values()))
     hand.lose = lambda source, target, x: type(x) in (m.Forward, m.Replicate) and target[0] == "n"
-    assert isinstance(hand.put(spare, timeout_ms=2_000, ms=2_000), m.Failed)
+    assert isinstance(hand.put(spare, timeout_ms=2_000, ms=2_100), m.Failed)
     assert hand.holders("v") == []
 
 
