@@ -17,10 +17,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from dynamo.cli.main import main
+from dynamo.cli.simulator import single_seed
 from dynamo.sim import bugs
 from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
@@ -480,8 +482,13 @@ def test_replay_of_a_clean_seed_shows_the_history_of_a_key(
 
 @pytest.mark.net
 def test_shrunk_file_reproduces_the_failure(
-    capsys: pytest.CaptureFixture[str], tmp_path: Path
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Each candidate counts as 0.3 s, so that a slow machine tries as many as a fast one.
+    trial = Mock(wraps=single_seed._trial)
+    monkeypatch.setattr(single_seed, "_trial", trial)
+    elapsed_s = property(lambda _: 0.3 * trial.call_count)
+    monkeypatch.setattr(single_seed.ProgressLine, "elapsed_s", elapsed_s)
     file = tmp_path / "small.json"
     code, out, _ = called(
         capsys,
