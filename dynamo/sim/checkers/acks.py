@@ -97,8 +97,7 @@ class AckChecker:
             return
         world = self._world
         write, put, before = self._puts[client, message.req]
-        removed = self._removed_sites(put, node) if put.sites > 1 else {}
-        node = world.clones.names.get(node, node)
+        alias, node = node, world.clones.names.get(node, node)
         if world.network.site_of(node) in world.oracle.isolated_sites and message.acked:
             node = message.acked[0]  # once it knows of the removal, it forwards to another site
         site = world.network.site_of(node)
@@ -111,17 +110,17 @@ class AckChecker:
             self.acknowledged.append(Acknowledged(world.now_ms, site, write, node, stored_by))
         if message.degraded:
             needed = {at: min(w, 1) for at, w in needed.items()}
-        self._check(write, put, stored, node, removed | needed)
+        self._check(write, put, stored, node, self._removed_sites(put, alias) | needed)
         if put.pw:
             primary, before = self._primary[client, message.req]
             needed = self._needed_now(primary, before, node, acked)
-            self._check(write, primary, stored, node, dict.fromkeys(removed, 1) | needed)
+            self._check(write, primary, stored, node, self._removed_sites(primary, alias) | needed)
 
     def _removed_sites(self, put: m.Put, alias: str) -> dict[str, int]:
         """Return W for the removed sites that a coordinator does not know are removed."""
         world = self._world
         host = world.clones.hosts.get(alias) or world.hosts.get(alias)
-        if host is None or host.node is None:
+        if put.sites <= 1 or host is None or host.node is None:
             return {}
         isolated = world.oracle.isolated_sites - {host.node.cluster.sites.of(host.node.name)}
         known = self._needed(put, host.node.table, host.node.cluster.is_force_removed)
