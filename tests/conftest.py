@@ -77,7 +77,13 @@ import dynamo  # noqa: E402
 
 # Blocked by its installed name in setup.cfg: a copy of `dynamo` would be imported before this file
 # has put the checkout first.
-pytest_plugins = ("dynamo.testing.plugin", "tests.support.cpu_times", "tests.support.engines")
+pytest_plugins = (
+    "dynamo.testing.plugin",
+    "tests.support.cpu_times",
+    "tests.support.engines",
+    "tests.support.forked_nodes",
+    "tests.support.shared_builds",
+)
 
 assert Path(dynamo.__file__).resolve().is_relative_to(ROOT), f"not the checkout: {dynamo.__file__}"
 

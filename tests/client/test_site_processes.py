@@ -97,7 +97,7 @@ def test_site_options_are_rejected_until_the_ring_is_upgraded(tmp_path, monkeypa
             return named["k"] == 1
         return False
 
-    old = code_of(RELEASES["0.4.0"], tmp_path / "code")
+    old = code_of(RELEASES["0.4.0"])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with (
         dynamo.local(2, path=tmp_path / "ring", partitions=4) as ring,

@@ -23,7 +23,7 @@ REPORTED = {n for n, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith
 @pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """A directory with the program, followed by a use of every public name."""
-    options = wheel.install(tmp_path_factory.mktemp("typed"))
+    options = wheel.install() | {"cwd": tmp_path_factory.mktemp("typed")}
     names = [name for name in public_api.names() if ".integrations." not in name]
     (options["cwd"] / "app.py").write_text(PROGRAM + "".join(f"print({x})\n" for x in names))
     return options | {"capture_output": True, "text": True}

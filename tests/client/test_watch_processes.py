@@ -84,8 +84,8 @@ def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("release", BEFORE_0_4)
-def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, tmp_path, monkeypatch):
-    old = code_of(RELEASES[release], tmp_path)
+def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, monkeypatch):
+    old = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(nodes=3, partitions=8) as ring, ring.client(timeout=10) as kv:
         watch = kv.watch("k", retry_for=60)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
@@ -33,13 +32,13 @@ with dynamo.connect(sys.argv[1], timeout=20) as kv:
 """
 
 
-def test_workers_of_0_4_0_and_of_this_release_share_sessions_and_counts(tmp_path: Path) -> None:
+def test_workers_of_0_4_0_and_of_this_release_share_sessions_and_counts() -> None:
     def old_worker(key: str) -> list[str]:
         command = [sys.executable, "-c", OLD_WORKER, ring.url, key]
         output = subprocess.check_output(command, env=environment(code), cwd=code, text=True)
         return output.strip().split(" ", 1)
 
-    code = code_of(RELEASES["0.4.0"], tmp_path)
+    code = code_of(RELEASES["0.4.0"])
     with dynamo.local(nodes=3) as ring, ring.client(timeout=20) as kv:
         key, _ = old_worker("")
         cache = DynamoCache(kv, {})
@@ -51,9 +50,9 @@ def test_workers_of_0_4_0_and_of_this_release_share_sessions_and_counts(tmp_path
 
 @pytest.mark.parametrize("release", BEFORE_0_5)
 def test_old_nodes_fall_back_to_their_own_behaviour(
-    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code = code_of(RELEASES[release], tmp_path)
+    code = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=4, partitions=16) as ring:
         monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))

@@ -12,8 +12,8 @@ pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.mark.parametrize("release", BEFORE_0_5)
-def test_the_gateway_serves_an_earlier_node(release, tmp_path, monkeypatch):
-    code = code_of(RELEASES[release], tmp_path)
+def test_the_gateway_serves_an_earlier_node(release, monkeypatch):
+    code = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with (
         dynamo.local(nodes=1) as ring,

@@ -60,9 +60,9 @@ with dynamo.connect(sys.argv[1], timeout=20) as kv:
 
 
 @pytest.fixture(params=[release for release in RELEASES if release not in BEFORE_0_4])
-def old(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def old(request: pytest.FixtureRequest) -> Path:
     """The code of each earlier release that has groups."""
-    return code_of(RELEASES[request.param], tmp_path / "code")
+    return code_of(RELEASES[request.param])
 
 
 def test_groups_hints_and_tokens_of_an_earlier_release_are_intact(

@@ -36,7 +36,7 @@ def test_groups_across_an_upgrade_and_a_downgrade(release, tmp_path, monkeypatch
     def store_of(name: str) -> Path:
         return next(x.parent for x in (tmp_path / "ring").rglob("CURRENT") if name in x.parts)
 
-    old = code_of(RELEASES[release], tmp_path / "code")
+    old = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(3, path=tmp_path / "ring", partitions=8) as ring, ExitStack() as stack:
         kv = stack.enter_context(ring.client(via="n1", timeout=20))

@@ -44,8 +44,8 @@ class Downgraded(NamedTuple):
 
 
 @pytest.fixture(scope="module", params=BEFORE_0_4)
-def downgraded(request, tmp_path_factory) -> Iterator[Downgraded]:
-    code = code_of(RELEASES[request.param], tmp_path_factory.mktemp("code"))
+def downgraded(request) -> Iterator[Downgraded]:
+    code = code_of(RELEASES[request.param])
     with dynamo.local(3, partitions=8) as ring:
         with ring.client(timeout=20) as kv:
             old = kv.put("plain", 1, explain=True).trace.coordinator
@@ -107,9 +107,9 @@ def test_status_health_and_doctor_say_to_upgrade_the_node(downgraded, capsys):
             assert "network partition" not in output
 
 
-def test_clients_of_earlier_releases_avoid_the_node(downgraded, tmp_path):
+def test_clients_of_earlier_releases_avoid_the_node(downgraded):
     ring, _, other, code = downgraded
-    for release in (code, code_of(RELEASES["0.4.0"], tmp_path), ROOT):
+    for release in (code, code_of(RELEASES["0.4.0"]), ROOT):
         command = [sys.executable, "-c", CLIENT, ring.url_of(other)]
         subprocess.run(command, env=environment(release), check=True)
 

@@ -47,10 +47,10 @@ def test_the_table_is_current():
 @pytest.mark.rocksdb
 @pytest.mark.thorough
 @pytest.mark.parametrize("release", RELEASES)
-def test_every_top_level_name_of_an_earlier_release_can_be_imported(release, tmp_path):
+def test_every_top_level_name_of_an_earlier_release_can_be_imported(release):
     paths = [
         (module, name)
-        for module, body in update_moved.parse_modules(code_of(RELEASES[release], tmp_path))
+        for module, body in update_moved.parse_modules(code_of(RELEASES[release]))
         for name in update_moved.own_names(body)
         if not name.startswith("_")
     ]

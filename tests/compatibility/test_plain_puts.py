@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -28,15 +27,13 @@ with dynamo.connect(sys.argv[1], timeout=20, via="n1", w="all") as kv:
 
 
 @pytest.mark.parametrize("release", BEFORE_0_4)
-def test_plain_puts_in_a_mixed_ring(
-    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_plain_puts_in_a_mixed_ring(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def upgrade(name: str) -> None:
         ring.stop(name)
         ring.start(name)
         ring.wait_converged(timeout=60)
 
-    code = code_of(RELEASES[release], tmp_path)
+    code = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=3) as ring:
         monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))

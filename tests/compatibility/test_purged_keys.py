@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 SETTINGS = {"partitions": 1, "timeout_ms_max": 600, "background_timeout_ms": 300}
 
 
-def test_a_context_that_grew_shrinks_after_an_upgrade(tmp_path, monkeypatch):
+def test_a_context_that_grew_shrinks_after_an_upgrade(monkeypatch):
     def restart(code):
         monkeypatch.setattr(processes, "_environment", lambda: environment(code))
         ring.stop("n1")
@@ -25,7 +25,7 @@ def test_a_context_that_grew_shrinks_after_an_upgrade(tmp_path, monkeypatch):
         until(lambda: not peek(bytes(kv.read("k").context)))
         return context
 
-    old = code_of(RELEASES["0.4.0"], tmp_path / "code")
+    old = code_of(RELEASES["0.4.0"])
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(1, durability="interval", **SETTINGS) as ring, ring.client(timeout=20) as kv:
         grown = cycle(cycle(cycle(None)))
@@ -39,8 +39,8 @@ def test_a_context_that_grew_shrinks_after_an_upgrade(tmp_path, monkeypatch):
         assert sorted(kv.read("k").siblings) == ["late", "new"]
 
 
-def test_via_names_an_old_node_that_cannot_relay_a_status_request(tmp_path, monkeypatch):
-    old = code_of(RELEASES["0.4.0"], tmp_path)
+def test_via_names_an_old_node_that_cannot_relay_a_status_request(monkeypatch):
+    old = code_of(RELEASES["0.4.0"])
     with dynamo.local(2, durability="memory", partitions=4) as ring:
         monkeypatch.setattr(processes, "_environment", lambda: environment(old))
         ring.stop("n2")

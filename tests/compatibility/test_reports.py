@@ -45,7 +45,7 @@ def test_replies_match_their_declared_types(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if release in RELEASES:
-        code = code_of(RELEASES[release], tmp_path / "code")
+        code = code_of(RELEASES[release])
         monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=2, partitions=8) as ring, Shell(True, ring.url, 30) as shell:
         shell.connection.client().put("k", "value")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -35,9 +34,9 @@ for via in nodes:
 
 @pytest.mark.parametrize("release", [release for release in RELEASES if release not in BEFORE_0_5])
 def test_a_rolling_upgrade_and_a_downgrade_lose_nothing(
-    release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old = code_of(RELEASES[release], tmp_path / "code")
+    old = code_of(RELEASES[release])
     # The nodes to restart, their new code, and the code of the client that follows.
     steps = [
         ((), old, old),

@@ -43,8 +43,8 @@ with dynamo.connect(url, timeout=20) as kv, dynamo.connect(url, timeout=20) as o
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return code_of(RELEASES["0.4.0"], tmp_path_factory.mktemp("code"))
+def old() -> Path:
+    return code_of(RELEASES["0.4.0"])
 
 
 @contextmanager

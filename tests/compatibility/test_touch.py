@@ -11,8 +11,8 @@ pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.mark.parametrize("release", BEFORE_0_4)
-def test_removing_an_expiry_through_an_old_node(release, tmp_path, monkeypatch):
-    code = code_of(RELEASES[release], tmp_path)
+def test_removing_an_expiry_through_an_old_node(release, monkeypatch):
+    code = code_of(RELEASES[release])
     monkeypatch.setattr(processes, "_environment", lambda: environment(code))
     with dynamo.local(nodes=1) as ring, ring.client(timeout=20) as kv:
         kv.put("k", 1, ttl=600)

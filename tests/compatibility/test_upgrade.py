@@ -11,7 +11,6 @@ import json
 import subprocess
 import sys
 import tarfile
-import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -65,9 +64,9 @@ def test_data_written_by_the_first_release_is_readable_and_writable(tmp_path: Pa
 
 
 @pytest.fixture(params=RELEASES)
-def old(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+def old(request: pytest.FixtureRequest) -> Path:
     """The code of each earlier release."""
-    return code_of(RELEASES[request.param], tmp_path / "code")
+    return code_of(RELEASES[request.param])
 
 
 @pytest.mark.thorough
@@ -225,13 +224,11 @@ def test_old_and_current_clients_and_nodes_share_a_key(
 
 
 @pytest.mark.thorough
-def test_rolling_upgrade_under_load_preserves_counters(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_rolling_upgrade_under_load_preserves_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Updates that first-release nodes would corrupt are rejected until the last one is
     upgraded.
     """
-    old, counts = code_of(FIRST_RELEASE, tmp_path), 0
+    old, counts = code_of(FIRST_RELEASE), 0
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with (
         dynamo.local(nodes=3, durability="interval") as ring,
@@ -264,12 +261,12 @@ def test_rolling_upgrade_under_load_preserves_counters(
 
 @pytest.mark.slow
 def test_upgrade_and_downgrade_across_bucket_properties_lose_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    upgrade_and_downgrade(code_of(BEFORE_PROPERTIES, tmp_path), monkeypatch)
+    upgrade_and_downgrade(code_of(BEFORE_PROPERTIES), monkeypatch)
 
 
 if __name__ == "__main__":
-    with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         revision = sys.argv[1] if len(sys.argv) > 1 else BEFORE_PROPERTIES
-        print(upgrade_and_downgrade(code_of(revision, Path(folder)), patch))
+        print(upgrade_and_downgrade(code_of(revision), patch))

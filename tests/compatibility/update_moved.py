@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import ast
 import sys
-import tempfile
 import tomllib
 from collections.abc import Iterator, Sequence
 from importlib import import_module
@@ -77,9 +76,8 @@ def released() -> Inventory:
     """List the modules of all releases, each with its `own_names`."""
     modules: Inventory = {}
     for revision in RELEASES.values():
-        with tempfile.TemporaryDirectory() as folder:
-            for module, body in parse_modules(code_of(revision, Path(folder))):
-                modules.setdefault(module, {}).update(dict.fromkeys(own_names(body), ""))
+        for module, body in parse_modules(code_of(revision)):
+            modules.setdefault(module, {}).update(dict.fromkeys(own_names(body), ""))
     return modules
 
 

@@ -34,8 +34,8 @@ def browser():
 
 
 @pytest.fixture(scope="module")
-def installed(browser, tmp_path_factory):
-    return wheel.install(tmp_path_factory.mktemp("wheel"))
+def installed(browser):
+    return wheel.install()
 
 
 @pytest.fixture

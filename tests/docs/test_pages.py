@@ -73,9 +73,9 @@ def has_earlier_commands(page: str, section: str) -> bool:
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def site() -> Path:
     """The directory in which the wheel is installed."""
-    return Path(wheel.install(tmp_path_factory.mktemp("wheel"))["env"]["PYTHONPATH"])
+    return Path(wheel.install()["env"]["PYTHONPATH"])
 
 
 @pytest.mark.net

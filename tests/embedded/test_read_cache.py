@@ -423,7 +423,7 @@ def test_a_node_without_support_gives_no_hits(tmp_path, monkeypatch, release):
         assert cached(kv, "a") == 1
         ring.kill("n1")  # leaves its table behind
         if release in releases.RELEASES:
-            code = releases.code_of(releases.RELEASES[release], tmp_path / "code")
+            code = releases.code_of(releases.RELEASES[release])
             monkeypatch.setattr(processes, "_environment", lambda: releases.environment(code))
             ring.start("n1")
             with pytest.raises(dynamo.ConfigurationError, match=r"before 0\.5\.0"):

@@ -26,8 +26,8 @@ def needs(program):
 
 
 @pytest.fixture(scope="module")
-def installed_url(ring, tmp_path_factory):
-    installed = wheel.install(tmp_path_factory.mktemp("wheel"))
+def installed_url(ring):
+    installed = wheel.install()
     arguments = ["--url", ring.url, "--port", "0", "--timeout", "10", "--workers", "2"]
     with served("gateway", *arguments, **installed) as base:
         yield base

@@ -129,7 +129,7 @@ with dynamo.local(nodes=1, path=sys.argv[1]) as ring:
 
 
 def test_a_directory_that_an_old_release_has_opened_has_no_cache(tmp_path: Path) -> None:
-    path, code = tmp_path / "ring", releases.code_of(releases.RELEASES["0.4.0"], tmp_path / "code")
+    path, code = tmp_path / "ring", releases.code_of(releases.RELEASES["0.4.0"])
     command, pipe = [sys.executable, "-c", OLD_USER, str(path)], subprocess.PIPE
     environ = releases.environment(code)
     with subprocess.Popen(command, cwd=code, env=environ, stdin=pipe, stdout=pipe) as old:

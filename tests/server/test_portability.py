@@ -139,7 +139,7 @@ class TestProcesses:
     @pytest.mark.rocksdb
     @pytest.mark.parametrize("release", releases.RELEASES)
     def test_stop_ends_a_node_of_an_earlier_release(self, release, tmp_path):
-        old = releases.environment(releases.code_of(releases.RELEASES[release], tmp_path))
+        old = releases.environment(releases.code_of(releases.RELEASES[release]))
         for durability, env in [("fsync", {}), ("fsync", HIDDEN), ("memory", {})]:
             node = Node(tmp_path, durability)
             with node.start(old) as process:

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -140,7 +141,8 @@ def make() -> None:
     from tests.support.releases import code_of, environment
 
     with tempfile.TemporaryDirectory() as folder:
-        code, data = code_of(FIRST_RELEASE, Path(folder) / "code"), Path(folder) / "ring"
+        code = shutil.copytree(code_of(FIRST_RELEASE), Path(folder) / "code")
+        data = Path(folder) / "ring"
         hand = ["git", "-C", str(PACKED.parent), "show", f"{FIRST_RELEASE}:tests/hand.py"]
         (code / "hand.py").write_bytes(subprocess.check_output(hand))  # matches that release
         write(environment(code), data)

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
+from tests.support.shared_builds import shared_build
 
 # The commits whose programs and data every later release supports.
 RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1", "0.4.0": "7a7088fa", "0.5.0": "01453690"}
@@ -26,15 +27,18 @@ def unpack(archive: tarfile.TarFile, folder: Path) -> None:
     archive.extractall(folder)
 
 
-def code_of(revision: str, folder: Path) -> Path:
-    """Extract the package at a git revision into `folder`, or skip the test if that fails."""
-    command = ["git", "-C", str(ROOT), "archive", revision, "dynamo"]
-    packed = subprocess.run(command, capture_output=True)
-    if packed.returncode:
-        pytest.skip(f"revision {revision} is not available: {packed.stderr.decode().strip()}")
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-        unpack(files, folder)
-    return folder
+def code_of(revision: str) -> Path:
+    """Return a directory with the package at a git revision, or skip the test if there is none."""
+
+    def extract(folder: Path) -> None:
+        command = ["git", "-C", str(ROOT), "archive", revision, "dynamo"]
+        packed = subprocess.run(command, capture_output=True)
+        if packed.returncode:
+            pytest.skip(f"revision {revision} is not available: {packed.stderr.decode().strip()}")
+        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
+            unpack(files, folder)
+
+    return shared_build(revision, extract)  # which also shares the bytecode
 
 
 def environment(code: Path) -> dict[str, str]:

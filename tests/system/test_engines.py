@@ -109,7 +109,7 @@ def test_releases_without_sqlite_refuse_its_directory(tmp_path, release):
     old_config = config.with_name("old.toml")
     old_config.write_text(re.sub(r"(?m)^engine\b.*\n", "", config.read_text()))
     command = [sys.executable, "-m", "dynamo", "node", "start", "-c", old_config]
-    variables = environment(code_of(RELEASES[release], tmp_path / "code"))
+    variables = environment(code_of(RELEASES[release]))
     done = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=60)
     assert (done.returncode, "another program" in done.stderr) == (2, True), done.stderr
     with dynamo.local(1, tmp_path / "ring", engine="sqlite") as ring:

@@ -34,7 +34,7 @@ def change(machines: Machines, *argv: str) -> None:
 
 
 def test_an_operators_week(machines: Machines, tmp_path: Path) -> None:
-    old, run = code_of("01453690", tmp_path / "0.5.0"), machines.run
+    old, run = code_of("01453690"), machines.run
     run("config", "init", "ring", "--hosts", f"{NET}.1,{NET}.2,{NET}.3", key="")
     for number in (1, 2, 3):
         machines.start(number, old)

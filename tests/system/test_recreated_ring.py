@@ -260,8 +260,8 @@ def test_commands_never_switch(site: Site) -> None:
         assert (kv.get("k"), kv.bucket("b").properties().ttl) == (None, None)
 
 
-def test_a_client_switches_to_nodes_of_0_4_0(site: Site, tmp_path: Path) -> None:
-    code = releases.code_of(releases.RELEASES["0.4.0"], tmp_path / "code")
+def test_a_client_switches_to_nodes_of_0_4_0(site: Site) -> None:
+    code = releases.code_of(releases.RELEASES["0.4.0"])
     site.create(code=code)
     with dynamo.connect(site.url, timeout=3) as kv:
         kv["k"] = "old"
@@ -288,10 +288,8 @@ with dynamo.connect(sys.argv[1]) as kv:
 
 
 @pytest.mark.parametrize("release", releases.BEFORE_0_5)
-def test_clients_of_earlier_releases_report_the_cause(
-    site: Site, tmp_path: Path, release: str
-) -> None:
-    env = releases.environment(releases.code_of(releases.RELEASES[release], tmp_path / "code"))
+def test_clients_of_earlier_releases_report_the_cause(site: Site, release: str) -> None:
+    env = releases.environment(releases.code_of(releases.RELEASES[release]))
     site.create()
     command, pipe = [sys.executable, "-c", OLD_CLIENT, site.url], subprocess.PIPE
     with subprocess.Popen(command, env=env, stdin=pipe, stdout=pipe, text=True) as client:
