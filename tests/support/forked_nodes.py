@@ -95,6 +95,8 @@ class Launcher:
         if words[:1] != [sys.executable] or rest[: len(NODE_START)] != NODE_START:
             return None
         env = {name: str(x) for name, x in (call["env"] or os.environ).items()}
+        if any(Path(x, "sitecustomize.py").exists() for x in env.get("PYTHONPATH", "").split(":")):
+            return None  # such a module injects faults, depending on the node that imports it
         cwd = os.path.abspath(call["cwd"] or ".")
         streams = [call["p2cread"], call["c2pwrite"], call["errwrite"]]
         descriptors = {number: number if x == -1 else x for number, x in enumerate(streams)}
