@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import gc
 import os
+import re
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -28,6 +29,7 @@ import pytest
 
 ROOT = str(Path(__file__).resolve().parent.parent)
 WORKERS_MAX = 8  # each one may run several nodes
+ALL_THOROUGH = re.compile(r"^pytestmark = .*\bpytest\.mark\.thorough\b", re.MULTILINE)
 
 if sys.path[0] != ROOT:
     sys.path.insert(0, ROOT)
@@ -132,6 +134,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use more processes than cores, because tests of real nodes often wait."""
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(cores + (2 if part(config) == "rest" else 1), WORKERS_MAX)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """In a quick run, do not import the files that contain only thorough tests."""
+    if part(config) == "quick" and collection_path.match("test_*.py"):
+        return bool(ALL_THOROUGH.search(collection_path.read_text("utf-8"))) or None
+    return None
 
 
 def pytest_collection_finish() -> None:

@@ -54,7 +54,7 @@ def test_first_block_runs_the_demo_and_the_second_runs_the_tests(readme: str) ->
     assert "pip install ." in shown[0]
     assert shown[0].endswith(".venv/bin/dynamo demo --script\n")
     assert shown[1].startswith("python3 -m venv .venv &&")
-    assert "pip install '.[test]'" in shown[1]
+    assert "pip install --no-compile '.[test]'" in shown[1]
     assert shown[1].endswith("-m pytest\n")
 
 
