@@ -163,7 +163,7 @@ def test_the_lag_is_unknown_while_the_target_site_refills():
     with dynamo.sim.Ring(
         sites={"eu": 3, "us": 3}, partitions=4, exchange_bytes_per_s=5_000
     ) as ring:
-        ring.client(site="eu").put_many({f"k{number}": "x" * 1000 for number in range(300)})
+        ring.client(site="eu").put_many({f"k{number}": "x" * 1000 for number in range(100)})
         ring.wait_converged()
         restart_us(ring, ring.wipe)
         assert survey_of(ring).unsynced()

@@ -135,9 +135,15 @@ def fail(ring, fault: str) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("via", [None, "n2"])
-@pytest.mark.parametrize("fault", ["kill", "pause", "partition"])
-@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize(
+    ("nodes", "fault", "via"),
+    [  # every pair of values, and with `-m slow` the other combinations
+        pytest.param(nodes, fault, via, marks=[pytest.mark.slow] * ((i + j + k) % 2))
+        for i, nodes in enumerate([3, 5])
+        for j, fault in enumerate(["kill", "pause", "partition"])
+        for k, via in enumerate([None, "n2"])
+    ],
+)
 def test_no_call_waits_for_a_node_that_is_down(nodes, fault, via):
     with dynamo.sim.Ring(nodes=nodes, partitions=16, seed=1) as ring:
         kv = ring.client(via=via, timeout=TIMEOUT_S)

@@ -1008,7 +1008,13 @@ class Ledger:
 @pytest.mark.thorough
 @pytest.mark.parametrize(
     ("faults", "seed"),
-    [("mild", 1), ("mild", 2), ("storm", 3), ("storm", 4), ("storm", 5), (["wipe", "kill"], 6)],
+    [
+        ("mild", 1),
+        ("storm", 3),
+        (["wipe", "kill"], 6),
+        pytest.param("mild", 2, marks=pytest.mark.slow),
+        *(pytest.param("storm", seed, marks=pytest.mark.slow) for seed in (4, 5)),
+    ],
 )
 def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults, seed):
     ledger = Ledger()

@@ -61,9 +61,15 @@ def scale(pods: Pods, verb: str) -> None:
     pods.dynamo("cluster commit --yes --wait")
 
 
-@pytest.mark.parametrize("count", [1, pytest.param(len(FOUNDERS), marks=pytest.mark.slow)])
-def test_the_statefulset_survives_rescheduling_and_scaling(tmp_path: Path, count: int) -> None:
-    with running(tmp_path, statefulset()) as pods:
+@pytest.mark.parametrize(
+    ("count", "partitions"), [(1, 16), pytest.param(len(FOUNDERS), 1024, marks=pytest.mark.slow)]
+)
+def test_the_statefulset_survives_rescheduling_and_scaling(
+    tmp_path: Path, count: int, partitions: int
+) -> None:
+    manifest = statefulset()
+    manifest.environment["DYNAMO_CLUSTER_PARTITIONS"] = str(partitions)
+    with running(tmp_path, manifest) as pods:
         pods.start("dynamo-2", "dynamo-0")
         pods.wait(lambda: "for dynamo-1 to bootstrap" in pods.log("dynamo-0"))
         pods.wait(lambda: passes(pods, "dynamo-0", "livenessProbe"))

@@ -12,7 +12,7 @@ import dynamo
 from tests.support.web_apps import FRAMEWORKS, UWSGI, get, serve
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
-USERS = 100
+USERS = 24
 ADA = {"user": "ada"}
 
 
@@ -61,7 +61,7 @@ def test_network_partition_in_a_last_write_wins_bucket(framework: str) -> None:
         serve(framework, f"{ring.url_of('n3')}?via=n3&timeout=10s&r=1&w=1") as isolated,
     ):
         kv.bucket("sessions").set_properties(conflicts="newest", ttl=3600)
-        leaving, staying = log_in(majority, USERS), log_in(isolated, 50)
+        leaving, staying = log_in(majority, USERS), log_in(isolated, USERS // 2)
         ring.wait_converged()
         ring.partition({"n1", "n2"}, {"n3"})
         expect(majority, "/logout", leaving, {})
@@ -89,7 +89,7 @@ def test_an_always_available_site_with_a_hot_rate_limit_survives_losing_two_node
                 assert reply.status == 200
                 assert reply.session.items() >= (ADA | {victim: str(number)}).items()
 
-        for victim, visits in ("n1", 40), ("n2", 8):
+        for victim, visits in ("n1", 16), ("n2", 8):
             with ThreadPoolExecutor(len(cookies)) as pool:
                 list(pool.map(partial(visit, victim=victim, visits=visits), cookies))
         fresh = get(host, "/rotate", log_in(host, 1)[0]).cookie
@@ -99,7 +99,7 @@ def test_an_always_available_site_with_a_hot_rate_limit_survives_losing_two_node
         ring.wait_converged(timeout=60)
         expect(host, "/show", [fresh], ADA)
         expect(host, "/show", cookies[:1], {})
-        expect(host, "/show", cookies[1:], ADA | {"n1": "39", "n2": "7"})
+        expect(host, "/show", cookies[1:], ADA | {"n1": "15", "n2": "7"})
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)

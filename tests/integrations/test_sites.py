@@ -1,5 +1,7 @@
 """Web sessions and caches on a simulated ring with two sites."""
 
+from itertools import product
+
 import pytest
 
 import dynamo
@@ -31,40 +33,37 @@ def logged_in(ring, kv):
     return key
 
 
-@pytest.mark.parametrize("logout_first", [False, True])
-@pytest.mark.parametrize("wait_s", [0, DETECTED_S])
-def test_a_logout_wins_over_a_rotation_in_a_site_that_is_cut_off(
-    ring, clients, logout_first, wait_s
-):
+def test_a_logout_wins_over_a_rotation_in_a_site_that_is_cut_off(ring, clients):
     eu, us = clients
-    old = logged_in(ring, us)
-    eu.ping()
-    ring.cut_off("us")
-    ring.advance(wait_s)
-    if logout_first:
-        Request(eu, old).logout()
-    new = Request(us, old).rotate()
-    assert Request(us, new) == ADA
-    newer = Request(us, new).rotate()
-    if not logout_first:
-        Request(eu, old).logout()
-    ring.heal()
-    ring.wait_converged()
-    assert [Request(kv, key) for kv in (us, eu) for key in (newer, new, old)] == [{}] * 6
+    for wait_s, logout_first in product([0, DETECTED_S], [False, True]):
+        old = logged_in(ring, us)
+        eu.ping()
+        ring.cut_off("us")
+        ring.advance(wait_s)
+        if logout_first:
+            Request(eu, old).logout()
+        new = Request(us, old).rotate()
+        assert Request(us, new) == ADA
+        newer = Request(us, new).rotate()
+        if not logout_first:
+            Request(eu, old).logout()
+        ring.heal()
+        ring.wait_converged()
+        sessions = [Request(kv, key) for kv in (us, eu) for key in (newer, new, old)]
+        assert sessions == [{}] * 6, (wait_s, logout_first)
 
 
-@pytest.mark.parametrize("delay", [-RTT / 4, 0, RTT / 4])
-def test_a_logout_wins_over_a_simultaneous_rotation_in_another_site(ring, clients, delay):
-    eu, us = clients
-    old = logged_in(ring, us)
-    leaving, rotating = Request(eu, old), Request(us, old)
-
+def test_a_logout_wins_over_a_simultaneous_rotation_in_another_site(ring, clients):
     def after(seconds, action):
         return lambda _: (ring.advance(RTT + seconds), action())
 
-    ring.run(after(delay, leaving.logout), after(0, rotating.rotate))
-    ring.wait_converged()
-    assert [Request(kv, rotating.stored.key) for kv in clients] == [{}, {}]
+    eu, us = clients
+    for delay in -RTT / 4, 0, RTT / 4:
+        old = logged_in(ring, us)
+        leaving, rotating = Request(eu, old), Request(us, old)
+        ring.run(after(delay, leaving.logout), after(0, rotating.rotate))
+        ring.wait_converged()
+        assert [Request(kv, rotating.stored.key) for kv in clients] == [{}, {}], delay
 
 
 def test_a_rotating_request_sees_a_late_logout_in_another_site(ring, clients):

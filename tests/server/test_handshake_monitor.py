@@ -317,7 +317,8 @@ def _soon(done: Callable[[], object]) -> bool:
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
     ring = Nodes(tmp_path, 4)
     yield ring
     ring.close()

@@ -102,9 +102,10 @@ class Site:
 
 @pytest.fixture(params=[(), ("--secure",)], ids=["plain", "secure"])
 def production(
-    request: pytest.FixtureRequest, tmp_path: Path, capsys: Out
+    request: pytest.FixtureRequest, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Site, Path]]:
     """A ring in use, and a backup of it."""
+    monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
     site = Site(tmp_path / "production", capsys, *request.param)
     try:
         site.start()

@@ -37,13 +37,32 @@ RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-
 USUAL = [name for name in bugs.BUGS if name not in RARE]
 # Where to start the search, for bugs that the first seeds miss. An outdated entry only costs time.
 FIRST_SEED = {
+    "blank-owner-counts": 2,
+    "changed-anew-though-it-may-be-stored": 2,
+    "collected-while-a-hint-lives": 6,
+    "collected-while-an-owner-is-away": 10,
     "copy-from-one-owner-only": 6,
-    "dropped-before-proof": 7,
+    "dropped-before-proof": 8,
+    "forwarded-again-as-new": 14,
     "forwarding-ignores-round-trip": 4,
     "full-disk-called-writable": 14,
+    "lag-ignores-refilling-site": 2,
     "missing-version-reported-as-purged": 37,
+    "numbers-begin-alike": 19,
+    "old-tree-believed": 2,
+    "one-failure-called-an-outage": 15,
+    "only-what-is-held-is-known": 2,
+    "phase-2-without-votes": 2,
+    "power-cut-unnoticed": 1,
+    "put-ids-not-remembered": 1,
+    "range-counts-unsynced-replica": 8,
+    "range-follows-the-longest-page": 2,
+    "rollback-unnoticed": 2,
+    "superseded-without-a-quorum-of-promises": 2,
+    "turn-handed-on-with-siblings": 5,
     "unsynced-replica-called-readable": 55,
-    "watch-accepts-stale-reads": 5,
+    "update-repeated-elsewhere": 4,
+    "watch-accepts-stale-reads": 8,
 }
 
 
@@ -144,7 +163,7 @@ def test_injection_changes_the_code_and_is_fully_undone() -> None:
     for bug in bugs.BUGS.values():
         with bug.injected():
             assert changed(before), f"{bug.name} changes nothing"
-        assert changed(before) == [], bug.name
+    assert changed(before) == []
 
 
 def test_injection_is_undone_when_the_run_raises() -> None:

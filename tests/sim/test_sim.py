@@ -4,8 +4,8 @@
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
     python -m pytest tests/sim/test_sim.py --seeds 500..700  a range
 
-Without these options, it runs 10 quick seeds, and 10 fresh ones derived from the date and the
-commit. The coverage test runs 50 more, or 200 with `-m slow`. Turn a failing seed into a
+Without these options, it runs 10 quick seeds, and 5 fresh ones derived from the date and the
+commit. The coverage test runs 22 more, or 200 with `-m slow`. Turn a failing seed into a
 regression test before fixing the bug.
 """
 
@@ -58,7 +58,9 @@ def run(what: int | Draw) -> Report:
     return simulation.run(draw(what) if isinstance(what, int) else what)
 
 
-QUICK, FRESH, SEEDS_MAX = 10, 10, 200
+QUICK, FRESH, SEEDS_MAX = 10, 5, 200
+# Together these reach every state that seeds 10 to 59 do. If they no longer do, more seeds run.
+VARIED = (10, 11, 13, 17, 20, 21, 25, 27, 29, 30, 31, 32, 35, 36, 38, 41, 42, 45, 49, 54, 57, 58)
 FRESH_FROM = 1_000_000  # keeps fresh seeds apart from those that are run by hand
 LIMITS = ("pending_ops_max", "pending_bytes_max", "siblings_max", "timeout_ms_max")
 
@@ -107,12 +109,14 @@ def test_fresh_seed_violates_no_invariant(index: int) -> None:
 
 @pytest.mark.thorough
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("seeds_min", [50, pytest.param(SEEDS_MAX, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "seeds_min", [len(VARIED), pytest.param(SEEDS_MAX, marks=pytest.mark.slow)]
+)
 def test_seeds_are_clean_and_cover_most_rare_states(seeds_min: int) -> None:
     allowed = len(RARE_STATES) // 10  # the rarest states need campaigns of thousands of seeds
     marks: Counter[str] = Counter()
-    for count in range(1, SEEDS_MAX + 1):
-        marks.update(clean_run(QUICK + count - 1).marks)
+    for count, seed in enumerate(dict.fromkeys([*VARIED, *range(QUICK, QUICK + SEEDS_MAX)]), 1):
+        marks.update(clean_run(seed).marks)
         if count >= seeds_min and len(missed(marks)) <= allowed:
             break
     assert len(missed(marks)) <= allowed, missed(marks)
@@ -142,7 +146,7 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", slow_after(3, range(6)))
+@pytest.mark.parametrize("number", slow_after(2, range(6)))
 def test_every_operation_succeeds_without_faults(number: int) -> None:
     """Without faults, message loss or tight limits, nothing times out or is rejected."""
     scenario = draw(number)
@@ -178,7 +182,7 @@ DIGEST = (
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", slow_after(1, [3, 7]))
+@pytest.mark.parametrize("number", slow_after(1, [1, 3, 7]))
 def test_seed_gives_the_same_run_under_any_hash_seed(number: int) -> None:
     digests = [
         subprocess.run(
@@ -196,7 +200,7 @@ def test_seed_gives_the_same_run_under_any_hash_seed(number: int) -> None:
 
 @pytest.mark.thorough
 def test_different_seeds_give_different_runs() -> None:
-    assert run(3).digest != run(4).digest
+    assert run(4).digest != run(5).digest
 
 
 # --- The network ----------------------------------------------------------------------------------
@@ -452,7 +456,7 @@ def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", slow_after(3, range(6)))
+@pytest.mark.parametrize("number", slow_after(2, range(6)))
 def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
     report = run(PROFILES["groups"](number))
     assert not report.violations, report.story()

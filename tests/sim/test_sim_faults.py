@@ -41,6 +41,7 @@ from dynamo.sim.runs.profiles import PROFILES, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.timeline_text import fault_in_words
 from dynamo.storage.contract import StoreFailed
+from tests.support.repetitions import slow_after
 from tests.support.sim_config import CONFIG
 
 pytestmark = pytest.mark.thorough
@@ -611,8 +612,8 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
 # --- Forced branches ------------------------------------------------------------------------------
 
 
-def with_forced(name: str) -> dict[str, int]:
-    """Return the marks of a few runs that force this branch as often as allowed."""
+def with_forced(name: str, runs_min: int) -> dict[str, int]:
+    """Return the marks of runs that force this branch as often as allowed, until it is taken."""
     point, marks = force.POINTS[name], {}
     for seed in (1, 2, 3):
         scenario = short(seed)
@@ -632,16 +633,19 @@ def with_forced(name: str) -> dict[str, int]:
         assert not report.violations, "\n" + report.story()
         for what, count in report.marks.items():
             marks[what] = marks.get(what, 0) + count
+        if seed >= runs_min and marks.get(f"forced {name}"):
+            break
     return marks
 
 
+@pytest.mark.parametrize("runs_min", slow_after(1, [1, 3]))
 @pytest.mark.parametrize("name", [name for name in force.POINTS if name != "nothing small"])
-def test_forced_branch_is_taken_and_violates_no_invariant(name: str) -> None:
-    assert with_forced(name)[f"forced {name}"] > 0
+def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: int) -> None:
+    assert with_forced(name, runs_min)[f"forced {name}"] > 0
 
 
 def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant() -> None:
-    with_forced("nothing small")
+    with_forced("nothing small", 3)
 
 
 def test_forced_branches_are_restored_after_a_run() -> None:

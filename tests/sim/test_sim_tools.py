@@ -459,7 +459,7 @@ def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
         (("run", "--profile", "sunny"), "there are default"),
         (("run", "--plant", "nothing-supersedes"), f"did you mean {BUG}"),
         (("replay", "nowhere.json"), "neither a seed number nor"),
-        (("replay", "3", "--profile", "short", "--key", "k77"), "they wrote"),
+        (("replay", "1", "--profile", "short", "--key", "k77"), "they wrote"),
     ],
 )
 def test_invalid_arguments_are_rejected_with_a_suggestion(
@@ -473,7 +473,7 @@ def test_invalid_arguments_are_rejected_with_a_suggestion(
 def test_replay_of_a_clean_seed_shows_the_history_of_a_key(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    code, out, _ = called(capsys, "replay", "3", "--profile", "short", "--key", "k0")
+    code, out, _ = called(capsys, "replay", "1", "--profile", "short", "--key", "k0")
     assert code == 0
     assert "What happened to k0" in out
     assert " puts " in out
@@ -527,7 +527,7 @@ def test_shrunk_file_reproduces_the_failure(
 
 @pytest.mark.net
 def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> None:
-    code, out, _ = called(capsys, "shrink", "3", "--profile", "short")
+    code, out, _ = called(capsys, "shrink", "5", "--profile", "short")
     assert code == 1
     assert "violates no invariant" in out
 

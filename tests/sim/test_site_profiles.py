@@ -34,16 +34,16 @@ from dynamo.sim.runs.profiles import PROFILES, short
     ],
 )
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("seeds_min", [4, pytest.param(10, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seeds_min", [2, pytest.param(10, marks=pytest.mark.slow)])
 def test_seeds_are_clean_and_reach_the_states_of_their_profile(
     profile: str, states: list[str], seeds_min: int
 ) -> None:
     marks: Counter[str] = Counter()
-    for seed in range(10):
+    for count, seed in enumerate((2, 3, 5, 4, 0, 1, 7, 8, 9, 6), 1):  # the most varied first
         report = run(PROFILES[profile](seed), tracing=False)
         assert not report.violations, report.story()
         marks.update(report.marks)
-        if seed + 1 >= seeds_min and all(marks[state] for state in states):
+        if count >= seeds_min and all(marks[state] for state in states):
             break
     assert [state for state in states if not marks[state]] == []
 

@@ -65,7 +65,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 @pytest.mark.parametrize(
     "seed",
     slow_after(
-        6,
+        4,
         [
             *range(12),
             32635,

@@ -165,7 +165,7 @@ class Site:
         return report
 
 
-@pytest.mark.parametrize("seed", slow_after(3, range(SEEDS)))
+@pytest.mark.parametrize("seed", slow_after(2, range(SEEDS)))
 def test_logouts_win_and_saved_fields_survive(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     site = Site(monkeypatch)
     report = site.run(seed)

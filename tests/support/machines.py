@@ -23,6 +23,7 @@ class Machines:
     def __init__(self, directory: Path, count: int) -> None:
         self.directory = directory
         self.tag = f"dy{os.getpid()}"
+        self.variables: dict[str, str] = {}  # for all nodes and commands
         self.nodes: dict[str, subprocess.Popen[bytes]] = {}
         self.names = [f"{self.tag}-{at}" for at in range(count + 1)]  # the first is the switch
         switch = self.names[0]
@@ -59,7 +60,7 @@ class Machines:
                 cwd=directory,
                 stdout=log,
                 stderr=log,
-                env=environment() | {"PYTHONPATH": str(code)},
+                env=environment() | self.variables | {"PYTHONPATH": str(code)},
             )
 
     def kill(self, name: str) -> None:
@@ -80,7 +81,7 @@ class Machines:
         done = subprocess.run(
             self.as_operator("-m", "dynamo", *argv),
             cwd=self.directory,
-            env=client_environment(key, at),
+            env=client_environment(key, at) | self.variables,
             capture_output=True,
             text=True,
             timeout=120,

@@ -26,7 +26,7 @@ def cities() -> dict[str, dict]:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("count", [10_000, pytest.param(34_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [4_000, pytest.param(34_000, marks=pytest.mark.slow)])
 def test_all_cities_are_read_back_after_two_nodes_are_killed(count):
     """Load five nodes through the asyncio client, with one kill -9 midway and one afterwards."""
     records = cities()

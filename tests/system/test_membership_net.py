@@ -186,8 +186,8 @@ def test_twenty_rounds_of_two_joins_and_two_leaves_lose_no_write(kill: bool) -> 
 
 
 def test_join_completes_while_the_joining_nodes_are_repeatedly_killed() -> None:
-    with local(nodes=5, partitions=256, transfer_arcs=1) as ring:
-        print(two_join_two_leave(ring, 1, random.Random(5), kill=True, clients=10))
+    with local(nodes=5, partitions=64, transfer_arcs=1) as ring:
+        print(two_join_two_leave(ring, 1, random.Random(5), kill=True, clients=5))
 
 
 # --- From five to eight to four ---------------------------------------------------------------
@@ -195,13 +195,13 @@ def test_join_completes_while_the_joining_nodes_are_repeatedly_killed() -> None:
 ZONES = ("east", "north", "west")
 
 
-def five_to_eight_to_four(cities: dict[str, Any], partitions: int) -> None:
+def five_to_eight_to_four(cities: dict[str, Any], partitions: int, clients: int) -> None:
     with local(nodes=5, zones=ZONES, partitions=partitions) as ring:
         asyncio.run(store(ring, cities))
         rows = Counter(
             partition_of(full_key(b"default", key.encode()), partitions) for key in cities
         )
-        with Load(ring, [f"live {at}" for at in range(20)], 10, 0.02, cities) as load:
+        with Load(ring, [f"live {at}" for at in range(20)], clients, 0.02, cities) as load:
             # The five nodes are spread 2, 2, 1 over the zones; with these it is 3, 3, 2.
             newcomers = [ring.add_node(zone=zone) for zone in ("west", "east", "north")]
             before, had = owners(ring), copied(ring)
@@ -290,13 +290,13 @@ def check_results(
 
 
 def test_a_ring_of_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
-    five_to_eight_to_four(records.load(1_000).cities, 64)
+    five_to_eight_to_four(records.load(1_000).cities, 64, clients=2)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
 def test_a_ring_of_all_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
-    five_to_eight_to_four(records.load(34_000).cities, 256)
+    five_to_eight_to_four(records.load(34_000).cities, 256, clients=10)
 
 
 # --- A node that was removed while unreachable ------------------------------------------------
@@ -366,7 +366,7 @@ def closed(ring: Ring, name: str) -> str:
 def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> None:
     """The client is given one address, and the whole ring is replaced node by node."""
     with (
-        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        local(nodes=3, path=tmp_path, durability="interval", partitions=8) as ring,
         dynamo.connect(ring.url_of("n1"), timeout=10) as kv,
     ):
         kv.put_many({f"k{at}": at for at in range(100)}, raise_on_error=True)
@@ -381,7 +381,7 @@ def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> No
         wanted = sorted(str(ring._process(name).client) for name in newcomers)
         assert soon(lambda: kv["k7"] == 7 and sorted(kv._driver.engine.addresses()) == wanted)
     with (
-        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        local(nodes=3, path=tmp_path, durability="interval", partitions=8) as ring,
         ring.client(timeout=30) as kv,
     ):
         assert ring.nodes == newcomers
@@ -390,12 +390,12 @@ def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> No
 
 def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
     """Regression: the next new node was given the name of the node that had left."""
-    with local(nodes=3, path=tmp_path, durability="interval") as ring:
+    with local(nodes=3, path=tmp_path, durability="interval", partitions=8) as ring:
         newcomer = ring.add_node()
         ring.change([{"verb": "join", "node": newcomer}, {"verb": "leave", "node": "n1"}], CHANGE_S)
         assert ring.nodes == ["n2", "n3", "n4"]
     with (
-        local(nodes=3, path=tmp_path, durability="interval") as ring,
+        local(nodes=3, path=tmp_path, durability="interval", partitions=8) as ring,
         ring.client(timeout=30) as kv,
     ):
         assert ring.add_node() == "n5"
@@ -420,7 +420,7 @@ def test_scans_during_partition_moves_return_every_key_once() -> None:
         except BaseException as error:
             errors.append(error)
 
-    with local(nodes=4, partitions=128, transfer_arcs=2) as ring, ring.client(timeout=10) as kv:
+    with local(nodes=4, partitions=32, transfer_arcs=1) as ring, ring.client(timeout=10) as kv:
         kv.put_many(dict.fromkeys(keys, 1), raise_on_error=True)
         threads = [threading.Thread(target=walk, args=(kv,)) for _ in range(2)]
         for thread in threads:

@@ -11,6 +11,7 @@ import pytest
 from tests.support.machines import NET, Machines, client_environment
 from tests.support.machines import machines as machines
 from tests.support.releases import code_of
+from tests.support.repetitions import slow_after
 from tests.support.secure_ring import strict_load
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(600)]
@@ -33,7 +34,9 @@ def change(machines: Machines, *argv: str) -> None:
     machines.run("tasks", "--wait")
 
 
-def test_an_operators_week(machines: Machines, tmp_path: Path) -> None:
+@pytest.mark.parametrize("partitions", slow_after(1, [16, 1024]))
+def test_an_operators_week(machines: Machines, tmp_path: Path, partitions: int) -> None:
+    machines.variables["DYNAMO_CLUSTER_PARTITIONS"] = str(partitions)
     old, run = code_of("01453690"), machines.run
     run("config", "init", "ring", "--hosts", f"{NET}.1,{NET}.2,{NET}.3", key="")
     for number in (1, 2, 3):

@@ -62,7 +62,8 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "16")
     site = Site(tmp_path)
     yield site
     site.stop()

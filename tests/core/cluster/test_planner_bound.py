@@ -16,6 +16,7 @@ import pytest
 
 from dynamo.core.cluster.planner import plan
 from tests.support.optimum import least_moves, moved
+from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 
@@ -35,9 +36,10 @@ def change(rng: random.Random, members: Ring, zones: int) -> None:
         members[f"n{rng.randrange(10**6)}"] = (zone, weight)
 
 
-def test_random_changes_move_hardly_more_than_the_optimum() -> None:
+@pytest.mark.parametrize("rings", slow_after(1, [25, 80]))
+def test_random_changes_move_hardly_more_than_the_optimum(rings: int) -> None:
     total = bound = exact = cases = 0
-    for seed in range(80):
+    for seed in range(rings):
         rng = random.Random(seed)
         zones, partitions, n = (
             rng.randint(1, 5),

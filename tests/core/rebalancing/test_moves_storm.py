@@ -201,13 +201,13 @@ def play(seed: int, ms: int = 4_000, **config) -> Storm:
     return storm
 
 
-@pytest.mark.parametrize("seed", slow_after(4, range(12)))
+@pytest.mark.parametrize("seed", slow_after(2, range(12)))
 def test_acknowledged_writes_are_readable_while_partitions_move(seed):
     levels = ({}, {}, {"r": 1, "w": 3}, {"r": 3, "w": 1})[seed % 4]
     storm = play(seed, **levels)
     assert storm.reads > 60
 
 
-@pytest.mark.parametrize("seed", slow_after(3, range(100, 106)))
+@pytest.mark.parametrize("seed", slow_after(1, range(100, 106)))
 def test_acknowledged_writes_are_readable_while_partitions_move_and_disks_are_wiped(seed):
     assert play(seed, wipes=True).reads > 60

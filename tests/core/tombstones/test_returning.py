@@ -301,7 +301,7 @@ class Model:
         assert not lost, "acknowledged values are neither in the ring nor quarantined"
 
 
-@pytest.mark.parametrize("seed", slow_after(6, range(12)))
+@pytest.mark.parametrize("seed", slow_after(3, range(12)))
 def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
