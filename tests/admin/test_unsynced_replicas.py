@@ -123,6 +123,7 @@ def crash_us(ring):
     return restart_us(ring, lambda name: ring.world.lose_power(name, 0))
 
 
+@pytest.mark.thorough
 def test_always_available_serves_a_crashed_site_as_degraded(sites):
     crash_us(sites)
     with pytest.raises(dynamo.OperationError):
@@ -133,6 +134,7 @@ def test_always_available_serves_a_crashed_site_as_degraded(sites):
     assert kv.modify("k", lambda value: value + 1) == 2
 
 
+@pytest.mark.thorough
 def test_the_advice_for_a_crashed_site_resumes_reads_until_it_has_synced(sites):
     nodes, kv = crash_us(sites), sites.client(site="us")
     health = health_of(sites)
@@ -159,6 +161,7 @@ def test_a_site_that_lost_its_disks_while_cut_off_is_reported_and_cannot_be_over
         nodes[0].changes.handlers["repair"]({"do": "serve-unsynced"})
 
 
+@pytest.mark.thorough
 def test_the_lag_is_unknown_while_the_target_site_refills():
     with dynamo.sim.Ring(
         sites={"eu": 3, "us": 3}, partitions=4, exchange_bytes_per_s=5_000
@@ -174,6 +177,7 @@ def test_the_lag_is_unknown_while_the_target_site_refills():
         assert ring.status()["lag"]["eu"]["us"] < 5
 
 
+@pytest.mark.thorough
 def test_keys_with_a_ttl_count_as_tombstones_only_after_they_expire():
     with dynamo.sim.Ring(nodes=4, partitions=4) as ring:
         kv = ring.client()

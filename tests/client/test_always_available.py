@@ -94,6 +94,7 @@ def test_a_healthy_ring_gets_the_same_requests_and_no_result_is_degraded():
     assert run(always_available=True) == run()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [0, 2, DETECTED_S])
 def test_a_client_that_reaches_both_sides_uses_the_side_with_a_quorum(five, seconds):
     five.cut({"n1"}, seconds)

@@ -1113,6 +1113,7 @@ def run_a_history(seed: int) -> str:
     return "\n".join(lines)
 
 
+@pytest.mark.thorough
 def test_random_histories_end_every_operation_once_and_in_time() -> None:
     for seed in range(30):
         run_a_history(seed)

@@ -57,6 +57,7 @@ def test_a_job_larger_than_the_real_caches_keeps_newer_writes() -> None:
     assert outcomes(kv, keys[::100]) == {("mine", "theirs")}
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("caller")
 @pytest.mark.parametrize("read", ["get", "get_many", "scan", "session"])
 def test_every_kind_of_read_protects_puts_and_deletes(read: str) -> None:
@@ -77,6 +78,7 @@ def test_every_kind_of_read_protects_puts_and_deletes(read: str) -> None:
     assert outcomes(kv, KEYS[200:]) == {("mine",)}
 
 
+@pytest.mark.thorough
 @pytest.mark.usefixtures("caller")
 @pytest.mark.parametrize("batch", [5, len(KEYS)])
 def test_another_thread_does_not_refresh_the_contexts_of_a_job(batch: int) -> None:

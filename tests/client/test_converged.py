@@ -42,6 +42,7 @@ def test_returns_when_all_replicas_agree() -> None:
         kv.wait_converged(30, bucket="default")
 
 
+@pytest.mark.thorough
 def test_one_bucket_can_converge_while_another_diverges(nobody_repairs: None) -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         shop, cart = kv.bucket("shop"), kv.bucket("cart")

@@ -271,6 +271,7 @@ def test_update_flag_has_a_stable_wire_value() -> None:
     assert m.UPDATE == 16
 
 
+@pytest.mark.thorough
 def test_crdt_expiry_is_reset_only_by_updates_with_a_ttl() -> None:
     with Ring(nodes=3) as ring:
         fake = FakeClient()

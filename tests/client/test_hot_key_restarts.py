@@ -68,6 +68,7 @@ def test_the_value_that_remains_has_its_own_ttl(seed):
         assert kv.ttl("k") == (kv["k"] and pytest.approx(kv["k"], abs=10))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("layout", "restarts"),
     [

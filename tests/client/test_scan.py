@@ -792,6 +792,7 @@ def test_cursor_for_a_different_partition_count_is_rejected(hand):
         Walker(hand, after=to_cursor(64, (3, b""), b"")).fetch()
 
 
+@pytest.mark.thorough
 def test_read_ahead_is_bounded_by_bytes():
     hand = ManualRing()
     ManualRing.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]

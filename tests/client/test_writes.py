@@ -295,6 +295,7 @@ def test_slow_modify_under_contention_applies_once_or_not_at_all(simulated: Any)
     assert not any(doubtful)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
 def test_concurrent_modify_calls_all_apply(simulated: Any, conflicts: str) -> None:
     simulated.client().set_properties(conflicts=conflicts)

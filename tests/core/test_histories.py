@@ -786,6 +786,7 @@ def fallback_with_an_old_context() -> list[str]:
     return lost
 
 
+@pytest.mark.thorough
 def test_actor_known_only_from_a_context_is_not_reused(monkeypatch):
     """D3: reusing it would give two writes the same dot, and one would be lost."""
     assert fallback_with_an_old_context() == []

@@ -80,6 +80,7 @@ def test_no_exception_shares_its_name_with_another_variable() -> None:
     assert reused_exception_names(example) == ["f: e"]
 
 
+@pytest.mark.thorough
 def test_no_class_outside_inherits_from_a_compiled_one() -> None:
     """mypyc refuses that, and only when the module is imported. The simulator runs the sources."""
     files = {ROOT / name for name in compiled_modules()}

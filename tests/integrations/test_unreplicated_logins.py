@@ -102,6 +102,7 @@ def check_sites(send, wait_s):
         assert stranger.cookie != UNKNOWN
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(("send", "wait_s"), [(send_flask, 0), (send_fastapi, 10)])
 def test_a_login_survives_requests_to_a_site_that_lacks_it(send, wait_s):
     check_sites(send, wait_s)
@@ -166,6 +167,7 @@ def test_a_login_that_only_fallback_nodes_have_stays_in_the_cookie():
         assert Request(near, request.stored.cookie) == ADA | {"a": 1}
 
 
+@pytest.mark.thorough
 def test_emptying_a_stale_session_keeps_the_cookie():
     with Ring(sites={"eu": 3, "us": 3}, partitions=4) as ring:
         eu, us = ring.client(site="eu"), ring.client(site="us")

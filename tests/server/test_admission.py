@@ -72,6 +72,7 @@ def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> N
     assert set(rooms[-20:]) <= {ROOM // 4, ROOM // 4 + 1}
 
 
+@pytest.mark.thorough
 def test_overload_is_rejected_immediately_and_the_queue_stays_short() -> None:
     """At five times the capacity, the queue still holds only `WAIT_MS` of work."""
     control = Admission()

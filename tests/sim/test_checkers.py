@@ -343,6 +343,7 @@ def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
     assert bench.numbers() == ["I15"]
 
 
+@pytest.mark.thorough
 def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench) -> None:
     """Peers drop its requests as too old until they adjust to its clock; it keeps resending."""
     world, (name, peer, *_) = bench.world, bench.owners

@@ -232,6 +232,7 @@ def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
         assert all(has(world, "d", f"k{i}") for i in range(8))
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("successor_runs", [True, False])
 @pytest.mark.parametrize("discard", [True, False])
 def test_the_old_disk_of_a_reused_name_is_refused(successor_runs: bool, discard: bool) -> None:

@@ -373,6 +373,7 @@ def test_paused_node_drops_requests_that_expired_meanwhile() -> None:
     assert cluster.held_by() == []
 
 
+@pytest.mark.thorough
 def test_encoding_frames_does_not_change_the_run() -> None:
     plain, encoded = (run(replace(draw(4), encode=encode)) for encode in (False, True))
     assert plain.ops == encoded.ops

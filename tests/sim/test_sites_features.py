@@ -145,6 +145,7 @@ def test_fallback_nodes_are_in_the_local_site():
                 us.put(key, 1, w=3)
 
 
+@pytest.mark.thorough
 def test_scans_ranges_and_watches_show_only_the_local_site_until_it_heals(ring):
     eu, us = clients(ring)
     key, group = us.watch("k", from_now=True), us.group("g").watch(from_now=True)
@@ -162,6 +163,7 @@ def test_scans_ranges_and_watches_show_only_the_local_site_until_it_heals(ring):
     assert [entry.key for entry in eu.group("g").range(reverse=True)] == ["c", "b", "a"]
 
 
+@pytest.mark.thorough
 def test_writes_in_both_sites_merge_after_a_network_partition(ring):
     eu, us = clients(ring)
     eu.bucket("newest").set_properties(conflicts="newest")
@@ -184,6 +186,7 @@ def test_writes_in_both_sites_merge_after_a_network_partition(ring):
         assert (kv["visits"], kv["tags"]) == (4, {"eu", "us"})
 
 
+@pytest.mark.thorough
 def test_always_available_stays_in_its_site_and_sites_never_degrades(ring):
     eu, us = clients(ring, always_available=True)
     us.put("k", 1, sites=2)

@@ -539,6 +539,7 @@ def test_quarantine_keeps_every_database_up_to_a_limit(tmp_path):
 # --- Salvage --------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_salvage_recovers_what_is_readable_and_reports_the_rest(tmp_path, damage):
     rows = create(tmp_path / "n1")

@@ -69,6 +69,7 @@ USER: dict[str, Any] = {}
 exec(compile(EXAMPLE, "the example of the manual", "exec"), USER)
 
 
+@pytest.mark.thorough
 def test_example_passes_with_the_correct_merge_function(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -164,6 +165,7 @@ def test_seeds_can_be_narrowed_to_the_one_that_failed(monkeypatch: pytest.Monkey
 # --- Virtual time -----------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_virtual_time_passes_faster_than_real_time() -> None:
     began = time.monotonic()
     with dynamo.sim.Ring(seed=1) as ring, ring.client() as kv:
@@ -297,6 +299,7 @@ def test_a_partition_keeps_both_sides_writable_until_it_heals() -> None:
         assert sorted(kv.read("cart", r="all").siblings) == ["jam", "tea"]
 
 
+@pytest.mark.thorough
 def test_random_faults_do_not_undo_explicit_kills_and_partitions() -> None:
     with dynamo.sim.Ring(nodes=5, seed=2, faults="storm") as ring:
         ring.kill("n1")
@@ -312,6 +315,7 @@ def test_random_faults_do_not_undo_explicit_kills_and_partitions() -> None:
         ring.wait_converged()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("faults", [*PLANS, ["split", "pause"]])
 def test_after_any_faults_a_healed_ring_converges(faults: Any) -> None:
     with dynamo.sim.Ring(nodes=3, seed=6, faults=faults) as ring, ring.client(timeout=5) as kv:
@@ -323,6 +327,7 @@ def test_after_any_faults_a_healed_ring_converges(faults: Any) -> None:
         ring.wait_converged()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_acknowledged_in_a_storm_is_missing_after_it(seed: int) -> None:
     acknowledged: list[str] = []

@@ -45,6 +45,7 @@ def caught(*args: Any) -> list[str]:
     return str(failure.value).splitlines()
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("merge", "examples"),
     [

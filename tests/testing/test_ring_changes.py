@@ -130,6 +130,7 @@ def test_a_change_that_cannot_finish_raises_at_its_timeout():
         assert 8 <= ring.now - began < 8.2
 
 
+@pytest.mark.thorough
 def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
     async def read(kv):
         return await kv.get("where")

@@ -841,6 +841,7 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     check_wanted(left.cluster, config)
 
 
+@pytest.mark.thorough
 def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
     hand = ManualRing(6, partitions=16, gossip_ms=20)
     hand.isolate("n1", "n2", "n3")

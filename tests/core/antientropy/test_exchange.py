@@ -77,6 +77,7 @@ def test_repair_resumes_after_a_lost_page():
     assert roots_agree(hand)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("deaf", ["n1", "n2", "n3"])
 def test_two_replicas_sync_while_the_third_can_send_but_not_receive(deaf):
     """I5 regression: both kept choosing the unreachable replica to sync with."""
@@ -394,6 +395,7 @@ def leaves_of(keys: list[str], hand: ManualRing) -> int:
     return len({hand.storage_key(key)[:4] for key in keys})
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("count", [0, 1, 7, 60])
 def test_sync_traffic_is_proportional_to_the_difference(count):
     """With writes paused: at most 2 x (1 kB + 0.6 kB per differing leaf), plus the objects."""

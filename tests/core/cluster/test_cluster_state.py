@@ -111,6 +111,7 @@ def items(draw) -> tuple[str, tuple]:
 # --- G1 -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 @given(st.lists(items(), max_size=40), st.randoms(use_true_random=False))
 def test_merge_is_independent_of_order_and_duplicates(sent, rng):
     """Invariant G1."""
@@ -295,6 +296,7 @@ plain = st.recursive(
 keys = st.builds("{}/{}".format, st.sampled_from("nwstrgpx"), st.sampled_from([*NAMES, *"0179"]))
 
 
+@pytest.mark.thorough
 @given(st.lists(st.tuples(keys | plain, plain), max_size=12))
 def test_garbage_is_refused_and_never_raises_anything_else(sent):
     """Invariant G3."""

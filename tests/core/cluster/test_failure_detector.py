@@ -277,6 +277,7 @@ def test_relayed_probes_are_bounded_and_validated():
     assert len(helper._outbox) == 1
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_indirect_probes_prevent_most_false_positives_under_message_loss(seed, monkeypatch):
     """Five nodes run for a minute with 5% message loss. The suspicion timeout is barely one probe

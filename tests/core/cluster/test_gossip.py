@@ -298,6 +298,7 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
     assert not some.cluster("n1").changed_keys
 
 
+@pytest.mark.thorough
 def test_too_many_updates_are_left_to_rounds():
     some = Ring(partitions=1024, gossip_ms=500)
     some.sent.clear()
@@ -664,6 +665,7 @@ def test_garbage_never_crashes_a_node_and_is_never_forwarded(shared_ring, sent):
     node.cluster.check()
 
 
+@pytest.mark.thorough
 @given(st.integers(0, 10_000), st.integers(1, 255), st.booleans())
 @settings(max_examples=300)
 def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):

@@ -93,6 +93,7 @@ def change(rng: random.Random, members: dict[str, tuple[str, int]], zones: int) 
         members[name] = (old[0], weight) if what == "reweight" else (zone, old[1])
 
 
+@pytest.mark.thorough
 def test_random_histories_keep_shares_zones_and_the_fixpoint() -> None:
     for rng, partitions, n, zones in histories(seed=1, count=60):
         members = {f"m{i}": (f"z{1 + i % zones}", 1) for i in range(rng.randint(1, 12))}
@@ -104,6 +105,7 @@ def test_random_histories_keep_shares_zones_and_the_fixpoint() -> None:
             change(rng, members, zones)
 
 
+@pytest.mark.thorough
 def test_equal_members_in_one_zone_need_near_minimal_moves() -> None:
     """Random joins, leaves and replacements. The lower bound is sometimes one replica short."""
     total = bound = 0
@@ -208,6 +210,7 @@ def test_bootstrap_plan_is_stable_across_releases() -> None:
     assert tie_of(tuple(",".join(owners) for owners in planned), ()) == PINNED_TIE
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("partitions", [64, 256])
 def test_bootstrap_gives_every_node_many_peers(partitions: int) -> None:
     """Regression: breaking ties by name balanced the load, but gave each node only 2 peers."""

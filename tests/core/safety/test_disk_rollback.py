@@ -162,6 +162,7 @@ def test_wiped_node_learns_boot_records_from_its_peers():
     assert node.cluster.boots["n1"] == hand.nodes["n1"].cluster.boots["n1"]
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["starts", "writes"])
 def test_rollback_is_detected_after_restarts_or_writes_in_isolation(how):
     """Regression: its counter advanced in isolation, past the value that its peers remembered."""

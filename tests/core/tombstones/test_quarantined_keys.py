@@ -138,6 +138,7 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
     assert "2 keys." in err
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("command", [("quarantine", "--restore"), ("aside", "--offer")])
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     hand: Named, capsys: Out, command: tuple[str, str]
@@ -149,6 +150,7 @@ def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     run_cli(capsys, "aside", code=exits.ABSENT)
 
 
+@pytest.mark.thorough
 def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
     assert "n5: 2 keys purged." in run_cli(capsys, "quarantine", "--purge", "--node", "n5")
     assert "n4 has quarantined 2 keys" in run_cli(capsys, "status")
@@ -251,6 +253,7 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     )
 
 
+@pytest.mark.thorough
 def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
