@@ -8,6 +8,7 @@ advances virtual time one millisecond per step and delivers every message that m
 from __future__ import annotations
 
 import random
+from collections import defaultdict
 from collections.abc import Callable
 
 import msgspec
@@ -105,17 +106,23 @@ class ManualRing:
     # --- time and messages --------------------------------------------------------------------
 
     def run(self, ms: int = 12) -> None:
-        for _ in range(ms):
-            self.now += 1
-            flying, self.flying = self.flying, []
-            for name, node in list(self.nodes.items()):
-                inbox = [(src, msg, self.now) for src, dst, msg in flying if dst == name]
-                inbox = [
-                    (b"client" if src == "client" else src, msg, born) for src, msg, born in inbox
-                ]
-                for dst, message in node.step(self.now, inbox, 1_000_000 + self.now):
-                    self._send(name, dst, message)
-                node.check()
+        """Idle nodes step only at the start and the end, where a test changes or inspects them."""
+        for elapsed_ms in range(ms):
+            self.step_nodes(skip_idle=0 < elapsed_ms < ms - 1)
+
+    def step_nodes(self, skip_idle: bool) -> None:
+        """Advance by one millisecond. A node is idle if it has no message and no timer is due."""
+        self.now += 1
+        flying, self.flying = self.flying, []
+        inboxes = defaultdict(list)
+        for src, dst, message in flying:
+            inboxes[dst].append((b"client" if src == "client" else src, message, self.now))
+        for name, node in list(self.nodes.items()):
+            if skip_idle and not inboxes[name] and node.next_due_ms() > self.now:
+                continue
+            for dst, message in node.step(self.now, inboxes[name], 1_000_000 + self.now):
+                self._send(name, dst, message)
+            node.check()
 
     def _send(self, src: str, dst, message: m.Message) -> None:
         if isinstance(dst, bytes):

@@ -53,7 +53,7 @@ class MovingRing(ManualRing):
         began = self.now
         while not met():
             assert self.now - began < ms, self.why()
-            self.run(1)
+            self.step_nodes(skip_idle=self.now > began)
         return self.now - began
 
     def until_sent(self, stage: str, ms: int = 3_000) -> None:

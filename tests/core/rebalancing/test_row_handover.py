@@ -70,11 +70,10 @@ class Ring(ManualRing):
             ver = node.cluster.desired_statuses[name].ver + 1
             node.cluster.change("w/" + name, DesiredStatus(ver, status, 1, flags))
 
-    def run(self, ms: int = 12) -> None:
-        for _ in range(ms):
-            super().run(1)
-            if self.twice:
-                self.flying += self.flying
+    def step_nodes(self, skip_idle: bool) -> None:
+        super().step_nodes(skip_idle)
+        if self.twice:
+            self.flying += self.flying
 
     def _check_dropped(self, replica: Replica, partition: int) -> None:
         name = next(name for name, node in self.nodes.items() if node.replica is replica)
