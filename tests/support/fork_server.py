@@ -18,7 +18,10 @@ import sys
 
 MESSAGE_BYTES_MAX = 1 << 20
 DESCRIPTORS_MAX = 32
-MODULES = ("dynamo.cli.main", "dynamo.cli.group", "dynamo.cli.nodes.node", "dynamo.server.main")
+MODULES = (
+    *("dynamo.cli.main", "dynamo.cli.group", "dynamo.cli.nodes.node", "dynamo.server.main"),
+    *("dynamo.storage.rocks", "dynamo.storage.sqlite.store"),
+)
 
 
 def serve(connection: socket.socket) -> None:
@@ -65,12 +68,20 @@ def main() -> None:
     if not sys.flags.safe_path:
         sys.path[0] = os.getcwd()  # as with `python -m`
     for name in MODULES:
-        with contextlib.suppress(ImportError):  # earlier releases have other modules
+        with contextlib.suppress(ImportError):  # in earlier releases, or without RocksDB
             importlib.import_module(name)
     gc.collect()
     gc.freeze()
     serve(connection)
-    runpy.run_module("dynamo", run_name="__main__", alter_sys=True)
+    try:
+        runpy.run_module("dynamo", run_name="__main__", alter_sys=True)
+    except SystemExit as end:
+        if not isinstance(end.code, int):
+            raise
+        # Freeing the modules would take half as long as the start.
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(end.code)
 
 
 if __name__ == "__main__":
