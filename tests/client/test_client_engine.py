@@ -175,6 +175,7 @@ def test_malformed_frames_and_rings_are_counted_and_dropped() -> None:
     req = harness.sent()[0][1].req
     good = ring_is(req, MEMBERS)
     harness.session.receive(harness.now, A1, b"\x00" * 50)
+    harness.session.receive(harness.now, "10.9.9.9:7001", b"\x00")  # a forgotten node is ignored
     harness.answer(A1, replace(good, owners=b"\x03\x00"))  # truncated
     assert harness.session.stats["malformed"] == 2
     assert harness.session.ring is None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import dynamo
-from dynamo.client.calls.converged import ROUND_MS, SYNC_EVERY_MS, Convergence
+from dynamo.client.calls.converged import ROUND_MS, SYNC_EVERY_MS, Convergence, ConvergenceProgress
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
@@ -80,6 +80,15 @@ def test_access_denied_is_raised_without_waiting() -> None:
     ops[0].error = dynamo.AccessDenied("the key is not given for metrics")
     with pytest.raises(dynamo.AccessDenied, match="metrics"):
         rounds.send(ops)
+
+
+def test_equal_root_hashes_do_not_count_while_a_replica_reports_its_own_as_unknown() -> None:
+    progress = ConvergenceProgress(["n1", "n2"])
+    progress.learn_owners([("n1", "n2")])
+    known = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
+    for _ in range(3):
+        assert not progress.record_round({"n1": known, "n2": known | {"unknown": [0]}})
+    assert progress.record_round({"n1": known, "n2": known})
 
 
 def test_fake_client_is_always_converged() -> None:

@@ -9,6 +9,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.node import EVENTS_MAX
 from dynamo.core.values import crdt
 from tests.support.manual_ring import ManualRing
 
@@ -108,3 +109,11 @@ def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
     body = {"name": "three", "do": "new", "public": "3" * 40, "allow": [["read", "", ""]]}
     with pytest.raises(Refusal, match="access key names has been reached"):
         change_key(cluster, body)
+
+
+def test_a_node_keeps_only_its_latest_events():
+    hand = ManualRing()
+    events = hand.nodes["n1"].events
+    events += [("event", number) for number in range(EVENTS_MAX + 1)]
+    hand.run(1)
+    assert (len(events), events[-1]) == (EVENTS_MAX, ("event", EVENTS_MAX))

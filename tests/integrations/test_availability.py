@@ -2,11 +2,13 @@
 
 import logging
 import pickle
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
 import dynamo
+from dynamo.client.calls import writing
 from dynamo.core.base import messages as m
 from dynamo.core.values import edits, web_session
 from dynamo.integrations.cache import pickled_integer
@@ -102,6 +104,14 @@ def test_an_increment_renews_a_default_ttl_and_adds_none_to_a_permanent_key(ring
     assert (cache.incr("permanent"), cache.incr("default")) == (1, 1)
     assert raw.ttl(b"django::1:permanent") is None
     assert raw.ttl(b"django::1:default") > 99
+
+
+def test_a_delete_that_concurrent_writes_overtake_still_deletes(ring, monkeypatch):
+    cache = cache_of(ring.client())
+    cache.set("k", 1)
+    monkeypatch.setattr(writing, "pop", Mock(side_effect=dynamo.Overtaken("overtaken")))
+    assert cache.delete("k") is True
+    assert cache.get("k") is None
 
 
 def test_a_deleted_or_expired_key_is_not_incremented(ring):

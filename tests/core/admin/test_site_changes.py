@@ -168,6 +168,18 @@ def test_the_stored_first_site_and_founding_n_override_the_configuration():
     assert 'first_site = "eu"' in for_site
 
 
+def test_abort_does_not_restore_the_replicas_of_a_site_without_nodes():
+    hand = loaded()
+    hand.add_site("us", nodes=1, replicas=1)
+    hand.kill("u1")
+    hand.run(1_000)
+    hand.stage_replicas(0, "us")
+    task = commit(hand, "n1")["task"]
+    stage(hand, "n1", "remove", "u1", force=True)
+    commit(hand, "n1")
+    assert "the site us has no nodes left" in str(refused(hand, "n1", "abort", task=task))
+
+
 def test_abort_restores_the_count_and_resume_applies_it_again():
     hand = loaded(5)
     hand.stage_replicas(5)
