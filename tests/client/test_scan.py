@@ -1012,9 +1012,10 @@ class Ledger:
     [
         ("mild", 1),
         ("storm", 3),
+        ("storm", 4),
         (["wipe", "kill"], 6),
         pytest.param("mild", 2, marks=pytest.mark.slow),
-        *(pytest.param("storm", seed, marks=pytest.mark.slow) for seed in (4, 5)),
+        pytest.param("storm", 5, marks=pytest.mark.slow),
     ],
 )
 def test_a_scan_misses_nothing_that_was_acknowledged_and_shows_no_phantom(faults, seed):

@@ -33,7 +33,7 @@ with dynamo.connect(url, timeout=20) as kv, dynamo.connect(url, timeout=20) as o
         for key in keys:
             assert kv.modify(key, lambda count: count + 1, 0) == turn, key
             assert other.get(key) == turn, key
-            time.sleep(0.005)
+            time.sleep(0.02)
         assert {entry.key: entry.value for entry in other.scan()} == dict.fromkeys(keys, turn)
         if is_asked:
             if not sys.stdin.readline():

@@ -302,7 +302,12 @@ def test_failed_check_is_marked_and_exits_1(tmp_path):
 
 @pytest.mark.net
 @pytest.mark.parametrize(
-    ("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
+    ("number", "code"),
+    [  # the test of the terminal sends SIGHUP to the same handler
+        (signal.SIGINT, 130),
+        (signal.SIGTERM, 143),
+        pytest.param(signal.SIGHUP, 129, marks=pytest.mark.slow),
+    ],
 )
 def test_signal_during_the_demo_cleans_up_without_a_traceback(tmp_path, number, code):
     demo = subprocess.Popen(
@@ -454,7 +459,12 @@ def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path)
 
 @pytest.mark.net
 @pytest.mark.parametrize(
-    ("stop", "code"), [("\x03", 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)]
+    ("stop", "code"),
+    [
+        ("\x03", 130),
+        pytest.param(signal.SIGTERM, 143, marks=pytest.mark.slow),
+        (signal.SIGHUP, 129),
+    ],
 )
 def test_the_terminal_is_restored_however_the_view_ends(on_screen, tmp_path, stop, code):
     on_screen.until(r"press  k ")

@@ -67,7 +67,8 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
     slow_after(
         4,
         [
-            *range(12),
+            *(0, 1, 3, 5),  # 5 has a drill with link checks
+            *(2, 4, *range(6, 12)),
             32635,
             33307,
             33452,

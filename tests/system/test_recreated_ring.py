@@ -16,6 +16,7 @@ import pytest
 
 import dynamo
 from dynamo.cli.common.shared import Shell
+from dynamo.cli.main import main
 from dynamo.core.base import reports
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.sessions import WebSession
@@ -44,15 +45,17 @@ class Site:
         command = [sys.executable, "-m", "dynamo"]
         env = None if code is None else releases.environment(code)
         ports = ["--client-port", str(self._ports[0]), "--peer-port", str(self._ports[1])]
-        init = [*command, "config", "init", str(ring), "--nodes", str(nodes), *ports, *flags]
-        subprocess.run(init, check=True, capture_output=True, env=env)
+        init = ["config", "init", str(ring), "--nodes", str(nodes), *ports, *flags]
+        if code is None:
+            assert main(init) == 0
+        else:
+            subprocess.run([*command, *init], check=True, capture_output=True, env=env)
         for file in sorted(ring.glob("*.toml")):
             start = [*command, "node", "start", "-c", str(file)]
             quiet: dict[str, Any] = dict.fromkeys(("stdout", "stderr"), subprocess.DEVNULL)
             self._nodes.append(subprocess.Popen(start, env=env, **quiet))
         url = f"{self.url}?key={self.key}" if "--secure" in flags else self.url
-        health = [*command, "health", "--wait", "60s", "--url", url]
-        subprocess.run(health, check=True, capture_output=True)
+        assert main(["health", "--wait", "60s", "--url", url]) == 0
 
     def stop(self) -> None:
         while self._nodes:

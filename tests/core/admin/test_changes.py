@@ -43,6 +43,7 @@ from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
+from tests.support.repetitions import slow_after
 from tests.support.ring_changes import change, commit, done, stage
 
 JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
@@ -697,7 +698,7 @@ def advance(side: Side, rng: random.Random) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", slow_after(15, range(40)))
 def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(seed: int) -> None:
     """K1, K2: after a merge in any order, one replan reaches a fixpoint."""
     rng = random.Random(seed)
@@ -868,7 +869,7 @@ def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> No
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", slow_after(10, range(30)))
 def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> None:
     rng = random.Random(1_000 + seed)
     zones = rng.randint(1, 5)

@@ -10,6 +10,7 @@ import pytest
 from dynamo.core.cluster import copysets, planner, primaries
 from dynamo.core.cluster.planner import Members, Owners
 from tests.core.cluster.test_planner import change, check, empty, flat, histories, moved, peers
+from tests.support.repetitions import slow_after
 
 
 def zoned(count: int, zones: int) -> dict[str, tuple[str, int]]:
@@ -75,7 +76,7 @@ def test_equal_nodes_meet_twice_the_least_width_at_any_ring_size(n: int) -> None
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("zones", [2, 3, 4, 5])
+@pytest.mark.parametrize("zones", slow_after(2, [2, 4, 3, 5]))
 def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> None:
     table = empty(1024)
     for count in range(3, 20):
@@ -84,7 +85,7 @@ def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> 
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("count", [12, 50, 120])
+@pytest.mark.parametrize("count", slow_after(2, [12, 50, 120]))
 def test_a_join_or_leave_of_an_equal_node_moves_less_than_three_times_the_minimum(
     count: int,
 ) -> None:
