@@ -79,6 +79,13 @@ def invoice(path):
         return kv["invoice"]
 
 
+def await_exit(node, kv):
+    """A call that is sent before the client has noticed the closed connection only times out."""
+    assert until(lambda: not node.running, 30)
+    with pytest.raises((dynamo.ConnectionFailed, dynamo.QuorumTimeout)):
+        kv.get("invoice", timeout=0.5)
+
+
 @pytest.mark.parametrize("next_step", ["write", "close"])
 def test_a_replaced_directory_stops_the_ring_and_both_stay_whole(tmp_path, backup, next_step):
     path = tmp_path / "ring"
@@ -90,7 +97,7 @@ def test_a_replaced_directory_stops_the_ring_and_both_stay_whole(tmp_path, backu
         if next_step == "write":
             with pytest.raises(dynamo.DynamoError):
                 kv.put("invoice", "lost", timeout=0.5)
-            assert until(lambda: not ring._processes["n1"].running, 30)
+            await_exit(ring._processes["n1"], kv)
             with pytest.raises(dynamo.ConnectionFailed, match="replaced"):
                 kv.get("invoice", timeout=0.5)
             with pytest.raises(NodeFailed, match="replaced"):
@@ -106,7 +113,7 @@ def test_a_backup_copied_over_a_running_ring_stops_it_without_a_restart(tmp_path
         subprocess.run(["find", path / "n1/data", "-exec", "touch", "{}", "+"], check=True)
         kv["invoice"] = "mistake"  # new timestamps alone are no restore
         shutil.copytree(backup / "n1/data", path / "n1/data", dirs_exist_ok=True)
-        assert until(lambda: not node.running, 30)
+        await_exit(node, kv)
         with pytest.raises(dynamo.ConnectionFailed, match="replaced or restored"):
             kv.get("invoice", timeout=1)
         assert not node.running

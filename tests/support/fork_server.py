@@ -73,15 +73,7 @@ def main() -> None:
     gc.collect()
     gc.freeze()
     serve(connection)
-    try:
-        runpy.run_module("dynamo", run_name="__main__", alter_sys=True)
-    except SystemExit as end:
-        if not isinstance(end.code, int):
-            raise
-        # Freeing the modules would take half as long as the start.
-        sys.stdout.flush()
-        sys.stderr.flush()
-        os._exit(end.code)
+    runpy.run_module("dynamo", run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":
