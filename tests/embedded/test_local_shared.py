@@ -21,7 +21,7 @@ from typing import ClassVar
 import pytest
 
 import dynamo
-from dynamo.embedded.pidfile import PidFile
+from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import Ring, local
 
@@ -240,8 +240,8 @@ def test_any_user_can_control_nodes_started_by_another(path: Path) -> None:
         assert user.ask("ring._process('n1').is_responsive") == "False"
         assert user.ask("ring.start('n1')") == "None"
         assert kv["a"] == 1
-        ring.kill("n1")
-        assert user.ask("ring._process('n1').running") == "False"
+        ring.kill("n1")  # its parent can reap it only some time after its files are released
+        assert until(lambda: user.ask("ring._process('n1').running") == "False", 30)
         user.ask("ring.start('n1')")
         ring.stop("n1")  # the last exit code this process saw is from the kill
         ring.start("n1")
