@@ -163,7 +163,7 @@ def test_injection_changes_the_code_and_is_fully_undone() -> None:
     for bug in bugs.BUGS.values():
         with bug.injected():
             assert changed(before), f"{bug.name} changes nothing"
-    assert changed(before) == []
+        assert changed(before) == [], bug.name
 
 
 def test_injection_is_undone_when_the_run_raises() -> None:
