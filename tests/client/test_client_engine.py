@@ -666,6 +666,21 @@ def test_not_ready_responses_do_not_count_against_the_retry_limit() -> None:
     assert op.error is None
 
 
+@pytest.mark.parametrize("code", [m.NOT_READY, m.NOT_A_MEMBER])
+def test_a_rejected_write_is_not_retried_too_late_for_a_response(code: int) -> None:
+    """A retry that is unanswered at the deadline would make the outcome unknown."""
+    round_trip_ms = 10
+    for timeout_ms in range(400, 2_400, 23):
+        harness = EngineHarness()
+        op = harness.put(timeout_ms)
+        while not op.done:
+            sent = [each for each in harness.sent() if isinstance(each[1], m.Put)]
+            harness.wait(round_trip_ms if sent else 1)
+            for address, message in sent:
+                harness.answer(address, failed(message.req, code))
+        assert not op.error.maybe_applied, op.error
+
+
 # --- membership changes -----------------------------------------------------------------------
 
 A5 = "10.0.0.1:7005"

@@ -137,7 +137,7 @@ class Retries:
         if op.open:
             return
         due_ms = now_ms + max(at_least_ms, int(_step_ms(op) * self._rng.uniform(0.5, 1.0)), 1)
-        if len(op.asked) >= op.tries or due_ms >= op.deadline_ms:
+        if len(op.asked) >= op.tries or due_ms >= op.deadline_ms - _response_margin_ms(op):
             self._deadlines.expire(now_ms, op)
         else:
             self._timers.add(op, due_ms)
@@ -190,6 +190,16 @@ class Retries:
 
 def _step_ms(op: Op) -> int:
     return min(BACKOFF_MS_MIN << min(max(op.sent - 1, 0), 8), BACKOFF_MS_MAX)
+
+
+def _response_margin_ms(op: Op) -> int:
+    """The time that a retry needs before the deadline.
+
+    Without a response to its last retry, a write that was only rejected has an unknown outcome.
+    """
+    if op.kind is not m.Put or op.maybe_applied:
+        return 0
+    return min((op.deadline_ms - op.started_ms) // LAST_SHARE, BACKOFF_MS_MAX)
 
 
 def _is_overwrite(op: Op) -> bool:
