@@ -18,6 +18,7 @@ import shutil
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import cache
 from itertools import permutations
 from pathlib import Path
 from typing import Any
@@ -86,6 +87,7 @@ COUNTERS = {
 }
 
 
+@cache
 def build_fingerprint() -> str:
     """A fingerprint of the installed source code, with a suffix if modules are compiled.
 

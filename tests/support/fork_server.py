@@ -63,6 +63,16 @@ def set_up(request: dict, received: list[int], connection: socket.socket) -> Non
     sys.argv[1:] = request["arguments"]
 
 
+def fill_caches() -> None:
+    """Compute what is the same in every node, and takes a fifth of its startup."""
+    from dynamo.core.base import frames, messages
+    from dynamo.server.metrics import build_fingerprint
+
+    build_fingerprint()
+    for kinds in (messages.FROM_PEER, messages.FROM_CLIENT):
+        frames._decoders_of(kinds)
+
+
 def main() -> None:
     connection = socket.socket(fileno=int(sys.argv[1]))
     if not sys.flags.safe_path:
@@ -70,6 +80,8 @@ def main() -> None:
     for name in MODULES:
         with contextlib.suppress(ImportError):  # in earlier releases, or without RocksDB
             importlib.import_module(name)
+    with contextlib.suppress(ImportError, AttributeError):
+        fill_caches()
     gc.collect()
     gc.freeze()
     serve(connection)
