@@ -94,9 +94,13 @@ class Deployment(Terminal):
         self.kill(*names)
         self.run(f"rm -r {' '.join(f'ring/{name}' for name in names)}")
 
+    def repeat(self, command: str) -> None:
+        """Run a command until it succeeds. Each attempt starts an interpreter, so they are rare."""
+        self.run(f"until {command}; do sleep 2; done")
+
     def await_down(self, *names: str) -> None:
         for name in names:
-            self.run(f"until dynamo status | grep '{name} .* DOWN'; do sleep 0.2; done")
+            self.repeat(f"dynamo status | grep '{name} .* DOWN'")
 
     def await_lag_known_in_us(self) -> None:
         """`dynamo status` shows the bound up to one poll before the other site has learned it."""
@@ -149,7 +153,7 @@ class Deployment(Terminal):
             for command, output in steps(PAGE, RETURN)
         ]
         metrics = self.with_free_ports(procedure[0].command)
-        self.run(f"until {metrics} | grep '^dynamo_keys 0'; do sleep 0.2; done")
+        self.repeat(f"{metrics} | grep '^dynamo_keys 0'")
         self.follow(procedure, {"dynamo quarantine": 4})
 
 
@@ -261,7 +265,7 @@ def test_a_lost_site_is_removed_and_hands_off_its_writes_when_it_returns(ring: D
     ring.kill(*US)  # the removed site returns while cut off, and accepts a write
     ring.start(*FIRST)
     ring.use(FIRST_URL)
-    ring.run("until dynamo get key9; do sleep 0.2; done")
+    ring.repeat("dynamo get key9")
     ring.write({"only in the removed site": 1})
     ring.start(*US)
     ring.use(US_URL)

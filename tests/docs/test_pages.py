@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import subprocess
 import sys
@@ -40,6 +39,15 @@ HOSTS = DOCS / "operating/three-hosts.md"  # see tests/system
 WITH_COMMANDS = [
     x for x in PAGES[1:] if x not in (RECOVERY, HOSTS) and script(x.read_text("utf-8"))
 ]
+# Replacements that make a page's commands cheaper. With `-m slow`, they also run as written.
+INIT = "dynamo config init ring"
+FEW_PARTITIONS = INIT, f"export DYNAMO_CLUSTER_PARTITIONS=16; {INIT}"
+SMALLER = {
+    "operating/sites.md": FEW_PARTITIONS,
+    "operating/backup-and-repair.md": FEW_PARTITIONS,
+    "internals/simulator.md": ("measure(1000)", "measure(20)"),
+    "internals/testing.md": ("--seeds 0..9", "--seeds 0..1"),
+}
 # The tasks that the index must link to directly. Each must work without the rest of its page.
 TASKS = (
     "developing/web-apps.md#django",
@@ -95,14 +103,25 @@ def test_the_examples_of_a_page_run(
 @pytest.mark.thorough
 @pytest.mark.net
 @pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
-@pytest.mark.parametrize("page", WITH_COMMANDS, ids=name)
-def test_the_commands_of_a_page_run(page: Path, tmp_path: Path, site: Path) -> None:
+@pytest.mark.parametrize(
+    ("page", "size"),
+    [
+        *((page, "smaller" if name(page) in SMALLER else "full") for page in WITH_COMMANDS),
+        *(pytest.param(DOCS / page, "full", marks=pytest.mark.slow) for page in SMALLER),
+    ],
+    ids=lambda value: name(value) if isinstance(value, Path) else value,
+)
+def test_the_commands_of_a_page_run(page: Path, size: str, tmp_path: Path, site: Path) -> None:
     """The internals are for contributors, who have a checkout. All other pages use the wheel."""
     text = page.read_text("utf-8")
     for task in TASKS:
         if task.startswith(name(page)) and has_earlier_commands(*task_text(task)):
             text = text.replace(task_text(task)[1], "")
-    printed = type_in(script(text), tmp_path, None if page.parent.name == "internals" else site)
+    shown = script(text)
+    if size == "smaller":
+        shown = [block._replace(text=block.text.replace(*SMALLER[name(page)])) for block in shown]
+        assert shown != script(text), "the entry in SMALLER is out of date"
+    printed = type_in(shown, tmp_path, None if page.parent.name == "internals" else site)
     check_output(text, COMMANDS, printed)
     if page.name == "change-the-ring.md":
         assert printed.count("DONE: ") == 5, "join, leave, N twice, scatter width"
@@ -152,16 +171,23 @@ def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None
 @pytest.mark.thorough
 @pytest.mark.timeout(600)
 def test_the_examples_pass_mypy(tmp_path: Path) -> None:
-    """A reported line number is that of the page."""
+    """A reported line number is that of the page.
+
+    The project's configuration is relaxed in each file, so that its cache of the package is reused.
+    """
+    relaxed = (
+        "# mypy: allow-untyped-defs, allow-incomplete-defs, allow-untyped-calls, "
+        "allow-untyped-decorators, allow-any-generics, no-warn-return-any, no-strict-equality"
+    )
     for page in [README, *WITH_PROGRAMS]:
         if page.parent.name != "internals" and page not in GENERATED:
             lines: list[str] = []
             for block in programs(page.read_text("utf-8"), slow=True):
                 lines += [""] * (block.line - 1 - len(lines)) + block.text.splitlines()
-            (tmp_path / f"page_{page.stem.replace('-', '_')}.py").write_text("\n".join(lines))
-    command = [sys.executable, "-m", "mypy", "--check-untyped-defs", "--follow-imports=silent", "."]
-    environment = os.environ | {"MYPYPATH": str(ROOT)}
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
+            file = tmp_path / f"page_{page.stem.replace('-', '_')}.py"
+            file.write_text("\n".join([*lines, relaxed]))
+    command = [sys.executable, "-m", "mypy", tmp_path]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 

@@ -251,7 +251,7 @@ class Pods:
             for pod, process in self.processes.items():
                 assert process.poll() is None, self.log(pod)[-3_000:]
             assert time.monotonic() < deadline, {x: self.log(x)[-1_000:] for x in self.processes}
-            time.sleep(0.1)
+            time.sleep(0.4)  # some conditions start an interpreter
 
 
 @contextmanager
