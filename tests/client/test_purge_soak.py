@@ -13,6 +13,7 @@ import dynamo.sim
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.values.context import peek
 from dynamo.sim.runs.application_ring import LoggingCaller
+from tests.support.repetitions import slow_after
 
 TTL = 0.05
 # Short deadlines bring each purge forward, to about half a second after the expiry.
@@ -114,14 +115,7 @@ def test_concurrent_writers_with_old_contexts_reuse_their_actors():
         assert actors[-1] == actors[0]
 
 
-@pytest.mark.parametrize(
-    "cycles",
-    [
-        500,
-        pytest.param(3_000, marks=pytest.mark.thorough),
-        pytest.param(10_000, marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize("cycles", slow_after(1, [500, 3_000, 10_000]))
 def test_rows_contexts_and_memory_stay_flat(cycles):
     early, late = soak(cycles // 10)
     assert late["actors"] == 1

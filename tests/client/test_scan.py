@@ -1012,8 +1012,8 @@ class Ledger:
     [
         ("mild", 1),
         ("storm", 3),
-        ("storm", 4),
         (["wipe", "kill"], 6),
+        pytest.param("storm", 4, marks=pytest.mark.slow),
         pytest.param("mild", 2, marks=pytest.mark.slow),
         pytest.param("storm", 5, marks=pytest.mark.slow),
     ],

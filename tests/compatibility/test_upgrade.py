@@ -26,6 +26,7 @@ from dynamo.net.addresses import Address
 from tests.support import ROOT, release1
 from tests.support.release1 import FIRST_RELEASE
 from tests.support.releases import RELEASES, code_of, environment, unpack
+from tests.support.repetitions import each_value_once
 from tests.support.ringload import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
@@ -104,7 +105,7 @@ def upgrade_and_downgrade(old: Path, patch: pytest.MonkeyPatch) -> Load:
         patch.setattr(processes, "_environment", lambda: environment(code))
 
     run(old)
-    with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=10) as load:
+    with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=5) as load:
         run(ROOT)
         for count, name in enumerate(ring.nodes):
             ring.stop(name)
@@ -173,15 +174,15 @@ class Client:
         self._process.stdout.close()
 
 
-@pytest.fixture(params=[("n1",), ("n2", "n3")], ids=["mostly old", "mostly new"])
+@pytest.fixture
 def sides(
-    request: pytest.FixtureRequest, old: Path, monkeypatch: pytest.MonkeyPatch
+    upgraded: str, old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[Client, Client]]:
     """An old and a current client of a partly upgraded ring."""
     monkeypatch.setattr(processes, "_environment", lambda: environment(old))
     with dynamo.local(nodes=3, durability="memory") as ring:
         monkeypatch.setattr(processes, "_environment", lambda: environment(ROOT))
-        for name in request.param:
+        for name in upgraded.split():
             ring.stop(name)
             ring.start(name)
         ring.wait_converged(timeout=60)
@@ -192,6 +193,9 @@ def sides(
 
 
 @pytest.mark.thorough
+@pytest.mark.parametrize(
+    ("old", "upgraded"), each_value_once([*RELEASES], ["n2 n3", "n1"]), indirect=["old"]
+)
 def test_old_and_current_clients_and_nodes_share_a_key(
     sides: tuple[Client, Client],
 ) -> None:

@@ -257,7 +257,7 @@ def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_dis
         return shutil.disk_usage(small_disk).free < 100 * MIB and not put(f"k{next(numbers)}")
 
     numbers = count()
-    with dynamo.local(1, small_disk / "ring") as ring, ring.client(timeout=30) as kv:
+    with dynamo.local(1, small_disk / "ring", partitions=2) as ring, ring.client(timeout=30) as kv:
         pid = (ring.path / "n1/node.pid").read_text()
         wait_until(is_full, pause=0)
         assert (ring.path / "n1/node.pid").read_text() == pid

@@ -86,8 +86,8 @@ def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
     "seeds",
     [
         pytest.param(range(4), id="few"),
-        pytest.param(range(4, 20), id="more", marks=pytest.mark.thorough),
-        pytest.param(range(20, 60), id="many", marks=pytest.mark.slow),
+        pytest.param(range(4, 10), id="more", marks=pytest.mark.thorough),
+        pytest.param(range(10, 60), id="many", marks=pytest.mark.slow),
     ],
 )
 def test_generated_faults_leave_one_ring(seeds: range) -> None:

@@ -457,7 +457,7 @@ def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", slow_after(3, range(6)))
+@pytest.mark.parametrize("number", slow_after(2, range(6)))
 def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
     report = run(PROFILES["groups"](number))
     assert not report.violations, report.story()

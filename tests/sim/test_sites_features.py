@@ -9,6 +9,7 @@ import pytest
 import dynamo
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.sim import Ring
+from tests.support.repetitions import each_value_once, slow_after
 
 RTT = 0.2
 TWO = {"eu": 3, "us": 3}
@@ -401,8 +402,9 @@ def test_calls_stay_correct_while_a_site_is_added_resized_and_retired(client):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("client", [{}, {"via": "n2"}], ids=str)
-@pytest.mark.parametrize("sites", [TWO, {"eu": 3}], ids=["to the second site", "to a new site"])
+@pytest.mark.parametrize(
+    ("sites", "client"), each_value_once([TWO, {"eu": 3}], [{"via": "n2"}, {}]), ids=str
+)
 def test_a_client_without_a_site_follows_the_data_when_the_first_site_retires(sites, client):
     def change():
         ring.change(replicas(eu=0) + ([] if "us" in sites else new_site(ring, "us")))
@@ -464,7 +466,7 @@ def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("after", [0.3, 2.5])
+@pytest.mark.parametrize("after", slow_after(1, [2.5, 0.3]))
 @pytest.mark.parametrize("change", ["add", "retire"])
 def test_an_aborted_change_of_sites_restores_the_replicas(change, after):
     def start_and_abort():

@@ -8,7 +8,7 @@ from tests.support.repetitions import slow_after
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("number", slow_after(2, range(4)))
+@pytest.mark.parametrize("number", slow_after(1, range(4)))
 def test_hints_drain_under_load_on_slow_links(number: int) -> None:
     report = run(wan(number), tracing=False)
     assert not report.violations, report.story()

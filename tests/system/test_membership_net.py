@@ -172,7 +172,7 @@ def killed_now_and_then(
 
 def test_two_nodes_join_and_two_leave_and_no_write_is_lost() -> None:
     with local(nodes=5) as ring:
-        print(two_join_two_leave(ring, 1, random.Random(1754)))
+        print(two_join_two_leave(ring, 1, random.Random(1754), clients=10))
 
 
 @pytest.mark.slow

@@ -155,7 +155,7 @@ def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("faults", ["mild", "storm", ["site", "wipe"]], ids=str)
+@pytest.mark.parametrize("faults", slow_after(2, ["storm", ["site", "wipe"], "mild"]), ids=str)
 @pytest.mark.parametrize("seed", slow_after(1, range(2)))
 def test_sites_and_changes_lose_no_acknowledged_write_under_generated_faults(faults, seed):
     acknowledged = {}

@@ -76,7 +76,7 @@ def test_equal_nodes_meet_twice_the_least_width_at_any_ring_size(n: int) -> None
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("zones", slow_after(2, [2, 4, 3, 5]))
+@pytest.mark.parametrize("zones", slow_after(1, [2, 4, 3, 5]))
 def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> None:
     table = empty(1024)
     for count in range(3, 20):
@@ -85,7 +85,7 @@ def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> 
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("count", slow_after(2, [12, 50, 120]))
+@pytest.mark.parametrize("count", slow_after(1, [12, 50, 120]))
 def test_a_join_or_leave_of_an_equal_node_moves_less_than_three_times_the_minimum(
     count: int,
 ) -> None:
