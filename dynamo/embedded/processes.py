@@ -411,10 +411,10 @@ def free_ports(count: int) -> list[int]:
     candidates = [*range(PORT_LOW, low)] if low - PORT_LOW > 2_000 else [*range(high + 1, 65_536)]
     if len(candidates) < 2_000:
         candidates = [*range(PORT_LOW, 65_536)]
-    random.SystemRandom().shuffle(candidates)
+    rng = random.SystemRandom()
     ports: list[int] = []
-    for port in candidates:
-        if _is_free(port):
+    while candidates:
+        if _is_free(port := candidates.pop(rng.randrange(len(candidates)))):
             ports.append(port)
         if len(ports) == count:
             return ports
