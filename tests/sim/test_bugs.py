@@ -135,27 +135,17 @@ def modules() -> Iterator[ModuleType]:
                 yield importlib.import_module(module_info.name)
 
 
-@cache
-def patchable_modules() -> list[ModuleType]:
-    return list(modules())
+def contents() -> dict[Any, dict[str, Any]]:
+    """Return every module and class that a bug could patch, with a copy of its attributes."""
+    owners: list[Any] = []
+    for module in modules():
+        classes = [x for x in vars(module).values() if isinstance(x, type)]
+        owners += [module, *(x for x in classes if x.__module__ == module.__name__)]
+    return {owner: vars(owner).copy() for owner in owners}
 
 
-def contents() -> dict[tuple[str, str], Any]:
-    """Return every function, constant and class attribute that a bug could replace."""
-    attributes: dict[tuple[str, str], Any] = {}
-    for module in patchable_modules():
-        for name, value in vars(module).items():
-            if callable(value) or name.isupper():
-                attributes[module.__name__, name] = value
-            if isinstance(value, type) and value.__module__ == module.__name__:
-                owner = f"{module.__name__}.{name}"
-                attributes.update(((owner, member), x) for member, x in vars(value).items())
-    return attributes
-
-
-def changed(before: dict[tuple[str, str], Any]) -> list[tuple[str, str]]:
-    now = contents()
-    return [key for key in {**before, **now} if before.get(key) is not now.get(key)]
+def changed(before: dict[Any, dict[str, Any]]) -> list[Any]:
+    return [owner for owner, attributes in before.items() if vars(owner) != attributes]
 
 
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
