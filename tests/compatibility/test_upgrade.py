@@ -105,7 +105,7 @@ def upgrade_and_downgrade(old: Path, patch: pytest.MonkeyPatch) -> Load:
         patch.setattr(processes, "_environment", lambda: environment(code))
 
     run(old)
-    with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=5) as load:
+    with dynamo.local(nodes=5) as ring, Load(ring, KEYS, clients=10) as load:
         run(ROOT)
         for count, name in enumerate(ring.nodes):
             ring.stop(name)

@@ -22,7 +22,7 @@ from tests.support import ROOT
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
 
-CLICKS = 80
+CLICKS = 160
 
 
 class Shop:

@@ -18,7 +18,7 @@ from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
-KEYS, CALLERS, WRITES_PER_PHASE = 12, 6, 60
+KEYS, CALLERS, WRITES_PER_PHASE = 12, 6, 120
 STATES = {204: ACKED, 429: FAILED, 503: FAILED, 504: UNKNOWN}
 
 

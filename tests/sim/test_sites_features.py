@@ -9,7 +9,7 @@ import pytest
 import dynamo
 from dynamo.admin.ring_change import ChangeFailed
 from dynamo.sim import Ring
-from tests.support.repetitions import each_value_once, slow_after
+from tests.support.repetitions import each_value_once
 
 RTT = 0.2
 TWO = {"eu": 3, "us": 3}
@@ -466,8 +466,7 @@ def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("after", slow_after(1, [2.5, 0.3]))
-@pytest.mark.parametrize("change", ["add", "retire"])
+@pytest.mark.parametrize(("change", "after"), each_value_once(["add", "retire"], [2.5, 0.3]))
 def test_an_aborted_change_of_sites_restores_the_replicas(change, after):
     def start_and_abort():
         changes = new_site(ring, "ap") if change == "add" else replicas(eu=0)

@@ -27,7 +27,7 @@ def main() -> None:
         for number in count():
             if stop:
                 break
-            time.sleep(0.05)
+            time.sleep(0.02)
             with suppress(*tolerated):
                 kv.put(f"k{number}", number, pw="quorum")
                 expected[f"k{number}"] = number

@@ -77,7 +77,7 @@ class Load:
         names = [f"w{number}:{at}:0" for at in range(KEYS)]
         count = 0
         with self.ring.client(timeout=3.0) as kv:
-            while not self._over.wait(0.02):
+            while not self._over.wait(0.002):
                 at = rng.randrange(KEYS)
                 key = names[at]
                 count += 1

@@ -67,7 +67,7 @@ class Writer:
     def _run(self) -> None:
         rng = random.Random(1)
         for key in (f"{self._prefix}:{number}" for number in count()):
-            if self._over.wait(0.04):
+            if self._over.wait(0.01):
                 return
             try:
                 self._kv.put(key, key, sites=self._sites)
