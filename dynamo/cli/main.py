@@ -6,6 +6,8 @@ and Ctrl-C during an import does not print a traceback.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import os
 import sys
@@ -17,6 +19,8 @@ from dynamo.cli.command_table import COMPLETE
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; return its exit code."""
     args = list(sys.argv[1:] if argv is None else argv)
+    if argv is None:
+        _reduce_garbage_collection()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # A terminal that cannot show a character gets its number, not a traceback.
@@ -33,6 +37,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         return 130
+
+
+def _reduce_garbage_collection() -> None:
+    """Avoid collections during imports and at exit, which take a fifth of a short command's time.
+
+    Objects in reference cycles are not finalized at exit, so commands must close what they open.
+    """
+    gc.set_threshold(20_000)
+    atexit.register(gc.freeze)
 
 
 def _broken_pipe() -> int:
