@@ -27,11 +27,12 @@ from dynamo.storage.engines import AUTO, engine_of
 # The settings in which `local` differs from a node's defaults. Options override them.
 LOCAL = {
     "partitions": 64,
-    "probe_ms": 200,
+    # Probes and gossip account for most of the CPU time of an idle ring.
+    "probe_ms": 400,
+    "gossip_ms": 400,
     "probe_timeout_ms": 400,
     "suspicion_ms": 1_500,
     "exchange_ms": 1_000,
-    "gossip_ms": 200,
     # A hint or repair that is lost in transit is sent again after this long.
     "background_timeout_ms": 2_000,
 }
@@ -109,13 +110,13 @@ def check_sites(sites: object, nodes: int | None, options: dict[str, Any]) -> di
 
 
 def with_defaults(options: dict[str, Any]) -> dict[str, Any]:
-    merged = LOCAL | options
-    if "probe_timeout_ms" not in options and type(merged["suspicion_ms"]) is int:
-        # Lower the default, so that setting only a short `suspicion_ms` is still valid.
-        merged["probe_timeout_ms"] = max(
-            1, min(LOCAL["probe_timeout_ms"], merged["suspicion_ms"] // 2)
-        )
-    return merged
+    defaults = dict(LOCAL)
+    if type(suspicion_ms := options.get("suspicion_ms")) is int:
+        # Lower the defaults, so that setting only a short `suspicion_ms` still works.
+        defaults["probe_timeout_ms"] = max(1, min(LOCAL["probe_timeout_ms"], suspicion_ms // 2))
+        if suspicion_ms < LOCAL["suspicion_ms"]:
+            defaults["probe_ms"] //= 2
+    return defaults | options
 
 
 def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, Any]]:

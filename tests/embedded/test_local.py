@@ -21,6 +21,7 @@ import dynamo
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.calls.converged import ConvergenceProgress, unpack_owners
 from dynamo.core.base import messages as m
+from dynamo.embedded.layout import with_defaults
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
 from dynamo.net.addresses import Address
@@ -466,3 +467,17 @@ def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
         node = fake.members[0]
         assert AdminTransport().faults({}, {"n1": Address(*node[1:])}, 10.0) == ["n1"]
     assert not responses
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, (400, 400)),
+        ({"suspicion_ms": 8_000}, (400, 400)),
+        ({"suspicion_ms": 300}, (200, 150)),
+        ({"suspicion_ms": 300, "probe_ms": 50, "probe_timeout_ms": 250}, (50, 250)),
+    ],
+)
+def test_a_short_suspicion_timeout_shortens_the_default_probe_timers(options, expected) -> None:
+    settings = with_defaults(options)
+    assert (settings["probe_ms"], settings["probe_timeout_ms"]) == expected

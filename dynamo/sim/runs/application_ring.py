@@ -50,7 +50,7 @@ LOG_LINES_MAX = 40_000
 RTT_S_MAX = 0.8  # a move needs a round trip within `paxos.ATTEMPT_MS`
 OPERATOR = b"(operator)"  # the client token of `_World.command`
 
-# The same as in `dynamo.local`, so that a failed node is detected as quickly.
+# The timeouts of `dynamo.local`, so that a failed node is marked DOWN as quickly.
 SETTINGS = {
     "partitions": 64,
     "probe_ms": 200,
