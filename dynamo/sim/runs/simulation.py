@@ -87,17 +87,24 @@ class Report:
 
 
 def run(
-    what: int | Draw, *, logging: bool = False, tracing: bool = True, brief: bool = False
+    what: int | Draw,
+    *,
+    logging: bool = False,
+    tracing: bool = True,
+    brief: bool = False,
+    until_ms: int | None = None,
 ) -> Report:
     """Run a seed or a scenario and check all invariants.
 
     `logging` records events for `tell`. `tracing` computes the digest. `brief` stops at the first
-    violation.
+    violation. `until_ms` stops at that virtual time, and skips the checks that would follow.
     """
     scenario = draw(what) if isinstance(what, int) else what
     oracle = Oracle(scenario.cuts, brief)
     world = _world_of(scenario, oracle)
     world.logging, world.tracing = logging, tracing
+    if until_ms is not None:
+        world.at(until_ms, _stop)
     rested_ms = -1
     clients: list[SimClient] = []
     with Memoized(), ForcedBranches(world, scenario.forced) as forced:
@@ -137,6 +144,10 @@ def run(
         world.marks,
         world,
     )
+
+
+def _stop() -> None:
+    raise StopRun
 
 
 def _world_of(scenario: Draw, oracle: Oracle) -> World:
