@@ -21,7 +21,7 @@ thorough = pytest.mark.thorough
 
 
 def two_sites(rtt: float = RTT) -> Ring:
-    return Ring(sites={"eu": 3, "us": 3}, rtt=rtt, partitions=4)
+    return Ring(sites={"eu": 3, "us": 3}, rtt=rtt, partitions=4, probe_ms=400)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ import dynamo
 from dynamo._compat import moved
 from tests.compatibility import update_moved
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of
+from tests.support.releases import RELEASES
 
 NO_TABLE = {"modules": {}, "names": {}}
 
@@ -50,8 +50,8 @@ def test_the_table_is_current():
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release):
     paths = [
         (module, name)
-        for module, body in update_moved.parse_modules(code_of(RELEASES[release]))
-        for name in update_moved.own_names(body)
+        for module, names in update_moved.names_of(RELEASES[release]).items()
+        for name in names
         if not name.startswith("_")
     ]
     assert len(paths) > 1000

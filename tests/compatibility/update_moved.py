@@ -16,6 +16,7 @@ import ast
 import sys
 import tomllib
 from collections.abc import Iterator, Sequence
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 
@@ -72,12 +73,18 @@ def own_names(body: Sequence[ast.stmt]) -> list[str]:
     return [name for name, source in top_level(body) if not source or name in exported]
 
 
+@cache
+def names_of(revision: str) -> dict[str, list[str]]:
+    """Return the `own_names` of each module of a release."""
+    return {module: own_names(body) for module, body in parse_modules(code_of(revision))}
+
+
 def released() -> Inventory:
     """List the modules of all releases, each with its `own_names`."""
     modules: Inventory = {}
     for revision in RELEASES.values():
-        for module, body in parse_modules(code_of(revision)):
-            modules.setdefault(module, {}).update(dict.fromkeys(own_names(body), ""))
+        for module, names in names_of(revision).items():
+            modules.setdefault(module, {}).update(dict.fromkeys(names, ""))
     return modules
 
 

@@ -227,6 +227,7 @@ def test_a_redis_object_is_read_one_entry_at_a_time():
 
 
 @given(st.lists(st.dictionaries(st.text(), st.text() | st.integers() | st.none()) | st.integers()))
+@pytest.mark.thorough
 def test_an_array_may_be_split_anywhere(items):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_rows, "CHUNK", 3)

@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from dynamo.sim import run
+from dynamo.sim.runs.profiles import short
 from tests.support import ROOT
 
 BUILDER = ROOT / "dynamo" / "deploy" / "builder.py"
@@ -149,8 +150,9 @@ class TestInstalled:
         assert all(build.endswith("-compiled") for build in builds)
 
     def test_the_simulator_runs_the_sources_and_finds_the_same(self, site: Path) -> None:
-        here = run(7).digest
-        assert python(site, "-c", "from dynamo.sim import run; print(run(7).digest)") == f"{here}\n"
+        here = run(short(1)).digest
+        imports = "from dynamo.sim import run; from dynamo.sim.runs.profiles import short"
+        assert python(site, "-c", f"{imports}; print(run(short(1)).digest)") == f"{here}\n"
 
     def test_the_simulator_says_that_it_comes_too_late(self, site: Path) -> None:
         late = "import dynamo; dynamo.connect; import dynamo.sim"

@@ -49,7 +49,7 @@ class Deployment(Terminal):
             self.run("export DYNAMO_KEY=ring/admin.key")
         self.use(FIRST_URL)
         self.start(*FIRST)
-        self.run(f"dynamo health --wait {WAIT_S}s")
+        self.call("health", "--wait", f"{WAIT_S}s")
         self.write({f"key{number}": number for number in range(60)})
         self.write({"key0": None, "key1": None, "key2": "overwritten"})
         with self.client() as kv:
@@ -62,7 +62,8 @@ class Deployment(Terminal):
     def add_site(self) -> None:
         self.run("dynamo config init --join ring/n1.toml --site us --nodes 3")
         self.start(*US)
-        self.run(f"for n in {' '.join(US)}; do dynamo cluster join $n --site us; done")
+        for name in US:
+            self.call("cluster", "join", name, "--site", "us")
         with dynamo.admin.connect(self.url()) as admin:
             admin.replicas(3, site="us")
             admin.apply(wait=WAIT_S)
@@ -75,6 +76,10 @@ class Deployment(Terminal):
         """Return the URL and the access key that the shell's commands use."""
         url, *key = self.run("echo $DYNAMO_URL $DYNAMO_KEY").split()
         return f"{url}?key={self.folder / key[0]}" if key else url
+
+    def call(self, *words: str) -> None:
+        """Run a command that is not on the page in this process, which is cheaper."""
+        assert main([*words, "--url", self.url()]) == 0
 
     def client(self, **options: Any) -> dynamo.Client:
         return dynamo.connect(self.url(), timeout=10, wait=WAIT_S, **options)
@@ -99,8 +104,11 @@ class Deployment(Terminal):
         self.run(f"until {command}; do sleep 2; done")
 
     def await_down(self, *names: str) -> None:
-        for name in names:
-            self.repeat(f"dynamo status | grep '{name} .* DOWN'")
+        def are_down() -> bool:
+            return {*names} <= {x.name for x in admin.status().nodes if x.state == "down"}
+
+        with dynamo.admin.connect(self.url()) as admin:
+            assert wait_until(are_down, WAIT_S, 0.5)
 
     def await_lag_known_in_us(self) -> None:
         """`dynamo status` shows the bound up to one poll before the other site has learned it."""
@@ -134,7 +142,8 @@ class Deployment(Terminal):
         """Check every key in each node's own store, before reads can repair it, and by reading."""
         with self.client() as kv:
             kv.wait_converged(timeout=WAIT_S)
-        self.run("rm -rf check; dynamo backup check")
+        self.run("rm -rf check")
+        self.call("backup", str(self.folder / "check"))
         assert sorted(path.name for path in (self.folder / "check").iterdir()) == [*names]
         live = {key: siblings for key, siblings in self.expected.items() if siblings}
         for name in names:

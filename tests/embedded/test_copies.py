@@ -19,6 +19,7 @@ from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import Ring
 from dynamo.server import separate_ring
 from dynamo.server.keyring import RingSecret
+from tests.support.repetitions import slow_after
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(120)]
 
@@ -49,7 +50,7 @@ def by_cp(path: Path, copy: Path) -> None:
     subprocess.run(["cp", "-a", str(path), str(copy)], check=True)
 
 
-@pytest.mark.parametrize("copied", [shutil.copytree, by_cp])
+@pytest.mark.parametrize("copied", slow_after(1, [by_cp, shutil.copytree]))
 def test_copy_of_a_running_ring_is_an_independent_ring(tmp_path: Path, copied: Any) -> None:
     shop, play = tmp_path / "shop", tmp_path / "play"
     with ring(shop) as real:

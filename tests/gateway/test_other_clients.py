@@ -14,6 +14,7 @@ import pytest
 from tests.support import nginx, wheel
 from tests.support.gateway import Api
 from tests.support.pages import DOCS, blocks
+from tests.support.repetitions import slow_after
 from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
@@ -96,9 +97,11 @@ SCHEMATHESIS = """
 
 
 @pytest.mark.skipif(not find_spec("schemathesis"), reason="requires the test-thorough extra")
-def test_schemathesis(installed_url, tmp_path):
+@pytest.mark.parametrize("count", slow_after(1, [10, 100]))
+def test_schemathesis(installed_url, tmp_path, count):
     (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS)
-    options = f"--exclude-checks {EXCLUDED_CHECKS} --phases fuzzing --max-examples 20 --seed 1"
+    options = f"--exclude-checks {EXCLUDED_CHECKS} --phases fuzzing --seed 1"
+    options += f" --max-examples {count}"
     command = [sys.executable, "-m", "schemathesis.cli", "run", f"{installed_url}/openapi.json"]
     done = subprocess.run(
         [*command, *options.split()], cwd=tmp_path, env=DIRECT, capture_output=True, text=True

@@ -18,7 +18,8 @@ DETECTED_S = 10
 
 @pytest.fixture(params=[3, 4], ids=["replicas", "with fallback nodes"])
 def ring(request):
-    with Ring(sites=dict.fromkeys(("eu", "us"), request.param), rtt=RTT, partitions=4) as ring:
+    sites = dict.fromkeys(("eu", "us"), request.param)
+    with Ring(sites=sites, rtt=RTT, partitions=4, probe_ms=400) as ring:
         yield ring
 
 

@@ -4,7 +4,7 @@
     python -m pytest tests/sim/test_sim.py --seeds 2000      the first 2000
     python -m pytest tests/sim/test_sim.py --seeds 500..700  a range
 
-Without these options, it runs 10 quick seeds, and 5 fresh ones derived from the date and the
+Without these options, it runs 10 fixed seeds, and 5 fresh ones derived from the date and the
 commit. The coverage test runs 22 more, or 200 with `-m slow`. Turn a failing seed into a
 regression test before fixing the bug.
 """
@@ -74,13 +74,13 @@ def fresh_seed(index: int) -> int:
     return FRESH_FROM + int.from_bytes(blake2b(name, digest_size=4).digest(), "big") + index
 
 
-def seeds_of(config: pytest.Config) -> list[int]:
+def seeds_of(config: pytest.Config) -> list[Any]:
     """Return the seeds selected by the command-line options."""
     one, many = config.getoption("--seed"), config.getoption("--seeds")
     if one is not None:
         return [one]
     if many is None:
-        return list(range(QUICK))
+        return [0, 1, 2, *(pytest.param(x, marks=pytest.mark.thorough) for x in range(3, QUICK))]
     first, dots, last = many.partition("..")
     return list(range(int(first), int(last) + 1)) if dots else list(range(int(first)))
 

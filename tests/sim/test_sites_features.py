@@ -19,7 +19,7 @@ QUICK_PURGE = {"timeout_ms_max": 1_000, "background_timeout_ms": 1_000}
 
 
 def ring_of(sites=TWO, **options):
-    return Ring(sites=sites, **{"rtt": RTT, "partitions": 4, **options})
+    return Ring(sites=sites, **{"rtt": RTT, "partitions": 4, "probe_ms": 400, **options})
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ from dynamo.cli.main import main
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.embedded.pidfile import until
 from tests.support.commands import run_json
+from tests.support.repetitions import slow_after
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
 
@@ -77,8 +78,9 @@ def test_writes_on_both_sides_of_a_network_partition_become_siblings():
 
 
 @pytest.mark.thorough
-def test_single_writer_sees_no_siblings_during_kills_and_restarts():
-    """Run 1,000 acknowledged read-modify-write rounds while nodes are killed and restarted."""
+@pytest.mark.parametrize("rounds", slow_after(1, [400, 1_000]))
+def test_single_writer_sees_no_siblings_during_kills_and_restarts(rounds):
+    """Run acknowledged read-modify-write rounds while nodes are killed and restarted."""
     rng = random.Random(7)
     with dynamo.local(nodes=5, durability="fsync") as ring, ring.client(timeout=30) as kv:
         stop = threading.Event()
@@ -94,7 +96,7 @@ def test_single_writer_sees_no_siblings_during_kills_and_restarts():
         killer = threading.Thread(target=nemesis)
         killer.start()
         try:
-            for round_no in range(1000):
+            for round_no in range(rounds):
                 key = f"counter:{round_no % 3}"
                 entry = kv.read(key)
                 assert len(entry.siblings) <= 1, f"round {round_no}: {entry.siblings}"
@@ -106,7 +108,7 @@ def test_single_writer_sees_no_siblings_during_kills_and_restarts():
             stop.set()
             killer.join()
         ring.wait_converged(timeout=60)
-        assert sum(kv.get(f"counter:{i}", r=3) for i in range(3)) == 1000
+        assert sum(kv.get(f"counter:{i}", r=3) for i in range(3)) == rounds
 
 
 def test_killing_all_nodes_under_load_loses_no_acknowledged_write():

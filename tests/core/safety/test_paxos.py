@@ -305,7 +305,9 @@ def search(seeds: range, without: str = "", steps: int = 700, n: int = 3) -> tup
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("n", "count"), [(3, 1500), (5, 400), (2, 300)])
+@pytest.mark.parametrize(
+    ("n", "count"), [(3, 500), (5, 400), (2, 300), pytest.param(3, 1500, marks=pytest.mark.slow)]
+)
 def test_no_schedule_switches_two_versions_of_one_register(n, count):
     """V1, over random schedules with thousands of moves."""
     played, switched = search(range(count), n=n)

@@ -11,6 +11,7 @@ import pytest
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import crdt as cv
 from dynamo.core.values import packed
+from tests.support.repetitions import slow_after
 
 
 @pytest.fixture(autouse=True, params=[0, 100, 1 << 30], ids=["spliced", "mixed", "decoded"])
@@ -38,7 +39,7 @@ def stored(state: cv.CrdtState) -> packed.PackedState:
 
 
 @pytest.mark.parametrize("kind", cv.NAMES)
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", slow_after(2, range(4)))
 def test_random_histories_match_the_specification(kind, seed):
     rng = random.Random(seed)
     names = 400 if seed % 2 else 3
