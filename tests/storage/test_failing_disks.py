@@ -63,6 +63,7 @@ class Disk:
         return subprocess.run(inside, capture_output=True).returncode == 0
 
     def format(self, size: int) -> None:
+        self.image.unlink(missing_ok=True)
         with self.image.open("wb") as file:
             file.truncate(size)
         subprocess.run(["mkfs.ext4", "-q", "-F", self.image], check=True)
@@ -70,9 +71,18 @@ class Disk:
             pytest.skip("loop devices are unavailable")
 
     def mount(self) -> bool:
+        """Mount a new copy of the image.
+
+        A namespace that another test has created may still have the old one mounted. Mounting that
+        again would continue with the same state, instead of reading the image.
+        """
+        copy = self.image.with_suffix(".copy")
+        subprocess.run(["cp", "--sparse=always", self.image, copy], check=True)
+        copy.replace(self.image)
         return self.run("mount", "-o", "loop", self.image, self.place)
 
     def unmount(self) -> bool:
+        self.run("sync", "--file-system", self.place)  # only the last namespace to unmount syncs
         return self.run("umount", self.place)
 
     def shut_down(self) -> None:
@@ -102,6 +112,21 @@ def disk(tmp_path: Path) -> Iterator[Disk]:
         yield disk
     finally:
         disk.close()
+
+
+@on_each_engine
+def test_the_disk_is_remounted_although_another_namespace_has_it_mounted(disk: Disk) -> None:
+    """A test that runs at the same time can create that namespace at any moment."""
+    command = ["unshare", "--mount", "--propagation", "private", "sh", "-c", "echo; cat"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        other.stdout.readline()
+        disk.data.write_text("kept")
+        assert disk.unmount()
+        assert disk.mount()
+        assert disk.data.read_text() == "kept"
+        assert disk.unmount()
+        disk.format(64 << 20)
+        assert not disk.data.exists()
 
 
 def reopen(path: Path) -> Any:
