@@ -32,7 +32,6 @@ from dynamo.sim.runs.profiles import PROFILES, short
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 TRIED_MAX = 100  # seeds; one in ten would do
-MARGIN_MS = 100
 # Bugs that need many seeds: together they take a third as long as all the others.
 RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
 USUAL = [name for name in bugs.BUGS if name not in RARE]
@@ -71,57 +70,28 @@ FIRST_SEED = {
 
 
 @cache
-def clean(trigger: triggers.Trigger, seed: int, until_ms: int | None) -> bool:
+def clean(trigger: triggers.Trigger, seed: int) -> bool:
     """Return whether the seed passes without the bug. If not, its failure proves nothing."""
-    return not run(trigger(short(seed)), tracing=False, brief=True, until_ms=until_ms).violations
-
-
-def first_violation(bug: bugs.InjectedBug, seed: int) -> tuple[str, str, int | None]:
-    """Return the invariant, the description and, if it has one, the time of a violation."""
-    if bug.twice:
-        return *bugs.run_with_bug(bug, bug.tailored(seed)), None
-    with bug.injected():
-        report = run(bug.tailored(seed), tracing=False, brief=True)
-    if not report.violations:
-        return "", "", None
-    first = report.violations[0]
-    # The final checks start once the ring has converged, which may be later without the bug.
-    return first.number, str(first), report.simulated_ms if report.rested_ms < 0 else None
+    return not run(trigger(short(seed)), tracing=False, brief=True).violations
 
 
 @cache
-def seen(name: str, to_the_end: bool = False) -> str:
-    """Return the first invariant violated with this bug injected, or "" if it is not caught.
-
-    The run without the bug stops soon after the time of that violation, unless `to_the_end`.
-    """
+def seen(name: str) -> str:
+    """Return the first invariant violated with this bug injected, or "" if it is not caught."""
     bug = bugs.BUGS[name]
     first = FIRST_SEED.get(name, 0)
     for seed in [*range(first, TRIED_MAX), *range(first)]:
-        number, text, at_ms = first_violation(bug, seed)
-        until_ms = None if to_the_end or at_ms is None else at_ms + MARGIN_MS
-        if bug.explains(number, text) and clean(bug.trigger, seed, until_ms):
+        number, text = bugs.run_with_bug(bug, bug.tailored(seed))
+        if bug.explains(number, text) and clean(bug.trigger, seed):
             return number
     return ""
 
 
-@pytest.mark.parametrize("name", USUAL)
+@pytest.mark.parametrize(
+    "name", [*USUAL, *(pytest.param(name, marks=pytest.mark.slow) for name in RARE)]
+)
 def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(name: str) -> None:
     assert seen(name), f"not caught as expected in {TRIED_MAX} seeds"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", bugs.BUGS)
-def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes_to_its_end(name: str) -> None:
-    assert seen(name, to_the_end=True), f"not caught as expected in {TRIED_MAX} seeds"
-
-
-def test_bug_that_is_also_in_the_code_is_not_counted() -> None:
-    bug = bugs.BUGS["tombstone-dropped-at-once"]
-    *_, at_ms = first_violation(bug, 0)
-    with bug.injected():
-        assert clean.__wrapped__(bug.trigger, 0, at_ms - 1)
-        assert not clean.__wrapped__(bug.trigger, 0, at_ms + MARGIN_MS)
 
 
 def test_partition_moves_complete_in_the_contested_scenario() -> None:

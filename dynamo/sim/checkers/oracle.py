@@ -124,7 +124,7 @@ _EMPTY = KeyHistory()
 
 
 class StopRun(BaseException):  # not an Exception, so that no handler catches it
-    """Raised to end a run early, for example at the first violation of a brief run."""
+    """Raised to end a brief run at its first violation."""
 
 
 class Oracle:

@@ -87,24 +87,17 @@ class Report:
 
 
 def run(
-    what: int | Draw,
-    *,
-    logging: bool = False,
-    tracing: bool = True,
-    brief: bool = False,
-    until_ms: int | None = None,
+    what: int | Draw, *, logging: bool = False, tracing: bool = True, brief: bool = False
 ) -> Report:
     """Run a seed or a scenario and check all invariants.
 
     `logging` records events for `tell`. `tracing` computes the digest. `brief` stops at the first
-    violation. `until_ms` stops at that virtual time, and skips the checks that would follow.
+    violation.
     """
     scenario = draw(what) if isinstance(what, int) else what
     oracle = Oracle(scenario.cuts, brief)
     world = _world_of(scenario, oracle)
     world.logging, world.tracing = logging, tracing
-    if until_ms is not None:
-        world.at(until_ms, _stop)
     rested_ms = -1
     clients: list[SimClient] = []
     with Memoized(), ForcedBranches(world, scenario.forced) as forced:
@@ -144,10 +137,6 @@ def run(
         world.marks,
         world,
     )
-
-
-def _stop() -> None:
-    raise StopRun
 
 
 def _world_of(scenario: Draw, oracle: Oracle) -> World:
