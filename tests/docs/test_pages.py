@@ -86,7 +86,6 @@ def site() -> Path:
     return Path(wheel.install()["env"]["PYTHONPATH"])
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 @pytest.mark.parametrize("page", [x for x in WITH_PROGRAMS if name(x) not in TASKS], ids=name)
 def test_the_examples_of_a_page_run(
