@@ -23,7 +23,7 @@ from dynamo.net.addresses import Address
 
 # The time limit for planning a change to a large ring.
 CHANGE_S = 10.0
-# The timeout and polling interval for discovering a newly started node.
+# The timeout and polling interval for discovering a newly started node and its version.
 DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
 # How long the nodes of a new ring may take to learn that all members support sites.
 SITE_SUPPORT_S = 2.0
@@ -127,9 +127,19 @@ def send_change(
     verb: reports.Query[reports.Reply],
     body: Mapping[str, Any],
 ) -> reports.Reply:
-    """Request a change and return the reply. Raises Refused with the node's error message."""
+    """Request a change and return the reply. Raises Refused with the node's error message.
+
+    A node that is not ready is asked again, for up to DISCOVERY_S.
+    """
     seconds = connection.timeout or CHANGE_S
-    response = connection.transport.change(contact.address, verb, body, seconds)
+    response: tuple[bool, dict[str, Any]] | None = None
+
+    def is_final() -> bool:
+        nonlocal response
+        response = connection.transport.change(contact.address, verb, body, seconds)
+        return response is None or response[0] or response[1].get("code") != "not_ready"
+
+    wait_until(is_final, min(seconds, DISCOVERY_S), DISCOVERY_POLL_S)
     if response is None:
         raise Unfinished(
             f"{contact.name} did not respond within {duration_text(seconds)}: the change may have "

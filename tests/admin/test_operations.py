@@ -19,6 +19,7 @@ from dynamo.core.cluster.items import FORCED
 from dynamo.core.cluster.membership_ops import MembershipOp
 from dynamo.embedded.ring import Ring
 from tests.support.fakering import FakeRing
+from tests.support.large_ring import admin_of
 
 PARTITIONS = 8
 ITEMS = {f"k{number}": number for number in range(40)}
@@ -268,3 +269,22 @@ def test_task_nodes_are_parsed_from_the_sentences_of_earlier_releases(
     report: Any = {"changes": [sentence]}
     assert task_nodes(report) == nodes
     assert task_nodes(report | {"nodes": {"n9": "join"}}) == {"n9": "join"}
+
+
+@pytest.mark.parametrize(("code", "attempts"), [("not_ready", 3), ("node_down", 1)])
+def test_a_change_is_repeated_only_while_the_node_is_not_ready(monkeypatch, code, attempts) -> None:
+    fake = FakeRing({"n1": ""})
+    refusals = [(False, {"error": "refused", "code": code})] * 2 + [(False, {"error": "last"})]
+    monkeypatch.setattr(fake, "change", lambda *_: refusals.pop(0))
+    with pytest.raises(Refused):
+        admin_of(fake).reweight("n1", 2)
+    assert len(refusals) == 3 - attempts
+
+
+def test_a_node_that_stays_not_ready_refuses_the_change(monkeypatch) -> None:
+    monkeypatch.setattr("dynamo.admin.changes.DISCOVERY_S", 0.3)
+    fake = FakeRing({"n1": ""})
+    fake.refusal = {"error": "try again soon", "code": "not_ready"}
+    with pytest.raises(Refused, match="try again soon") as refusal:
+        admin_of(fake).reweight("n1", 2)
+    assert refusal.value.code == "not_ready"

@@ -62,6 +62,7 @@ from dynamo.core.cluster.goals import (
     task_id,
     task_progress,
 )
+from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import (
     ABORTED,
     COUNTER_MAX,
@@ -78,6 +79,7 @@ from dynamo.core.cluster.membership_ops import (
     SITE_SETTINGS,
     MembershipOp,
     Refusal,
+    UnknownVersions,
     check_conflicts,
     check_op,
     check_sites_supported,
@@ -122,6 +124,7 @@ class ChangeHandler:
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self._cluster = context.component(ClusterState)
+        self._gossip = context.component(Gossip)
         self._hints = context.component(Hints)
         self._fill_watcher = FillWatcher(self._cluster)
         self._due_ms = 0
@@ -147,10 +150,21 @@ class ChangeHandler:
         """Apply a change and reply with its result, or with the reason for refusing it."""
         try:
             ok, reply = 1, self._dispatch(message.verb, message.body)
+        except UnknownVersions as refusal:
+            ok, reply = 0, self._request_versions(refusal).report()
         except Refusal as refusal:
             ok, reply = 0, refusal.report()
         outbox = self._outbox
         outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(reply))))
+
+    def _request_versions(self, refusal: UnknownVersions) -> Refusal:
+        """Gossip with the nodes of unknown version. Unless one is down, a retry will succeed."""
+        reachable = [name for name in refusal.names if self._detector.usable(name)]
+        self._gossip.hurry(reachable)
+        self._turn.awake = True
+        if reachable != refusal.names:
+            return refusal
+        return Refusal(f"{refusal.reason} yet: try again soon", code="not_ready")
 
     def _dispatch(self, command: str, body: bytes) -> object:
         try:

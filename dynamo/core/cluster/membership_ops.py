@@ -67,6 +67,15 @@ class Refusal(Exception):
         return {"error": self.error, "try": self.advice, "code": self.code}
 
 
+class UnknownVersions(Refusal):
+    """An operation that must wait until the nodes `names` have reported their version."""
+
+    def __init__(self, reason: str, names: list[str]) -> None:
+        super().__init__(f"{reason}: start or remove any that are down", code="node_down")
+        self.reason = reason
+        self.names = names
+
+
 class MembershipOp(NamedTuple):
     """One membership operation on one node."""
 
@@ -386,10 +395,10 @@ def _check_supported(cluster: ClusterState, level: int, what: str, joining: Iter
     if why := releases.why_unsupported(level, what, joining):
         raise Refusal(why, code="old_version")
     if unknown := releases.unreported(joining):
-        raise Refusal(
+        raise UnknownVersions(
             f"{what} needs {SINCE[level]} or later on every node, and {cluster.name} does not know "
-            f"the version of {', '.join(unknown)}: start or remove any that are down",
-            code="old_version",
+            f"the version of {', '.join(unknown)}",
+            unknown,
         )
 
 

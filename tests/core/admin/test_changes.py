@@ -22,6 +22,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import (
     FORCED,
     IN,
@@ -583,7 +584,7 @@ class Side:
         self.cluster = context.add(ClusterState(context, me, founders))
         self.cluster.confirm()
         alone = StubNode()
-        for kind in (Replica, FailureDetector, Hints):
+        for kind in (Replica, FailureDetector, Gossip, Hints):
             context.add(alone, kind)
         self.changes = ChangeHandler(context, {})
 

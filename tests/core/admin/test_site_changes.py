@@ -1,5 +1,6 @@
 """Changing the replication factor, and adding, retiring and removing sites."""
 
+import msgspec
 import pytest
 
 from dynamo.core.base import frames
@@ -10,7 +11,7 @@ from dynamo.core.cluster import fixed_settings, ring
 from dynamo.core.cluster.goals import target_owners
 from dynamo.core.cluster.releases import SITES
 from tests.core.admin.test_changes import refused
-from tests.support.ring_changes import commit, done, stage
+from tests.support.ring_changes import change, commit, done, stage
 from tests.support.site_ring import SiteRing
 
 pytestmark = pytest.mark.thorough
@@ -327,3 +328,34 @@ def test_a_driver_that_abstained_after_losing_its_disk_confirms_later():
     hand.release()
     hand.finish()
     assert all(hand.read(driver, key) == [key] for key in KEYS)
+
+
+def with_unreported_nodes(*names):
+    """Return a ring in which n1 knows of these nodes only through others, and rarely gossips."""
+    hand = SiteRing(gossip_ms=600_000)
+    gossip = (m.Gossip, m.Buckets, m.Items)
+    hand.lose = lambda source, target, x: type(x) in gossip and source in names and target == "n1"
+    hand.launch(*names)
+    hand.nodes["n1"].gossip.hurry(["n2"])
+    hand.nodes["n1"].cluster.turn.awake = True
+    hand.run(2_000)
+    hand.heal()
+    assert hand.nodes["n1"].gossip.releases.unreported(names) == [*names]
+    return hand
+
+
+def test_a_node_requests_the_version_of_a_joining_node_that_has_not_reported_it():
+    hand = with_unreported_nodes("u1")
+    body = {"verb": "join", "node": "u1", "site": "us"}
+    refusal = hand._ask("n1", m.Change(1, 1_000, "stage", msgspec.json.encode(body)), 200)
+    assert msgspec.json.decode(refusal.body)["code"] == "not_ready"
+    assert stage(hand, "n1", "join", "u1", site="us")["staged"][0]["node"] == "u1"
+
+
+def test_a_stopped_node_of_unknown_version_is_reported_as_down():
+    hand = with_unreported_nodes("u1")
+    hand.kill("u1")
+    hand.until(lambda: hand.nodes["n1"].changes.state("u1") == "down")
+    _, refusal = change(hand, "n1", "stage", verb="join", node="u1", site="us")
+    assert refusal["code"] == "node_down"
+    assert refusal["error"].endswith("the version of u1: start or remove any that are down")
