@@ -159,10 +159,7 @@ class ChangeHandler:
 
     def _request_versions(self, refusal: UnknownVersions) -> Refusal:
         """Gossip with the nodes of unknown version. Unless one is down, a retry will succeed."""
-        reachable = [name for name in refusal.names if self._detector.usable(name)]
-        self._gossip.hurry(reachable)
-        self._turn.awake = True
-        if reachable != refusal.names:
+        if not self._gossip.request_levels(refusal.names):
             return refusal
         return Refusal(f"{refusal.reason} yet: try again soon", code="not_ready")
 

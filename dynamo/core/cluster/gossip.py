@@ -153,6 +153,13 @@ class Gossip:
             if len(self._hurried) < HURRIED_MAX:
                 self._hurried[name] = None
 
+    def request_levels(self, names: list[str]) -> bool:
+        """Gossip soon with nodes whose feature level is unknown. Return False if one is down."""
+        reachable = [name for name in names if self._detector.usable(name)]
+        self.hurry(reachable)
+        self._cluster.turn.awake = True
+        return reachable == names
+
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses with the result of a DNS lookup."""
         self._seeds = [f"@{seed}" for seed in dict.fromkeys(seeds)]

@@ -149,11 +149,8 @@ class Dispatch:
         if why := self._releases.why_unsupported(GROUPS, "a key group"):
             raise Rejected(INVALID, why)
         if unknown := self._releases.unreported():
-            reachable = [name for name in unknown if self._routing.detector.usable(name)]
-            self._gossip.hurry(reachable)
-            self._turn.awake = True
             raise Rejected(
-                m.NOT_READY if reachable == unknown else m.UNAVAILABLE,
+                m.NOT_READY if self._gossip.request_levels(unknown) else m.UNAVAILABLE,
                 f"a key group needs {SINCE[GROUPS]} or later on every node, and {self._me} does "
                 f"not know the version of {', '.join(unknown)}: start or remove any that are down",
             )

@@ -352,6 +352,28 @@ def test_a_node_requests_the_version_of_a_joining_node_that_has_not_reported_it(
     assert stage(hand, "n1", "join", "u1", site="us")["staged"][0]["node"] == "u1"
 
 
+@pytest.mark.parametrize(
+    ("verb", "body"),
+    [
+        ("stage", {"verb": "replicas", "replicas": 1}),
+        ("stage", {"verb": "scatter-width", "scatter_width": 2}),
+        ("plan", {}),
+        ("commit", {}),
+    ],
+)
+def test_a_node_requests_the_version_of_a_member_that_has_not_reported_it(verb, body):
+    hand = SiteRing(gossip_ms=600_000)
+    hand.stage_replicas(2)
+    if verb == "commit":
+        body = {"plan": done(hand, "n1", "plan")["plan"]}
+    hand.run(2_000)
+    hand.stores["n1"].delete(META, b"releases")
+    hand.nodes["n1"].gossip.releases._levels.clear()
+    refusal = hand._ask("n1", m.Change(1, 1_000, verb, msgspec.json.encode(body)), 200)
+    assert msgspec.json.decode(refusal.body)["code"] == "not_ready"
+    assert change(hand, "n1", verb, **body)[0] == 1
+
+
 def test_a_stopped_node_of_unknown_version_is_reported_as_down():
     hand = with_unreported_nodes("u1")
     hand.kill("u1")
