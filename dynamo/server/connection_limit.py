@@ -7,6 +7,8 @@ flush, which could crash every node of the ring.
     in use      0 ........... 1/2 ........... 3/4 ........... all
     accepted:         all      |   only peers  |   none: reserved for files
 
+The shares apply to the descriptors that the store does not need for its tables, open or not yet.
+
 The margin is wide because a port is blocked only in the next turn, and 40,000 connections per
 second can arrive. A limit of 4,096 was enough in a test with three nodes writing 400 kB at a time.
 
@@ -35,6 +37,9 @@ CLIENTS_SHARE, PEERS_SHARE = 1 / 2, 3 / 4
 CHECK_MS = 20
 # The check interval while a port is blocked. Counting many descriptors is slow.
 BLOCKED_CHECK_MS = 500
+# Up to this share of the limit, open tables may be mistaken for connections. Telling them apart
+# takes a system call per descriptor.
+UNCOUNTED_TABLES_SHARE = 1 / 64
 ATTACH_FILTER, DETACH_FILTER = 26, 27  # Linux SOL_SOCKET options that Python does not define
 
 
@@ -108,12 +113,14 @@ def _listens(candidate: socket.socket, port: int) -> bool:
 class ConnectionLimit:
     """Blocks and unblocks ports according to descriptor usage. Call `check` at `due_ms`."""
 
-    __slots__ = ("_limited_log", "_ports", "_stats", "due_ms")
+    __slots__ = ("_limited_log", "_open_tables", "_ports", "_stats", "due_ms", "tables")
 
     def __init__(self, stats: Counter[str]) -> None:
         self._ports: list[ListeningPort] = []
         self._stats = stats
         self._limited_log = RateLimitedLog(log.warning)
+        self._open_tables = 0  # at the last count
+        self.tables = 0  # the descriptors that are reserved for the store's tables
         self.due_ms = 0
 
     def add(self, name: str, port: int, share: float) -> None:
@@ -125,11 +132,14 @@ class ConnectionLimit:
         """Count the descriptors in use, and block or unblock each port."""
         shut = any(port.blocked for port in self._ports)
         self.due_ms = now_ms + (BLOCKED_CHECK_MS if shut else CHECK_MS)
-        limit = descriptor_limit()
-        if not shut and _lowest_free(limit) < limit * CLIENTS_SHARE:
+        limit = descriptor_limit() - self.tables
+        self._open_tables = min(self._open_tables, self.tables)
+        if not shut and _lowest_free() - self._open_tables < limit * CLIENTS_SHARE:
             return
         try:
-            used = open_descriptors()
+            if self.tables - self._open_tables > limit * UNCOUNTED_TABLES_SHARE:
+                self._open_tables = _count_open_tables()
+            used = open_descriptors() - self._open_tables
         except OSError:  # counting needs a free descriptor
             used = limit
         for port in self._ports:
@@ -149,10 +159,18 @@ class ConnectionLimit:
             port.close()
 
 
-def _lowest_free(limit: int) -> int:
+def _count_open_tables() -> int:
+    count = 0
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            count += os.readlink(f"/proc/self/fd/{name}").endswith(".sst")
+    return count
+
+
+def _lowest_free() -> int:
     """Return the lowest free descriptor, a cheap lower bound on the number in use."""
     try:
         os.close(number := os.dup(2))
         return number
     except OSError:
-        return limit
+        return descriptor_limit()

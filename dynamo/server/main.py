@@ -328,6 +328,8 @@ def _loop(
         if now_ms >= check_files_ms:
             check_files_ms = now_ms + CHECK_FILES_MS
             store.check_files()
+            if isinstance(store, DiskStore):
+                server.connection_limit.tables = store.table_descriptors()
         seeds.poll()
         rotation.poll(now_ms)
         reclaimer.poll(now_ms)

@@ -29,8 +29,11 @@ from dynamo.storage.repair.bit_flips import repair_log
 # means.
 MEMTABLE_BYTES = 32 << 20
 BLOCK_CACHE_BYTES = 32 << 20
-# Tables kept open; 64 MiB each, so a store of 30 GiB never closes one. Bounds descriptors.
-OPEN_FILES_MAX = 512
+# The share of the descriptor limit for open tables. Connections that were accepted while the store
+# was small can hold half of that limit (see `connection_limit`).
+OPEN_FILES_SHARE = 0.45
+OPEN_FILES_MAX = 1 << 19  # if there is no limit
+LEVELS = 7
 # The input of one compaction job. Its output must fit into the store's free-space reserve.
 COMPACTION_BYTES_MAX = 512 << 20
 # Below this size, preallocating a log or table could use up the reserve of the disk.
@@ -66,7 +69,7 @@ def open_rocksdb(path: Path, log: DBRecoveryMode, access: AccessType | None = No
     # Pass the column family's options explicitly. Otherwise rocksdict uses those stored in the
     # directory, and a changed setting would never reach an existing store.
     database = Rdict(str(path), options, {"default": options}, access or AccessType.read_write())
-    if int(database.property_value("rocksdb.num-files-at-level0") or 0) >= _NEW_TABLES_MAX:
+    if tables_at(database, 0) >= _NEW_TABLES_MAX:
         # After a repair, all tables are at level 0, and writes would be blocked until most of them
         # had been compacted.
         never = str(1 << 30)
@@ -74,6 +77,17 @@ def open_rocksdb(path: Path, log: DBRecoveryMode, access: AccessType | None = No
             {"level0_slowdown_writes_trigger": never, "level0_stop_writes_trigger": never}
         )
     return database
+
+
+def open_tables_max() -> int:
+    """Return how many tables a database may keep open. It opens each on the first use."""
+    limit = os.sysconf("SC_OPEN_MAX")
+    return OPEN_FILES_MAX if limit < 0 else min(OPEN_FILES_MAX, int(limit * OPEN_FILES_SHARE))
+
+
+def tables_at(database: Rdict, level: int) -> int:
+    """Return the number of tables at a level."""
+    return int(database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
 
 
 def can_compact(size: int, free: int) -> bool:
@@ -160,7 +174,8 @@ def database_options(preallocate: bool = True) -> Options:
     options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)
     options.set_max_background_jobs(2)
-    options.set_max_open_files(OPEN_FILES_MAX)
+    options.set_max_open_files(open_tables_max())
+    options.set_table_cache_num_shard_bits(0)  # a full shard would close tables below the limit
     options.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     options.set_level_compaction_dynamic_level_bytes(True)
     # Halves half-compressible data. It runs during the flush, so it slows neither gets nor commits.

@@ -453,6 +453,10 @@ class DiskStore(ABC):
             self._free = self._has_space()
         return self._free
 
+    def table_descriptors(self) -> int:
+        """How many descriptors the store needs to keep its tables open."""
+        return 0
+
     def directory_error(self) -> str:
         return self._directory_error
 

@@ -7,6 +7,8 @@ import socket
 import sys
 import time
 from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -57,7 +59,7 @@ def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch)
         limiter.add("client", clients, 0.5)
         limiter.add("peer", peers, 0.75)
         monkeypatch.setattr(connection_limit, "descriptor_limit", lambda: 100)
-        monkeypatch.setattr(connection_limit, "_lowest_free", lambda limit: limit)
+        monkeypatch.setattr(connection_limit, "_lowest_free", lambda: 100)
         expected = [(True, True), (False, True), (False, False), (False, True), (True, True)]
         open_to = []
         for used, (client, peer) in zip((49, 50, 75, 74, 10), expected, strict=True):
@@ -70,6 +72,30 @@ def test_client_port_shuts_before_the_peer_port(monkeypatch: pytest.MonkeyPatch)
         limiter.close()
     assert open_to == expected
     assert stats["ports_shut"] == 2
+
+
+@pytest.mark.parametrize("open_tables", [0, 400])
+@pytest.mark.parametrize(("connections", "is_shut"), [(250, False), (350, True)])
+def test_connections_share_the_descriptors_that_tables_do_not_need(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    open_tables: int,
+    connections: int,
+    is_shut: bool,
+) -> None:
+    stats: Counter[str] = Counter()
+    with socket.create_server(("127.0.0.1", 0)) as server, ExitStack() as files:
+        for _ in range(open_tables):
+            files.enter_context((tmp_path / "1.sst").open("w"))
+        limiter = ConnectionLimit(stats)
+        limiter.add("client", server.getsockname()[1], CLIENTS_SHARE)
+        limiter.tables = 400
+        monkeypatch.setattr(connection_limit, "descriptor_limit", lambda: 1000)
+        monkeypatch.setattr(connection_limit, "_lowest_free", lambda: open_tables + connections)
+        monkeypatch.setattr(connection_limit, "open_descriptors", lambda: open_tables + connections)
+        limiter.check(0)
+        limiter.close()
+    assert stats["ports_shut"] == is_shut
 
 
 @pytest.mark.thorough

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import pickle
+import resource
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -98,4 +100,19 @@ def test_every_sync_of_the_store_is_a_sync_of_the_log(tmp_path: Path) -> None:
     store.commit()
     assert [call.args[1].sync for call in spy.write.call_args_list] == [False, True]
     spy.flush_wal.assert_called_once_with(True)
+    store.close()
+
+
+@pytest.mark.parametrize(("limit", "open_files"), [(256, 115), (65_536, 29_491), (-1, 1 << 19)])
+def test_the_number_of_open_tables_follows_the_descriptor_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, open_files: int
+) -> None:
+    monkeypatch.setattr(os, "sysconf", lambda name: limit)
+    store: Any = open_store(tmp_path, "fsync", "ring", "n1")
+    # RocksDB lowers the value to the real limit.
+    expected = min(open_files, resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+    assert f"max_open_files={expected}\n" in max(tmp_path.glob("OPTIONS-*")).read_text()
+    assert store.table_descriptors() == 0
+    store._db.flush()
+    assert store.table_descriptors() == 1
     store.close()
