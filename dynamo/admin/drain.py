@@ -54,7 +54,8 @@ def await_hint_delivery(
         if status is None:
             return None
         hints, peers = status["hints"], status["peers"]
-        if not any(count and peers.get(target) != "down" for target, count in hints.items()):
+        can_deliver = any(count and peers.get(target) != "down" for target, count in hints.items())
+        if not can_deliver and not status.get("hints_uncounted"):
             return status
         pending = sum(hints.values())
         total = max(total, pending)

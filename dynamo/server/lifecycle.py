@@ -90,4 +90,4 @@ class Lifecycle:
             return True
         if elapsed_ms < DRAIN_MS_MIN or node.operations.pending:
             return False
-        return not any(node.detector.state(target) is UP for target in node.hints.counts())
+        return not any(node.detector.state(target) is UP for target in node.hints.owed())

@@ -459,7 +459,7 @@ class ChangeHandler:
         return {
             "node": me,
             "draining": self._cluster.draining,
-            "hints": sum(self._hints.counts().values()),
+            "hints": sum(self._hints.owed().values()),
         }
 
     def _key(self, body: Body) -> reports.AccessKey:
@@ -506,7 +506,7 @@ class ChangeHandler:
         ownerships = cluster.table.ownerships
         if not cluster.confirmed or not all(ownership.ver for ownership in ownerships):
             return False
-        if self._hints.counts() or not self._replica.empty or cluster.table.partitions_of(me):
+        if not self._hints.empty or not self._replica.empty or cluster.table.partitions_of(me):
             return False
         return not any(me in goal.owners for goal in cluster.goals)
 

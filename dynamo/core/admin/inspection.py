@@ -193,6 +193,7 @@ class Inspection:
             "hints_growing": self._hint_delivery.growing(),
             "hints": self._hints.counts(),
             "hint_bytes": self._hints.sizes(),
+            "hints_uncounted": len(self._hints.uncounted),
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
             "unsynced": self._unsynced(),
@@ -260,7 +261,7 @@ class Inspection:
 
     def roots(self) -> reports.Roots:
         """Return pending hints, Merkle roots, and the partitions whose root is not yet known."""
-        owed = self._hints.counts()
+        owed = self._hints.owed()
         trees = self._replica.trees
         return {
             "node": self._name,

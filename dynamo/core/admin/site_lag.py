@@ -114,7 +114,7 @@ class SiteLag:
         self._was_unsynced = False
         hints.missed.clear()
         held = [*map(sites.of, hints.pending), *self._exchange.verification.unverified_sites()]
-        if own in held or not sites.knows(list(hints.pending)):
+        if own in held or hints.uncounted or not sites.knows(list(hints.pending)):
             return
         times = {site: now_ms for site in self._complete_sites() if site not in (own, *held)}
         for op in self._operations.pending.values() if times else ():

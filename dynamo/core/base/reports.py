@@ -191,6 +191,7 @@ class Status(Identity):
     hints_growing: NotRequired[dict[str, int]]
     hints: dict[str, int]
     hint_bytes: dict[str, int]
+    hints_uncounted: NotRequired[int]  # partitions that may have more hints than `hints` includes
     keys: int
     counting: NotRequired[int]
     unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R

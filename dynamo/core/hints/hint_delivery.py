@@ -62,6 +62,7 @@ BUSY_DIVISOR = 4  # steps are this much smaller while there are client requests
 LISTED_ROWS = 128  # hints read from disk per step and target, to find its keys
 BACKLOG_HINTS, BACKLOG_BYTES = 256, 256 << 10  # either makes a backlog
 TREND_MS = 5_000
+COUNT_PAUSE_MS = 10  # between slices of the count; `BUSY_DIVISOR` times longer while busy
 # Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
 # client writes.
 OF_HINTS = RequestIds.HINTS.value
@@ -116,6 +117,7 @@ class HintDelivery:
         self._in_flight: OrderedDict[int, Delivery] = OrderedDict()  # request -> delivery
         self._progress: dict[str, Progress] = {}  # by target
         self._send_ms = NEVER_MS  # when the next hint may be sent
+        self._count_ms = context.started_ms  # when the next uncounted hints may be counted
 
     # --- rerouting hints whose target is no longer a replica (H5)
 
@@ -199,6 +201,10 @@ class HintDelivery:
         self._now_ms = now_ms
         if self._in_flight:
             self._expire_deliveries(now_ms)
+        if hints.uncounted and now_ms >= self._count_ms:
+            hints.count_slice()
+            slower = BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1
+            self._count_ms = now_ms + COUNT_PAUSE_MS * slower
         if not hints.pending:
             hints.to_reroute.clear()
         elif not self._cluster.is_member(self._cluster.name):
@@ -309,7 +315,9 @@ class HintDelivery:
 
         `size` stands for the hints that refer to a local row.
         """
-        index, progress = self._hints.pending[hint_target], self._progress[hint_target]
+        index, progress = self._hints.pending.get(hint_target), self._progress[hint_target]
+        if index is None:  # a recount has begun
+            return
         is_large = max(index.bytes, index.count * size) >= BACKLOG_BYTES
         if (is_large or index.count >= BACKLOG_HINTS) and not progress.is_failing:
             self._sender.announce_backlog(hint_target)
@@ -397,10 +405,10 @@ class HintDelivery:
         }
 
     def next_due_ms(self) -> int | None:
-        """Return when rerouting, a delivery or its timeout is next due, or None."""
+        """Return when counting, rerouting, a delivery or its timeout is next due, or None."""
         hints, cluster = self._hints, self._cluster
         if hints.to_reroute or (hints.pending and not cluster.is_member(cluster.name)):
             return self._now_ms
         due_ms = next(iter(self._in_flight.values())).due_ms if self._in_flight else NEVER_MS
-        due_ms = min(due_ms, self._send_ms)
+        due_ms = min(due_ms, self._send_ms, self._count_ms if hints.uncounted else NEVER_MS)
         return None if due_ms == NEVER_MS else due_ms

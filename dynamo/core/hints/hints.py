@@ -14,19 +14,21 @@ Invariants
       new hints that the write does not need. Each rejection is counted and triggers anti-entropy
       with the target as soon as it is up.
   H3  A fallback node acts for one specific replica, so every hint has a target (Dynamo §4.6).
-  H4  Pending hints are recovered from disk at startup.
+  H4  Pending hints are recovered from disk after a restart. They are counted in key order, one
+      slice at startup and the rest in the background. The index covers exactly the rows outside the
+      uncounted range, and a partition that overlaps this range is assumed to have hints.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 import msgspec
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS
-from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key, partitions_between
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
@@ -42,6 +44,7 @@ ROW_OVERHEAD_BYTES = 64
 # deadline; if a key gets more writes in that time while the target is down, the oldest are lost.
 SUPERSEDED_IDS_MAX = 64
 EMPTY_OBJECT = dvv.encode([])
+COUNT_ROWS, COUNT_BYTES = 1_024, 1 << 20  # the limits of one slice of the count
 
 
 class Hints:
@@ -49,6 +52,7 @@ class Hints:
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
+        self._me = context.name
         self._store = context.store
         self.events = context.events
         self.stats = context.stats
@@ -65,8 +69,11 @@ class Hints:
         # Set whenever there is a new hint, room to send one or a target to repair. Most steps have
         # none of these and skip delivery.
         self.has_work = context.turn.awake = True
+        # The partitions whose hints are not all in `pending` yet, and the next key to count (H4).
+        self.uncounted = range(0)
+        self._count_at = b""
+        self._unconfirmed = 0  # hints that were counted before a recount, and not found again yet
         self._recount(range(context.config.partitions))
-        self.stats["hints_created"] += sum(self.counts().values())
 
     # --- storing
 
@@ -194,70 +201,59 @@ class Hints:
     def read(self, storage_key: bytes, record: bytes) -> HintRow | None:
         if intact(storage_key, record):
             return decode_hint(record[CHECKSUM_BYTES:])
-        self._recount([partition_of_storage_key(storage_key)])
+        self._store.put(CORRUPT, storage_key, record)
+        self.abandon(storage_key)
         return None
+
+    def _put(self, storage_key: bytes, row: HintRow, before: HintRow | None) -> None:
+        self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(row)))
+        self._count_created(storage_key, before.hint_targets if before else [], row.hint_targets)
+
+    def _delete(self, storage_key: bytes, before: HintRow | None) -> None:
+        self._store.delete(HINTS, storage_key)
+        self._count_created(storage_key, before.hint_targets if before else [], [])
 
     def abandon(self, storage_key: bytes) -> None:
         """Abandon a lost hint and schedule anti-entropy with all its targets."""
         self._delete_corrupt(storage_key)
-        self._recount([partition_of_storage_key(storage_key)])
+        if self._is_counted(storage_key):
+            partition = partition_of_storage_key(storage_key)
+            self._recount(range(partition, partition + 1))
 
     def _delete_corrupt(self, storage_key: bytes) -> None:
-        self._store.delete(HINTS, storage_key)
+        self._delete(storage_key, None)
         self.stats["hints_corrupt"] += 1
         self.events.append(("hint corrupt", storage_key.hex()))
+        if self.uncounted:  # the counts cannot reveal its targets
+            for name in self._possible_targets(partition_of_storage_key(storage_key)):
+                self.request_repair(name)
+
+    def _possible_targets(self, partition: int) -> list[str]:
+        return [name for name in self._table.writers(partition) if name != self._me]
 
     def handle_lost_range(self, start: bytes, end: bytes | None) -> None:
         """Schedule anti-entropy for the targets of hints lost from a key range."""
-        partitions = {x: None for index in self.pending.values() for x in index.partitions}
-        ranges = {partition: ring.partition_range(partition) for partition in partitions}
-        self.stats["hints_lost"] += self._recount(
-            [x for x, (low, high) in ranges.items() if start < high and (end is None or low < end)]
-        )
-
-    def _recount(self, partitions: Sequence[int]) -> int:
-        """Index the stored hints of these partitions again, and return how many are missing.
-
-        The targets of a lost or corrupt hint are known only from the counts that have fallen.
-        """
-        counts = self.counts()
-        for index in self.pending.values():
-            for partition in partitions:
-                count, size = index.partitions.get(partition, (0, 0))
-                index.add(partition, -count, -size)
-        is_all = len(partitions) == self._config.partitions
-        for low, high in [(b"", None)] if is_all else map(ring.partition_range, partitions):
-            for storage_key, record in self._store.scan(HINTS, low, high):
-                if intact(storage_key, record):
-                    self._index(storage_key, decode_hint(record[CHECKSUM_BYTES:]))
-                else:  # quarantine it, so that it cannot block the delivery of the others
-                    self._store.put(CORRUPT, storage_key, record)
-                    self._delete_corrupt(storage_key)
-        missing = {target: count - self.pending[target].count for target, count in counts.items()}
-        for hint_target, count in missing.items():
-            if count > 0:
-                self.request_repair(hint_target)
-            if not self.pending[hint_target].count:
-                del self.pending[hint_target]
-        return sum(missing.values())
+        partitions = partitions_between(start, end, self._config.partitions)
+        if hinted := [partition for partition in partitions if self.has_pending(partition)]:
+            self._recount(range(hinted[0], hinted[-1] + 1))
 
     def write(self, storage_key: bytes, row: HintRow) -> None:
         """Store a hint, and schedule its delivery to all its targets."""
         before = self.row(storage_key)
-        self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(row)))
+        self._put(storage_key, row, before)
         if groups.is_grouped(full_key_of(storage_key)):
             groups.mark_in_use(self._store, self._replica.turn)
         self._replica.trust.has_new_data = self._replica.turn.wrote = True
-        self._index(storage_key, row)
-        known = before.hint_targets if before else []
-        self.stats["hints_created"] += len({*row.hint_targets}.difference(known))
+        for hint_target in row.hint_targets:
+            self.unchanged.discard((hint_target, storage_key))
+        if self._is_counted(storage_key):
+            self._index(storage_key, row)
         if before is not None:
-            self._unindex(storage_key, before, known)
+            self._unindex(storage_key, before, before.hint_targets)
 
     def _index(self, storage_key: bytes, row: HintRow) -> None:
         partition = partition_of_storage_key(storage_key)
         for hint_target in row.hint_targets:
-            self.unchanged.discard((hint_target, storage_key))
             if hint_target not in self.pending:
                 self.pending[hint_target] = HintIndex(row.since_ms)
             index = self.pending[hint_target]
@@ -269,6 +265,8 @@ class Hints:
         self.has_work = self._replica.turn.awake = True
 
     def _unindex(self, storage_key: bytes, row: HintRow, hint_targets: list[str]) -> None:
+        if not self._is_counted(storage_key):
+            return
         partition = partition_of_storage_key(storage_key)
         for hint_target in hint_targets:
             index = self.pending[hint_target]
@@ -279,10 +277,9 @@ class Hints:
     def mark_delivered(self, hint_target: str, storage_key: bytes, row: HintRow) -> None:
         hint_targets = [other for other in row.hint_targets if other != hint_target]
         if hint_targets:
-            left = row._replace(hint_targets=hint_targets)
-            self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(left)))
+            self._put(storage_key, row._replace(hint_targets=hint_targets), row)
         else:
-            self._store.delete(HINTS, storage_key)
+            self._delete(storage_key, row)
         self._unindex(storage_key, row, [hint_target])
         self.stats["hints_delivered"] += 1
 
@@ -309,12 +306,19 @@ class Hints:
         if hint_targets:
             self.write(storage_key, row._replace(hint_targets=hint_targets))
         else:
-            self._store.delete(HINTS, storage_key)
+            self._delete(storage_key, row)
             self._unindex(storage_key, row, row.hint_targets)
 
     def has_pending(self, partition: int) -> bool:
-        """Return whether any hints are pending for a partition."""
-        return any(partition in index.partitions for index in self.pending.values())
+        """Return whether any hints may be pending for a partition."""
+        return partition in self.uncounted or any(
+            partition in index.partitions for index in self.pending.values()
+        )
+
+    @property
+    def empty(self) -> bool:
+        """Whether this node is known to have no hints."""
+        return not self.pending and not self.uncounted
 
     def quarantine_partition(self, partition: int) -> int:
         """Move a partition's hints aside for operator review and return their number."""
@@ -336,10 +340,90 @@ class Hints:
         self.stats["hints_discarded"] += sum(self.counts().values())
         self.pending.clear()
         self.to_reroute.clear()
+        self._end_count()
+
+    # --- counting (H4) ----------------------------------------------------------------------------
+
+    def _is_counted(self, storage_key: bytes) -> bool:
+        return (
+            not self.uncounted
+            or storage_key < self._count_at
+            or partition_of_storage_key(storage_key) >= self.uncounted.stop
+        )
+
+    def _recount(self, partitions: range) -> None:
+        """Begin to count the stored hints of these partitions again.
+
+        The targets of a lost or corrupt hint are known only from the counts that have fallen.
+        """
+        if uncounted := self.uncounted:
+            start, stop = (
+                min(partitions.start, uncounted.start),
+                max(partitions.stop, uncounted.stop),
+            )
+            partitions = range(start, stop)
+        counts = self.counts()
+        for index in self.pending.values():
+            for partition in [x for x in index.partitions if x in partitions]:
+                count, size = index.partitions[partition]
+                index.add(partition, -count, -size)
+                self._unconfirmed += count
+        self.uncounted, self._count_at = partitions, ring.partition_range(partitions.start)[0]
+        self.count_slice()
+        self.has_work = self._replica.turn.awake = True
+        for hint_target, count in counts.items():
+            if self.pending[hint_target].count < count:
+                self.request_repair(hint_target)
+            if not self.pending[hint_target].count:
+                del self.pending[hint_target]
+
+    def count_slice(self) -> None:
+        """Index the next slice of the uncounted hints."""
+        end = ring.partition_range(self.uncounted[-1])[1]
+        page = self.page(self._count_at, end, COUNT_ROWS, COUNT_BYTES)
+        for storage_key, record in page:
+            if intact(storage_key, record):
+                self._count_row(storage_key, decode_hint(record[CHECKSUM_BYTES:]))
+            else:  # quarantine it, so that it cannot block the delivery of the others
+                self._store.put(CORRUPT, storage_key, record)
+                self._delete_corrupt(storage_key)
+        if len(page) < COUNT_ROWS and sum(len(record) for _, record in page) < COUNT_BYTES:
+            self._end_count()
+        else:
+            self._count_at = page[-1][0] + b"\0"
+            self.uncounted = range(partition_of_storage_key(self._count_at), self.uncounted.stop)
+
+    def _count_row(self, storage_key: bytes, row: HintRow) -> None:
+        """Index a stored hint that the count has reached."""
+        self._index(storage_key, row)
+        self._count_found(len(row.hint_targets))
+
+    def _end_count(self) -> None:
+        self.uncounted = range(0)
+        if self._unconfirmed:
+            self.stats["hints_lost"] += self._unconfirmed
+            self._unconfirmed = 0
+
+    def _count_found(self, count: int) -> None:
+        known = min(count, self._unconfirmed)
+        self._unconfirmed -= known
+        self.stats["hints_created"] += count - known
+
+    def _count_created(self, storage_key: bytes, before: list[str], after: list[str]) -> None:
+        """Update `hints_created` for a row whose targets change."""
+        if self._is_counted(storage_key):
+            self.stats["hints_created"] += len({*after}.difference(before))
+        else:  # the count will find only the remaining targets
+            self._count_found(len({*before}.difference(after)))
 
     def counts(self) -> dict[str, int]:
-        """The number of pending hints per target."""
+        """The number of pending hints per target, without those that are still uncounted."""
         return {target: self.pending[target].count for target in sorted(self.pending)}
+
+    def owed(self) -> dict[str, int]:
+        """Like `counts`, but at least 1 for each replica that may have uncounted hints."""
+        possible = {name: 1 for x in self.uncounted for name in self._possible_targets(x)}
+        return possible | self.counts()
 
     def sizes(self) -> dict[str, int]:
         """The size of pending hints per target, in bytes."""
@@ -355,7 +439,7 @@ class Hints:
         for storage_key, record in self._store.scan(HINTS):
             assert intact(storage_key, record), "hint record"
             row = decode_hint(record[CHECKSUM_BYTES:])
-            for hint_target in row.hint_targets:
+            for hint_target in row.hint_targets if self._is_counted(storage_key) else ():
                 index = stored.setdefault(hint_target, HintIndex(0))
                 size = len(row.obj) + ROW_OVERHEAD_BYTES
                 index.add(partition_of_storage_key(storage_key), 1, size)

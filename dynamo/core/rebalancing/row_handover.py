@@ -197,7 +197,7 @@ class RowHandover:
             del self._sent[req]
 
     def _discard(self) -> None:
-        if not self._replica.empty or self._hints.counts():
+        if not self._replica.empty or not self._hints.empty:
             self._cluster.events.append(("discarded", self._replica.keys))
             self.stats["rows_discarded"] += self._replica.keys
             self._replica.discard()

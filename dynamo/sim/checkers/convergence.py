@@ -109,6 +109,8 @@ def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple
     node, name = host.node, host.name
     if node is None:
         return "I5", f"{name} is down"
+    if node.hints.uncounted:
+        return "I9", f"{name} is still counting its hints"
     if world.census.status(name) >= LEFT:
         # It has no clients or peers. The others have taken its data, or never will.
         kept = node.hints.counts()

@@ -450,7 +450,7 @@ class HintChecker(Checker):
 
     def _balance(self, name: str, node: Node) -> None:
         stats = node.stats
-        if stats["hints_corrupt"]:
+        if stats["hints_corrupt"] or node.hints.uncounted:
             return
         pending = sum(node.hints.counts().values())
         created = stats["hints_created"]

@@ -34,6 +34,7 @@ from dynamo.core.coordinator.requests import Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
+from dynamo.core.hints import hints
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
@@ -281,7 +282,7 @@ def _tree_forgotten(real: Real, roll: Roll) -> Real:
 
 
 def _few_rows(real: int, roll: Roll) -> int:
-    """Merkle trees are rebuilt one row at a time."""
+    """A background job reads one row at a time."""
     return 1
 
 
@@ -333,6 +334,10 @@ OF_MOVES: dict[str, Point] = {
 OF_PURGES: dict[str, Point] = {
     "purges forgotten": Point(retired_actors, "PURGED_MAX", _few_records, 1.0),
 }
+# Reached only after a restart or a loss of rows.
+OF_RESTARTS: dict[str, Point] = {
+    "hints counted slowly": Point(hints, "COUNT_ROWS", _few_rows, 1.0),
+}
 Chances = Sequence[tuple[str, float]]
 
 
@@ -351,7 +356,7 @@ class ForcedBranches:
 
     def __enter__(self) -> ForcedBranches:
         for name, chance in self._chances:
-            point = {**POINTS, **OF_TREES, **OF_MOVES, **OF_PURGES}[name]
+            point = {**POINTS, **OF_TREES, **OF_MOVES, **OF_PURGES, **OF_RESTARTS}[name]
             real = getattr(point.owner, point.method)
             self._replace(point.owner, point.method, point.wrap(real, self._roll(name, chance)))
             if point.around:

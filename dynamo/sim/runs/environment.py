@@ -157,6 +157,7 @@ def clock_drift(scenario: Draw, rng: random.Random) -> Draw:
 def forced_branches(scenario: Draw, rng: random.Random) -> Draw:
     points = force.POINTS | force.OF_TREES | (force.OF_PURGES if scenario.buries else {})
     forced = dict(force.draw_chances(rng, points)) | dict(rng.choice(((), LAGGING)))
+    forced |= force.draw_chances(rng, force.OF_RESTARTS, 0.5)
     return replace(scenario, forced=tuple((forced | dict(scenario.forced)).items()))
 
 

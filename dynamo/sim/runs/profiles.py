@@ -311,6 +311,7 @@ def _generate(seed: int, rng: random.Random, nodes: int, profile: str) -> Draw:
     trees = random.Random(f"{seed}/trees")
     if trees.random() < 0.35 and profile != "calm":
         forced += force.draw_chances(trees, force.OF_TREES, 0.5)
+        forced += force.draw_chances(trees, force.OF_RESTARTS, 0.5)
     exact = rng.random() < 0.5  # no auto puts
     if not singly and profile != "calm" and rng.random() < 0.4:
         config = extreme(rng, config)
