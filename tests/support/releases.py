@@ -14,7 +14,13 @@ from tests.support import ROOT
 from tests.support.shared_builds import shared_build
 
 # The commits whose programs and data every later release supports.
-RELEASES = {"0.1.0": "dc8aabc", "0.3.0": "4e85be1", "0.4.0": "7a7088fa", "0.5.0": "01453690"}
+RELEASES = {
+    "0.1.0": "dc8aabc",
+    "0.3.0": "4e85be1",
+    "0.4.0": "7a7088fa",
+    "0.5.0": "01453690",
+    "0.6.0": "fe3148df",
+}
 # The releases without groups, watches, marked plain puts and `touch(key, None)`.
 BEFORE_0_4 = ("0.1.0", "0.3.0")
 # The releases without sites, SQLite, `always_available` and `WrongRing`.
