@@ -14,7 +14,7 @@ space:
     OBJECTS      each affected partition is handled as for a corrupt row (see `Replica`)
     HINTS        anti-entropy with the target replicas is scheduled early
     IDS          this node cannot tell whether a put was applied
-    EXPIRY       the expiry index is rebuilt with the trees (see `tree_rebuild`)
+    DUE          the expiry index is rebuilt from the rows (see `expiry_rebuild`)
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost
@@ -37,6 +37,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
     CORRUPT,
+    DUE,
     EXPIRY,
     HINTS,
     IDS,
@@ -48,6 +49,7 @@ from dynamo.core.base.spaces import (
 from dynamo.core.base.storage_keys import partitions_between
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DeletionLog
 
@@ -56,7 +58,8 @@ NAMES = {
     OBJECTS: "keys",
     HINTS: "hints",
     IDS: "put ids",
-    EXPIRY: "expiry index entries",
+    DUE: "expiry index entries",
+    EXPIRY: "unused expiry index entries",
     TREES: "trees",
     CORRUPT: "quarantined records",
     ASIDE: "quarantined keys",
@@ -89,6 +92,7 @@ class LostRows:
         self._store = context.store
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._expiry_rebuilder = context.component(ExpiryRebuilder)
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)
         self._deletions = context.component(DeletionLog)
@@ -142,7 +146,7 @@ class LostRows:
         settled: dict[int, Callable[[bytes, bytes | None], None]] = {
             OBJECTS: self._lose_rows,
             IDS: replica.ids.restore_ids,
-            EXPIRY: self._lose_expiry_entries,
+            DUE: self._lose_expiry_entries,
             CORRUPT: self._lose_corrupt,
             PURGED: lambda start, end: self._deletions.lose(),
             HINTS: lambda start, end: self._lost_hint_ranges.append((start, end)),
@@ -167,6 +171,7 @@ class LostRows:
             if not self._is_sole_replica(partition):
                 replica.identity.set_synced(partition, False)
             self._open(partition)
+            replica.expiry_index.schedule_check(partition)
         if len(replica.identity.lost_prefixes) > LAPSED_MAX:
             replica.identity.lost_prefixes.clear()  # only needed while their puts are in flight
         replica.identity.lost_prefixes.update(
@@ -178,9 +183,6 @@ class LostRows:
             for partition in partition_ids:
                 replica.identity.retire(partition, "rows lost")
         replica.ids.forget_for_range(start, end, partition_ids)
-        for storage_key, _ in list(self._store.scan(EXPIRY, start, end)):
-            if self._store.get(OBJECTS, storage_key) is None:
-                replica.expiry_index.drop(storage_key)
         self._save()
 
     def _open(self, partition: int) -> None:
@@ -190,11 +192,8 @@ class LostRows:
         self.partition_ids[partition] = known._replace(keys=UNCOUNTED)
 
     def _lose_expiry_entries(self, start: bytes, end: bytes | None) -> None:
-        expiry_index, trees = self._replica.expiry_index, self._replica.trees
-        partition_ids = partitions_between(start, end, self._partitions)
-        expiry_index.lose(partition_ids)
-        for partition in partition_ids:
-            trees.start_rebuild(partition)
+        self._replica.expiry_index.lose(partitions_between(start, end, self._partitions))
+        self._expiry_rebuilder.save_if_changed()
 
     def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:
         for storage_key in self._replica.missing:
@@ -225,7 +224,6 @@ class LostRows:
     def update_counts(self) -> None:
         """Update the loss counts and find the partitions that have been repaired."""
         replica, trees = self._replica, self._replica.trees
-        replica.expiry_index.finish(trees.rebuilding)
         if not self.partition_ids:
             trees.missing_rows.clear()
             return

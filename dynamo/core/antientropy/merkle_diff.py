@@ -246,9 +246,7 @@ class MerkleDiff:
 
     def _insert_new(self, walk: TreeWalk, objs: dict[bytes, bytes]) -> list[bytes]:
         """Store the objects that fill an empty range, and return the keys that need `_take`."""
-        if not (objs and walk.is_filling) or not self._replica.has_room(
-            max(objs.values(), key=len)
-        ):
+        if not (objs and walk.is_filling) or not all(map(self._replica.has_room, objs.values())):
             return list(objs)
         others = self._replica.insert_new(
             walk.partition, objs, self._heard(walk.partition, walk.peer)
@@ -257,7 +255,7 @@ class MerkleDiff:
         return others
 
     def _take(self, walk: TreeWalk, storage_key: bytes, obj: bytes) -> None:
-        if not self._replica.has_room(obj):
+        if not self._replica.has_room(obj, storage_key):
             walk.skipped = True  # retried until there is room
             return
         # Store the row's put ids that the peer reported as superseded with the row. Otherwise their

@@ -94,6 +94,8 @@ class Tombstones(TypedDict):
     collected: int
     set_aside: int
     kept_by: dict[str, str]
+    release_blocked: NotRequired[str]  # why expired values keep their space until their purge
+    unindexed: NotRequired[int]  # partitions in which some keys are not counted or purged yet
 
 
 class Loss(TypedDict):

@@ -10,12 +10,13 @@ META = 3  # metadata of the store itself: identity, counters, synced partitions
 CORRUPT = 4  # storage key -> corrupt bytes, kept for inspection and never served
 RING = 5  # the cluster state items (see `cluster_state`), and Paxos promises for moves
 TREES = 6  # partition -> its Merkle tree, only while the node is stopped (see `tree_rebuild`)
-EXPIRY = 7  # storage key -> when a deleted or expiring row last changed (see `expiry_index`)
+EXPIRY = 7  # the expiry index of releases up to 0.6.0, which `expiry_rebuild` deletes
 ASIDE = 8  # storage key -> a possibly deleted row, kept for review (see `quarantine`)
 PURGED = 9  # keys deleted since a node was removed, and the nodes concerned (see `deletions`)
+DUE = 10  # deleted and expiring rows and hints, in time order (see `expiry_index`)
 
-ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, PURGED)
+ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, PURGED, DUE)
 # A write to these affects only the reads of one key, so its sync may be deferred (`sync_queue`).
-DEFERRABLE = (OBJECTS, HINTS, IDS, EXPIRY)
+DEFERRABLE = (OBJECTS, HINTS, IDS, DUE)
 
 SITES_IN_USE = b"sites"  # in RING: see `ClusterState.use_sites`

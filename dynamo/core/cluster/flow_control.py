@@ -1,4 +1,4 @@
-"""The sender of all background transfers: hints, anti-entropy, partition moves and handovers.
+"""The sender of all background transfers: hints, anti-entropy, moves, handovers and purges.
 
 Each peer has one window, which limits the bytes of the requests in flight and of the responses that
 they will cause. It adapts to the queueing delay, as in LEDBAT, so that transfers fill a link but
@@ -37,7 +37,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle, TokenBucket
 from dynamo.core.cluster.failure_detector import FailureDetector
 
-HINTS, REPAIR, MOVE, HANDOVER = "hints", "repair", "move", "handover"
+HINTS, REPAIR, MOVE, HANDOVER, PURGE = "hints", "repair", "move", "handover", "purge"
 
 WINDOW_BYTES_MIN, WINDOW_BYTES_FIRST, WINDOW_BYTES_MAX = 8 << 10, 32 << 10, 64 << 20
 PAGE_BYTES_MIN, PAGE_BYTES = 32 << 10, 1 << 20

@@ -30,8 +30,8 @@ from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
 # `SINCE` maps each level to its first release.
-LEVEL = 5
-SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0", "0.5.0")
+LEVEL = 6
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0", "0.5.0", "0.7.0")
 
 CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
@@ -40,6 +40,7 @@ RELAYED_STATUS = 3  # a node serves STATUS and RING requests that another node r
 RESPONSE_DETAILS = 3  # a forwarding node passes on the response fields of DEGRADE and RESERVE
 SITES = 4  # the ring can have several sites, and change its replication factor
 SCATTER_WIDTH = 5  # a site can limit the peers of each node
+RELEASED_VALUES = 6  # a merge prefers the tombstone that has replaced an expired value
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

@@ -70,6 +70,13 @@ class RingTime:
             return wall_ms
         return now_ms + self._median_ms(now_ms, wall_ms)
 
+    def confirmed(self, now_ms: int, wall_ms: int) -> int:
+        """Return the latest time that ring time and at least two clocks have reached, or 0."""
+        if not self._offsets:
+            return 0
+        second_latest_ms = sorted([wall_ms - now_ms, *self._offsets.values()])[-2]
+        return min(self.at(now_ms, wall_ms), now_ms + second_latest_ms)
+
     def ahead_ms(self, now_ms: int, wall_ms: int) -> int | None:
         """Return how far the wall clock is ahead of the median, or None without peer readings."""
         if not self._offsets:

@@ -78,7 +78,7 @@ class Serving:
         status, seen, result = STORED, 0, obj
         if message.durable == SYNCED and self.store.durability == "memory":
             status = NOT_DURABLE
-        elif not self._replica.has_room(obj):
+        elif not self._replica.has_room(obj, b"" if hint_target else storage_key):
             status = NO_SPACE
         elif hint_target and self._cluster.has_departed(self._me):
             # A departing node cannot promise to keep a hint. If it is removed with DISCARD, it

@@ -1,213 +1,337 @@
-"""An index of deleted and expiring rows, so that `collection` need not scan every row.
+"""An index of deleted and expiring rows in time order, so that a job reads only those that are due.
 
-Each entry (`ExpiryEntry`) is written in the same transaction as its row:
+Each entry is written in the same transaction as its row:
 
-    storage key -> boot | changed_ms | ends_wall_ms | since_wall_ms          4 x i64
+    partition u16 | kind u8 | wall time u64 | rest of the storage key  ->  boot | changed_ms
 
-`boot` and `changed_ms` give the row's last change on that run's monotonic clock. An earlier boot
-means that the row is unchanged since startup. `ends_wall_ms` is when its last value expires, or 0
-if all are deleted. `since_wall_ms` is the time of the last write, for display.
+    DELETED         a row of tombstones; the time is that of the last delete
+    EXPIRING        a row whose other values all expire; the time is that of the last expiry
+    EXPIRING_HINT   the same for a hint
 
-A store without such rows pays one check per new value. Memory use per partition grows with the
-number of different TTLs, and not with the number of rows.
+An entry's key follows from its row, so a write replaces the entry without looking it up. `boot` and
+`changed_ms` give the row's last change on that run's monotonic clock. An earlier boot means that
+the row is unchanged since startup.
+
+The entries of one partition and kind form a `Queue`. Only a few numbers per queue are in memory,
+and they are read in the background after startup.
+
+Invariant
+  Y7  The index only selects rows to examine. A row is purged or released because of its own
+      contents, and no read uses the index. A wrong entry can therefore only delay that work, until
+      `expiry_rebuild` corrects it.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from struct import Struct
 from typing import Any, NamedTuple
 
-from dynamo.core.base.spaces import EXPIRY, META
+from dynamo.core.base.spaces import DUE, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
-from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-INDEX_COMPLETE = b"fading"  # META key, present while the index is complete
+DELETED, EXPIRING, EXPIRING_HINT = 0, 1, 2
+SEEK_COST_ROWS = 16  # the cost of finding a queue's next entry, in rows
 
-_ENTRY = Struct(">4q")
+_PREFIX_BYTES = 3  # the partition and the kind
+_POSITION = Struct(">2sBQ")
+_ENTRY = Struct(">2q")
 
 
 class ExpiryEntry(NamedTuple):
-    """An index entry: when a row last changed and when it expires."""
+    """An index entry, and when its row last changed."""
 
+    key: bytes
     changed_ms: int
-    ends_wall_ms: int
-    since_wall_ms: int
 
     @property
-    def rounded_end_ms(self) -> int:
-        """`ends_wall_ms`, rounded up by at most an eighth of the TTL."""
-        step_ms = 1 << max(0, (self.ends_wall_ms - self.since_wall_ms).bit_length() - 4)
-        return -(-self.ends_wall_ms // step_ms) * step_ms
+    def storage_key(self) -> bytes:
+        return self.key[:2] + self.key[_POSITION.size :]
 
 
-class PartitionIndex:
-    """A partition's entry count and lower bounds on its earliest expiry and earliest deletion.
+def _entry_key(storage_key: bytes, kind: int, at_ms: int) -> bytes:
+    # A client may request any TTL, so cap the time.
+    at_ms = at_ms if 0 <= at_ms < NEVER_MS else NEVER_MS - 1 if at_ms > 0 else 0
+    return _POSITION.pack(storage_key, kind, at_ms) + storage_key[2:]
 
-    Removed entries affect the bounds until the next full pass.
-    """
 
-    __slots__ = ("_ends", "_next", "ends_wall_ms", "rows", "since_wall_ms")
+def _row_key(storage_key: bytes, clock: dvv.Clock, superseded: Any) -> bytes:
+    """The key of a row's entry, or b"" for none. `superseded` affects only whether it has one."""
+    times = dvv.expiry_times(clock, superseded)
+    if times is None:
+        return b""
+    if times[0]:
+        return _entry_key(storage_key, EXPIRING, times[0])
+    return _entry_key(storage_key, DELETED, times[1])
 
-    def __init__(self) -> None:
-        self.rows = 0
-        self._ends: Counter[int] = Counter()  # entries by `rounded_end_ms`; 0 for earlier times
-        self.ends_wall_ms = self.since_wall_ms = NEVER_MS
-        self._next = (NEVER_MS, NEVER_MS)
 
-    def add(self, entry: ExpiryEntry) -> None:
-        """Count a new entry."""
-        if entry.rounded_end_ms not in self._ends:
-            for end_ms in [x for x in self._ends if 0 < x <= entry.since_wall_ms]:
-                self._ends[0] += self._ends.pop(end_ms)
-        self._ends[entry.rounded_end_ms] += 1
-        self.rows += 1
-        self.include(entry)
+def _possible_row_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
+    """The key that a row's entry has if it has one, whichever puts were known to be superseded."""
+    return _row_key(storage_key, clock, dvv.ids_of(clock))
 
-    def remove(self, entry: ExpiryEntry) -> None:
-        """Stop counting an entry."""
-        end_ms = entry.rounded_end_ms if entry.rounded_end_ms in self._ends else 0
-        self._ends[end_ms] -= 1
-        if not self._ends[end_ms]:
-            del self._ends[end_ms]
-        self.rows -= 1
 
-    def dead_rows(self, wall_ms: int) -> int:
-        """Count the rows that are deleted or have expired."""
-        return sum(count for end_ms, count in self._ends.items() if end_ms <= wall_ms)
+def _hint_key(storage_key: bytes, obj: bytes) -> bytes:
+    times = dvv.expiry_times(dvv.decode(obj))
+    return _entry_key(storage_key, EXPIRING_HINT, times[0]) if times and times[0] else b""
 
-    def include(self, entry: ExpiryEntry) -> None:
-        """Include an entry in the bounds."""
-        ends_ms, since_ms = entry.ends_wall_ms, max(entry.ends_wall_ms, entry.since_wall_ms)
-        self.ends_wall_ms = min(self.ends_wall_ms, ends_ms)
-        self.since_wall_ms = min(self.since_wall_ms, since_ms)
-        self._next = (min(self._next[0], ends_ms), min(self._next[1], since_ms))
 
-    def begin(self) -> None:
-        """Start a full pass over the partition's entries."""
-        self._next = (NEVER_MS, NEVER_MS)
+def _time_of(key: bytes) -> int:
+    return int.from_bytes(key[_PREFIX_BYTES : _POSITION.size], "big")
 
-    def end(self) -> None:
-        """Finish a full pass and adopt its bounds."""
-        self.ends_wall_ms, self.since_wall_ms = self._next
+
+class Queue:
+    """The entries of one partition and kind. `due` is the number of those below `counted`."""
+
+    __slots__ = ("counted", "due", "first", "kind", "next_ms", "partition", "prefix")
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefix = prefix
+        self.partition = partition_of_storage_key(prefix)
+        self.kind = prefix[2]
+        self.due = 0
+        self.counted = prefix
+        self.next_ms = 0  # a lower bound on the times from `counted` on
+        # A lower bound on the keys. Reads start here, because RocksDB would otherwise step over
+        # every entry that has been deleted since its last compaction.
+        self.first = prefix
+
+    def mark_empty(self) -> None:
+        self.due, self.next_ms = 0, NEVER_MS
+        self.counted, self.first = self.end(0), self.end(NEVER_MS)
+
+    def end(self, wall_ms: int) -> bytes:
+        """The upper bound of the entries that are due at this time. Deleted rows always are."""
+        at_ms = NEVER_MS if self.kind == DELETED else min(max(0, wall_ms + 1), NEVER_MS)
+        return self.prefix + at_ms.to_bytes(8, "big")
+
+    @property
+    def earliest_ms(self) -> int:
+        """A lower bound on the times of all entries, or NEVER_MS if there are none."""
+        return max(_time_of(self.first), 0 if self.due else self.next_ms)
+
+    def has_due(self, wall_ms: int) -> bool:
+        """Whether any entry may be due at this time."""
+        return self.earliest_ms < (NEVER_MS if self.kind == DELETED else wall_ms + 1)
 
 
 class ExpiryIndex:
-    """The index of a store's deleted and expiring rows."""
+    """The index of a store's deleted and expiring rows, and of its expiring hints."""
 
     def __init__(self, store: Store, boot: int) -> None:
         self._store = store
         self._boot = boot
         self._began_ms = 0
-        self.partitions: dict[int, PartitionIndex] = {}
-        self.incomplete: dict[int, None] = {}  # partitions that may lack entries until rescanned
-        for storage_key, entry in store.scan(EXPIRY):
-            self._count(storage_key, self._read(entry))
+        self.queues: dict[bytes, Queue] = {}  # by prefix
+        self.is_empty = not store.keys(DUE, b"", b"\xff" * _PREFIX_BYTES, 1)
+        # Where the search for stored queues continues, or None once all are in `queues`.
+        self._search_at: bytes | None = None if self.is_empty else b""
+        self._uncounted: list[Queue] = []  # the rest of the current counting pass
+        self.is_loaded = self.is_empty  # whether a counting pass has ended since startup
+        self.added = 0  # entries since startup
+        # Partition -> where `expiry_rebuild` continues to add missing entries, or to drop others.
+        self.rows_to_check: dict[int, bytes] = {}
+        self.entries_to_check: dict[int, bytes] = {}
+        self.incomplete: dict[int, None] = {}  # partitions that are known to need the former
 
     def begin(self, now_ms: int) -> None:
         """Record the start time of this run."""
         self._began_ms = now_ms
 
-    def _read(self, entry: bytes) -> ExpiryEntry:
-        boot, *rest = _ENTRY.unpack(entry)
-        return ExpiryEntry(*rest) if boot == self._boot else ExpiryEntry(self._began_ms, *rest[1:])
+    # --- updates on each change of a row or hint
 
-    def _count(self, storage_key: bytes, entry: ExpiryEntry) -> None:
-        number = partition_of_storage_key(storage_key)
-        if number not in self.partitions:
-            self.partitions[number] = PartitionIndex()
-        self.partitions[number].add(entry)
+    def update(
+        self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock, superseded: Any, now_ms: int
+    ) -> None:
+        """Update the index for a row that changes from `old` to `new`. Either may be empty."""
+        if old and (key := _possible_row_key(storage_key, old)):
+            self.remove(key)
+        if key := _row_key(storage_key, new, superseded):
+            self._add(key, now_ms)
 
-    # --- updates on each row change
+    def update_hint(self, storage_key: bytes, old: bytes, new: bytes) -> None:
+        """Update the index for a hint whose object changes. Either may be empty."""
+        if old and not self.is_empty and (key := _hint_key(storage_key, old)):
+            self.remove(key)
+        if new and (key := _hint_key(storage_key, new)) and self._store.get(DUE, key) is None:
+            self._add(key, 0)
 
-    def update(self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int) -> None:
-        """Update the index for a row that now holds `clock`."""
-        times = dvv.expiry_times(clock, superseded)
-        if times is None:
-            if self.partitions:
-                self.drop(storage_key)
-            return
-        known = self.entry(storage_key) if self.partitions else None
-        # A client may request any TTL, so cap the times to fit into `_ENTRY`.
-        entry = ExpiryEntry(now_ms, *[min(at_ms, NEVER_MS) for at_ms in times])
-        self._store.put(EXPIRY, storage_key, _ENTRY.pack(self._boot, *entry))
-        if known:
-            self.partitions[partition_of_storage_key(storage_key)].remove(known)
-        self._count(storage_key, entry)
+    def _add(self, key: bytes, now_ms: int) -> None:
+        self._store.put(DUE, key, _ENTRY.pack(self._boot, now_ms))
+        prefix = key[:_PREFIX_BYTES]
+        queue = self.queues.get(prefix)
+        if queue is None:
+            queue = self.queues[prefix] = Queue(prefix)
+            if self._search_at is None:
+                queue.mark_empty()
+        if key < queue.counted:
+            queue.due += 1
+        else:
+            queue.next_ms = min(queue.next_ms, _time_of(key))
+        queue.first = min(queue.first, key)
+        self.is_empty = False
+        self.added += 1
 
-    def drop(self, storage_key: bytes) -> None:
-        """Remove the entry of a row that was purged or has a permanent value again."""
-        number = partition_of_storage_key(storage_key)
-        partition = self.partitions.get(number)
-        if partition is None or (entry := self.entry(storage_key)) is None:
-            return
-        self._store.delete(EXPIRY, storage_key)
-        partition.remove(entry)
-        if not partition.rows:
-            del self.partitions[number]
+    def remove(self, key: bytes) -> None:
+        """Remove an entry, if it exists."""
+        queue = self.queues.get(key[:_PREFIX_BYTES])
+        if queue is not None and key < queue.counted:
+            if self._store.get(DUE, key) is None:
+                return
+            queue.due = max(0, queue.due - 1)
+        self._store.delete(DUE, key)
 
     def drop_partition(self, partition: int) -> None:
-        """Remove a partition's entries."""
-        if self.partitions.pop(partition, None) is not None:
-            self._store.delete_range(EXPIRY, *ring.partition_range(partition))
+        """Remove the entries of a partition's rows."""
+        if not self.is_empty:
+            self._store.delete_range(DUE, *row_entry_range(partition))
+        for queue in self.row_queues(partition):
+            queue.mark_empty()
 
     def clear(self) -> None:
         """Remove all entries."""
-        self._store.delete_range(EXPIRY, b"", None)
-        self.partitions.clear()
+        self._store.delete_range(DUE, b"", None)
+        for queue in self.queues.values():
+            queue.mark_empty()
 
-    # --- rebuilding entries lost to corruption
+    # --- corrections (see `expiry_rebuild`)
+
+    def schedule_check(self, partition: int) -> None:
+        """Have a partition's entries compared with its rows."""
+        self.rows_to_check[partition] = b""
 
     def lose(self, partition_ids: Iterable[int]) -> None:
-        """Recount partitions that lost entries and mark them for rebuilding."""
+        """Have these partitions indexed again, also after a restart."""
         for partition in partition_ids:
-            self.partitions.pop(partition, None)
-            for storage_key, entry in self._store.scan(EXPIRY, *ring.partition_range(partition)):
-                self._count(storage_key, self._read(entry))
             self.incomplete[partition] = None
-        self._store.delete(META, INDEX_COMPLETE)
+            self.schedule_check(partition)
 
-    def rebuild(self, rows: Iterable[tuple[bytes, bytes]], superseded: Any, now_ms: int) -> None:
-        """Write any missing entries for these rows."""
-        for storage_key, record in rows:
-            if self._store.get(EXPIRY, storage_key) is None and intact(storage_key, record):
-                self.update(storage_key, dvv.decode(record[CHECKSUM_BYTES:]), superseded, now_ms)
+    def add_if_missing(
+        self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int
+    ) -> bool:
+        """Write a row's entry if it lacks one, and return whether it did."""
+        key = _row_key(storage_key, clock, superseded)
+        if not key or self._store.get(DUE, key) is not None:
+            return False
+        self._add(key, now_ms)
+        return True
 
-    def finish(self, unread: Collection[int]) -> None:
-        """Finish rebuilding, except for partitions that have not been read yet."""
-        if self.incomplete:
-            self.incomplete = {
-                partition: None for partition in self.incomplete if partition in unread
-            }
-            if not self.incomplete:
-                self._store.put(META, INDEX_COMPLETE, b"")
+    def remove_if_stale(self, entry: ExpiryEntry, clock: dvv.Clock, superseded: Any) -> bool:
+        """Remove an entry unless it is that of the row `clock`, and return whether it did."""
+        is_stale = entry.key != _row_key(entry.storage_key, clock, superseded)
+        if is_stale:
+            self.remove(entry.key)
+        return is_stale
+
+    def recount(self, partition: int) -> None:
+        """Count a partition's entries again."""
+        for queue in self.row_queues(partition):
+            queue.due = queue.next_ms = 0
+            queue.counted = queue.first = queue.prefix
+
+    # --- counting
+
+    def count_due(self, wall_ms: int, rows_max: int) -> bool:
+        """Count about `rows_max` more of the entries that have become due. Return True if done."""
+        while self._search_at is not None:
+            if (rows_max := rows_max - SEEK_COST_ROWS) < 0:
+                return False
+            self._find_next_queue(self._search_at)
+        if not self._uncounted:
+            self._uncounted = [
+                queue
+                for queue in self.queues.values()
+                if queue.next_ms < NEVER_MS and (queue.kind == DELETED or queue.next_ms <= wall_ms)
+            ]
+        while self._uncounted:
+            if (rows_max := rows_max - SEEK_COST_ROWS) <= 0:
+                return False
+            rows_max -= self._count(self._uncounted[-1], wall_ms, rows_max)
+        self.is_loaded = True
+        self.is_empty = all(queue.earliest_ms == NEVER_MS for queue in self.queues.values())
+        return True
+
+    def _find_next_queue(self, start: bytes) -> None:
+        self._search_at = None
+        for key in self._store.keys(DUE, start, b"\xff" * _PREFIX_BYTES, 1):
+            prefix = key[:_PREFIX_BYTES]
+            queue = self.queues[prefix] = Queue(prefix)
+            queue.first, queue.next_ms = key, _time_of(key)
+            self._search_at = queue.end(NEVER_MS)
+
+    def _count(self, queue: Queue, wall_ms: int, rows_max: int) -> int:
+        start, end = max(queue.counted, queue.first), queue.end(wall_ms)
+        keys = self._store.keys(DUE, start, end, rows_max)
+        if not queue.due:
+            queue.first = keys[0] if keys else max(start, end)
+        queue.due += len(keys)
+        if len(keys) == rows_max:
+            queue.counted = keys[-1] + b"\0"
+        else:
+            queue.counted = max(queue.counted, end)
+            later = self._store.keys(DUE, max(start, end), queue.end(NEVER_MS), 1)
+            queue.next_ms = _time_of(later[0]) if later else NEVER_MS
+            self._uncounted.pop()
+        return len(keys)
 
     # --- queries
 
-    def entry(self, storage_key: bytes) -> ExpiryEntry | None:
-        """A row's entry, or None if it is neither deleted nor expiring."""
-        entry = self._store.get(EXPIRY, storage_key)
-        return None if entry is None else self._read(entry)
+    def row_queues(self, partition: int) -> list[Queue]:
+        """The queues of a partition's deleted and expiring rows."""
+        prefixes = [partition.to_bytes(2, "big") + bytes([kind]) for kind in (DELETED, EXPIRING)]
+        return [self.queues[prefix] for prefix in prefixes if prefix in self.queues]
 
-    def page(self, start: bytes, end: bytes, limit: int) -> list[tuple[bytes, ExpiryEntry]]:
-        """Up to `limit` entries in storage key order."""
-        entries = self._store.scan(EXPIRY, start, end, limit)
-        return [(storage_key, self._read(entry)) for storage_key, entry in entries]
+    def entry(self, storage_key: bytes, clock: dvv.Clock) -> ExpiryEntry | None:
+        """The entry of the row `clock`, or None."""
+        key = _possible_row_key(storage_key, clock)
+        stored = self._store.get(DUE, key) if key else None
+        return None if stored is None else self._read(key, stored)
 
-    def rows(self) -> int:
-        return sum(partition.rows for partition in self.partitions.values())
+    def _read(self, key: bytes, stored: bytes) -> ExpiryEntry:
+        boot, changed_ms = _ENTRY.unpack(stored)
+        return ExpiryEntry(key, changed_ms if boot == self._boot else self._began_ms)
+
+    def page(self, start: bytes, end: bytes, limit: int) -> list[ExpiryEntry]:
+        """Up to `limit` entries with start <= key < end."""
+        return [self._read(*row) for row in self._store.scan(DUE, start, end, limit)]
+
+    def due_page(self, queue: Queue, start: bytes, wall_ms: int, limit: int) -> list[ExpiryEntry]:
+        """Up to `limit` of a queue's entries from `start` on that are due at `wall_ms`."""
+        end = queue.end(wall_ms)
+        entries = self.page(max(start, queue.first), end, limit)
+        if start <= queue.first:
+            queue.first = entries[0].key if entries else max(queue.first, end)
+            if queue.first >= queue.counted:
+                queue.due = 0
+        return entries
 
     def check(self) -> None:
-        """Verify the entry counts. Reads every entry."""
-        rows: dict[int, int] = {}
-        for storage_key, _ in self._store.scan(EXPIRY):
-            number = partition_of_storage_key(storage_key)
-            rows[number] = rows.get(number, 0) + 1
-        assert rows == {number: partition.rows for number, partition in self.partitions.items()}, (
-            "M2: lines"
-        )
+        """Verify the partitions that `expiry_rebuild` is not correcting. Reads every row."""
+        required, allowed = [], set()
+        for storage_key, record in self._store.scan(OBJECTS):
+            assert intact(storage_key, record), "Y7: a corrupt row has no known entry"
+            clock = dvv.decode(record[CHECKSUM_BYTES:])
+            required.append(_row_key(storage_key, clock, ()))
+            allowed.add(_possible_row_key(storage_key, clock))
+        for key in filter(None, required):
+            if partition_of_storage_key(key) not in self.rows_to_check:
+                assert self._store.get(DUE, key) is not None, "Y7: a row lacks its entry"
+        for queue in self.queues.values():
+            if queue.kind == EXPIRING_HINT or self.is_checking(queue.partition):
+                continue
+            keys = [key for key, _ in self._store.scan(DUE, queue.prefix, queue.end(NEVER_MS))]
+            assert allowed.issuperset(keys), "Y7: an entry lacks its row"
+            assert queue.due == sum(key < queue.counted for key in keys), "Y7: the count"
+            assert not keys or queue.earliest_ms <= _time_of(keys[0]), "Y7: the earliest time"
+
+    def is_checking(self, partition: int) -> bool:
+        return partition in self.rows_to_check or partition in self.entries_to_check
+
+
+def row_entry_range(partition: int) -> tuple[bytes, bytes]:
+    """The key range of the entries of a partition's rows."""
+    start = partition.to_bytes(2, "big")
+    return start, start + bytes([EXPIRING_HINT])

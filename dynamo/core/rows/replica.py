@@ -15,10 +15,11 @@ from collections.abc import Callable, Container, Iterable, Sequence
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
+from dynamo.core.base.spaces import ASIDE, CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
-from dynamo.core.rows.expiry_index import INDEX_COMPLETE, ExpiryIndex
+from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.quarantine import quarantine_row
@@ -58,7 +59,7 @@ class Replica:
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `lost_rows`
-        self._rebuild_expiry_index()
+        self.has_old_members = False  # whether any member cannot merge released values
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = MerkleTrees()  # filled by `tree_rebuild`
         # Quarantined rows that have not been repaired from another replica yet.
@@ -67,14 +68,6 @@ class Replica:
             for storage_key, _ in store.scan(CORRUPT)
             if store.get(OBJECTS, storage_key) is None
         }
-
-    def _rebuild_expiry_index(self) -> None:
-        """Rebuild the expiry index if it is incomplete: an early release wrote it, or rows were
-        lost.
-        """
-        if self._store.get(META, INDEX_COMPLETE) is None:
-            ExpiryIndex(self._store, 0).rebuild(self._store.scan(OBJECTS), (), 0)
-            self._store.put(META, INDEX_COMPLETE, b"")
 
     def begin_step(self, now_ms: int) -> None:
         """Set the time of the current step."""
@@ -133,7 +126,7 @@ class Replica:
         partition = partition_of_storage_key(storage_key)
         self._store.put(CORRUPT, storage_key, record)
         self._store.delete(OBJECTS, storage_key)
-        self.expiry_index.drop(storage_key)
+        self.expiry_index.schedule_check(partition)  # the row's entry is unknown
         self.ids.forget_for_row(storage_key)
         self.missing[storage_key] = None
         self.ids.mark_incomplete()
@@ -144,9 +137,18 @@ class Replica:
         self.identity.set_synced(partition, False)
         self.identity.retire(partition, "corrupt record")
 
-    def has_room(self, obj: bytes) -> bool:
-        """Whether there is space for an object. A nearly full disk accepts only small ones."""
+    def has_room(self, obj: bytes, storage_key: bytes = b"") -> bool:
+        """Whether there is space for an object, which is to be merged into the row `storage_key`.
+
+        A nearly full disk accepts only objects that are small or add no value. Refusing those would
+        keep their hints pending, and hints block the purge that frees the disk.
+        """
         if len(obj) <= SMALL_BYTES or self._store.has_free_space():
+            return True
+        mine = dvv.decode(self.obj(storage_key)) if storage_key else []
+        stored = dvv.values_of(mine)
+        merged = dvv.values_of(dvv.merge(mine, dvv.decode(obj)))
+        if all(value[dvv.FLAGS] & dvv.TOMBSTONE or value in stored for value in merged):
             return True
         self.refused_ms = self.turn.now_ms
         return False
@@ -170,19 +172,26 @@ class Replica:
             self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
 
+    def release(self, storage_key: bytes, record: bytes, clock: dvv.Clock, wall_ms: int) -> None:
+        """Replace the values that have expired by `wall_ms` in the row `record` by tombstones."""
+        released = dvv.release(clock, wall_ms)
+        self.expiry_index.update(storage_key, clock, released, self.superseded_ids, self._now)
+        self._write(storage_key, record, dvv.encode(released))
+
     def purge(self, storage_key: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""
         prefix = self.identity.prefix(partition_of_storage_key(storage_key))
-        self.identity.retired_actors.add(storage_key, dvv.decode(record[CHECKSUM_BYTES:]), prefix)
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
+        self.identity.retired_actors.add(storage_key, clock, prefix)
         self._remove(storage_key, record)
-        self._store.delete(CORRUPT, storage_key)
-        self.missing.pop(storage_key, None)
+        self.expiry_index.update(storage_key, clock, [], (), self._now)
+        if self.missing.pop(storage_key, self) is None:
+            self._store.delete(CORRUPT, storage_key)
 
     def _remove(self, storage_key: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, storage_key)
         self.net_bytes -= len(record)
         self.trees.change(storage_key, tree_hash(record), -1)
-        self.expiry_index.drop(storage_key)
 
     def quarantine_partition(self, partition: int) -> int:
         """Move a partition's rows aside for review, schedule a resync and return their number."""
@@ -192,6 +201,7 @@ class Replica:
             self._remove(storage_key, record)
             rows += 1
         self.trees.drop(partition)
+        self.expiry_index.drop_partition(partition)
         self.ids.mark_incomplete(partition)
         # The recorded final counters are as old as the rows.
         self.identity.begin_generation(partition)
@@ -306,8 +316,9 @@ class Replica:
             )
             if clock:
                 new, superseded = self.apply_superseded(storage_key, clock, new)
-        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or self.expiry_index.partitions:
-            self.expiry_index.update(storage_key, new, self.superseded_ids, self._now)
+        index = self.expiry_index
+        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
+            index.update(storage_key, clock, new, self.superseded_ids, self._now)
         return new, self._write(storage_key, old, dvv.encode(new)), actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
@@ -357,8 +368,8 @@ class Replica:
             if put_id in superseded or put_id in self.superseded_ids:
                 others.append(storage_key)
                 continue
-            if flags & ~dvv.PLAIN or expires_ms or self.expiry_index.partitions:
-                self.expiry_index.update(storage_key, clock, self.superseded_ids, self._now)
+            if flags & ~dvv.PLAIN or expires_ms:
+                self.expiry_index.update(storage_key, [], clock, self.superseded_ids, self._now)
             self._write(storage_key, b"", obj)
         return others
 
@@ -389,12 +400,9 @@ class Replica:
                     if lost[dvv.PUT_ID] not in self.superseded_ids:
                         self.ids.remember_all((lost[dvv.PUT_ID],), partition, storage_key)
             value = theirs[at][dvv.VALUES][0]
-            if (
-                value[dvv.FLAGS] & ~dvv.PLAIN
-                or value[dvv.EXPIRES_MS]
-                or self.expiry_index.partitions
-            ):
-                self.expiry_index.update(storage_key, theirs, self.superseded_ids, self._now)
+            index = self.expiry_index
+            if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
+                index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
             return self._write(storage_key, old, dvv.encode(theirs)), 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
@@ -403,11 +411,14 @@ class Replica:
                 return stored, seen
         self.ids.remember_all(superseded, partition, storage_key)
         merged = dvv.merge(mine, theirs)
+        if self.has_old_members and dvv.release(mine, NEVER_MS) == dvv.release(theirs, NEVER_MS):
+            # An older node keeps its payload in a merge, so the replicas can only agree on that.
+            merged = theirs if len(obj) > len(stored) else mine
         if not self.retire_if_peer_ahead(partition, mine, theirs):
             merged, _ = self.apply_superseded(storage_key, mine, merged)
         if merged == mine:
             return stored, 0
-        self.expiry_index.update(storage_key, merged, self.superseded_ids, self._now)
+        self.expiry_index.update(storage_key, mine, merged, self.superseded_ids, self._now)
         return self._write(storage_key, old, dvv.encode(merged)), 0
 
     def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:

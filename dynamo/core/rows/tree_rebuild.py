@@ -49,7 +49,6 @@ class TreeRebuilder:
         self._throttle = context.component(RepairThrottle)
         self._replica = context.component(Replica)
         self._trees = self._replica.trees
-        self._expiry_index = self._replica.expiry_index
         self._ran_ms = self._pause_ms = 0
         self._urgent = False
         whole = self._load()
@@ -113,8 +112,6 @@ class TreeRebuilder:
         rows = list(self._store.scan(OBJECTS, rebuild.at, end, rows_max))
         if self._trees.rebuilding.get(partition) is not rebuild:
             return len(rows)  # the scan found lost rows, which restarted the rebuild
-        if partition in self._expiry_index.incomplete:
-            self._expiry_index.rebuild(rows, self._replica.superseded_ids, now_ms)
         at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
         if (
             self._trees.rebuild_slice(

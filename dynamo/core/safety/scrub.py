@@ -3,7 +3,7 @@
 Rows and hints are read in key order, in slices of up to SLICE_ROWS or SLICE_BYTES. A corrupt record
 is quarantined, as on any read. It is treated as unknown rather than absent, and its partition does
 not count in reads until anti-entropy has run. Each partition's Merkle tree is then verified against
-its rows (see `tree_rebuild`).
+its rows, and so is its expiry index (see `tree_rebuild` and `expiry_rebuild`).
 
 A pass takes `scrub_ms`, or less with fewer than SLICES_MIN rows. Slices are at least SLICE_MS
 apart, except after `hurry`. The position is saved once per partition, so a node that restarts daily
@@ -119,7 +119,9 @@ class Scrub:
 
     def _end_partition(self, partition: bytes) -> None:
         if partition and _SPACES[self._space] == OBJECTS:
-            self._replica.trees.start_rebuild(int.from_bytes(partition, "big"))
+            number = int.from_bytes(partition, "big")
+            self._replica.trees.start_rebuild(number)
+            self._replica.expiry_index.schedule_check(number)
             self._save_position()
 
     def _save_position(self) -> None:

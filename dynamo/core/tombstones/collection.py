@@ -38,11 +38,13 @@ Invariants
   Y3  No member is skipped. An unresponsive member blocks all collection and is reported.
   Y4  A replica purges nothing while any member is unreachable.
 
-An expired value is purged in the same way once it has expired on every replica's clock. After a
-`cold_start`, one sweep is enough for the rows of earlier runs.
+An expired value is purged in the same way once it has expired on every replica's clock. If that
+takes too long, `release` frees its payload. After a `cold_start`, one sweep is enough for the rows
+of earlier runs.
 
-Cost: two short messages per member every `quiet_ms` while there is anything to collect, then one
-page per step. Without deletes, it is one check per step.
+Cost: two short messages per member every `quiet_ms` while there is anything to collect, and then
+only the rows that are due (see `expiry_index`). Many pages are in flight at once, within each
+replica's window (see `flow_control`), or beyond it to keep up with the writes (see `pace`).
 
 Sources: riak_kv#679, #1094 ("doomstone"), #1777; scylladb#23712; CASSANDRA-6434.
 """
@@ -50,7 +52,7 @@ Sources: riak_kv#679, #1094 ("doomstone"), #1777; scylladb#23712; CASSANDRA-6434
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import mmh3
 
@@ -60,22 +62,30 @@ from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.cluster import ring
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.flow_control import PURGE, BackgroundSender
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.expiry_index import EXPIRING_HINT, SEEK_COST_ROWS, ExpiryEntry
+from dynamo.core.rows.expiry_rebuild import COUNT_ROWS
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.cold_start import ColdStart
 from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
+from dynamo.core.tombstones.pace import Pace
+from dynamo.core.tombstones.release import ValueRelease
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 SWEEP_PARTITIONS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
 TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
+PAGES_MAX = 256  # in flight
+PAGE_BYTES = 1 << 20  # of the rows that a page names, which each replica reads
+PACE_CHECK_MS = 20  # the interval at which a purge that waits for a link checks its `Pace`
 SWEEPS_KEPT = 8  # recent sweep responses remembered per leader
 
 # Reasons for blocking a collection, as reported in SWEPT.
@@ -93,6 +103,13 @@ WHY = {
 SILENT = "is not responding"
 
 Proof = tuple[Ownership, int, int]  # a clean partition's ownership record, sweep number and mark
+
+
+class _Limits(NamedTuple):
+    """A sweep covers the rows that last changed by `changed_ms`, and were dead at `wall_ms`."""
+
+    changed_ms: int
+    wall_ms: int
 
 
 class _Sweep:
@@ -167,6 +184,9 @@ class TombstoneGC:
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self._hints = context.component(Hints)
+        self._sender = context.component(BackgroundSender)
+        self._release = context.component(ValueRelease)
+        self._pace = Pace(context)
         self._expiry_index = self._replica.expiry_index
         self._seq = context.request_id_base | RequestIds.TOMBSTONE_GC
         self._due_ms = 0
@@ -177,7 +197,7 @@ class TombstoneGC:
         self._ready: dict[int, Proof] = {}  # proven, and `quiet_ms` has passed since
         self._swept_members_hash = 0  # hash of the last sweep's members (see `_members_hash`)
         self._at = b""  # cursor within the first partition of `_ready`
-        self._page: _Page | None = None
+        self._pages: dict[int, _Page] = {}  # in flight, by request
         # leader -> sweep -> time of this node's first response, on its own clock (Y2)
         self._answered: dict[str, dict[int, int]] = {}
         self.blocked: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
@@ -186,38 +206,36 @@ class TombstoneGC:
             for partition, ownership in enumerate(self._cluster.table.ownerships):
                 if self._why_blocked(partition, *ownership.epoch, busy=False) in (0, UNSYNCED):
                     cold.settled[partition] = ownership
-            pending = [x for x in cold.settled if x in self._expiry_index.partitions]
+            pending = list(cold.settled)
             context.rng.shuffle(pending)  # a short run may not reach them all
             cold.pending = dict.fromkeys(pending)
 
     # --- schedule -----------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Send the due sweeps and the next page of rows to purge."""
-        if not self._expiry_index.partitions and self._sweep is None and self._page is None:
-            return
-        if now_ms < self._due_ms:
+        """Send the due sweeps and the next pages of rows to purge."""
+        if self._is_idle or now_ms < self._due_ms:
             return
         if self._sweep is not None:
             self._ask(self._sweep, now_ms)
         elif now_ms >= self._next_ms:
             self._begin(now_ms)
-        if self._page is not None:
-            self._advance_page(self._page, now_ms)
-        if self._page is None:
-            self._next_page(now_ms)
-        self._due_ms = self._next_due_ms(now_ms)
+        for page in list(self._pages.values()):
+            self._advance_page(page, now_ms)
+        self._due_ms = min(
+            self._start_pages(now_ms),
+            self._sweep.due_ms if self._sweep is not None else self._next_ms,
+            *[page.due_ms for page in self._pages.values()],
+        )
 
-    def _next_due_ms(self, now_ms: int) -> int:
-        if self._ready and self._page is None:
-            return now_ms
-        due_ms = self._sweep.due_ms if self._sweep is not None else self._next_ms
-        return min(due_ms, self._page.due_ms) if self._page is not None else due_ms
+    @property
+    def _is_idle(self) -> bool:
+        index = self._expiry_index
+        return (index.is_empty or not index.is_loaded) and self._sweep is None and not self._pages
 
     def next_due_ms(self) -> int | None:
         """Return when `run` is next due if no message arrives, or None if it is idle."""
-        idle = not self._expiry_index.partitions and self._sweep is None and self._page is None
-        return None if idle else self._due_ms
+        return None if self._is_idle else self._due_ms
 
     # --- sweeps -------------------------------------------------------------------------------
 
@@ -261,13 +279,14 @@ class TombstoneGC:
         """Return the partitions that this node leads and that have deleted or expired rows."""
         ownerships, wall_ms = self._cluster.table.ownerships, self._turn.wall_ms
         proofs = {}
-        indexed = self._expiry_index.partitions
-        candidates: Iterable[int] = indexed
+        queues = self._expiry_index.queues.values()
+        due = {x.partition: None for x in queues if x.kind != EXPIRING_HINT and x.has_due(wall_ms)}
+        candidates: Iterable[int] = due
         if self._cold_start.token:
             pending = self._cold_start.pending
-            candidates = [x for x in pending if x in indexed and x not in self._ready]
+            candidates = [x for x in pending if x in due and x not in self._ready]
         for partition in candidates:
-            if indexed[partition].ends_wall_ms <= wall_ms and self._leads(partition):
+            if self._leads(partition):
                 proofs[partition] = ownerships[partition], number, self._marks.next_mark(partition)
                 if len(proofs) >= SWEEP_PARTITIONS_MAX:
                     break
@@ -387,49 +406,69 @@ class TombstoneGC:
 
     # --- rows ---------------------------------------------------------------------------------
 
-    def _next_page(self, now_ms: int) -> None:
-        """Propose the next page of purgeable rows to the partition's replicas."""
-        if not self._ready:
-            return
-        partition, proof = next(iter(self._ready.items()))
-        ownership, number, _ = proof
-        known = self._expiry_index.partitions.get(partition)
-        if known is None or not self._may_collect(partition, *ownership.epoch):
-            self._leave(partition)
-            return
-        low, end = ring.partition_range(partition)
-        if not self._at:
-            known.begin()
-        entries = self._expiry_index.page(self._at or low, end, self._config.exchange_rows)
-        for _, entry in entries:
-            known.include(entry)
-        held = [
-            (storage_key, self._replica.record(storage_key)[:CHECKSUM_BYTES])
-            for storage_key, _ in entries
-        ]
-        rows = self._purgeable(self._cluster.name, number, held)
-        if rows:
-            self._seq += 1
-            others = [name for name in ownership.current if name != self._cluster.name]
-            self._page = _Page(self._seq, partition, proof, rows, others)
-            self._advance_page(self._page, now_ms)
-        if len(entries) < self._config.exchange_rows:
-            known.end()
+    def _start_pages(self, now_ms: int) -> int:
+        """Propose further pages, as many as one step may. Return when to continue."""
+        rows_max = self._pace.begin_step(now_ms)
+        while self._ready and len(self._pages) < PAGES_MAX:
+            partition, proof = next(iter(self._ready.items()))
+            if not self._may_collect(partition, *proof[0].epoch):
+                self._leave(partition)
+                continue
+            others = [name for name in proof[0].current if name != self._cluster.name]
+            is_paced = not self._pace.is_behind
+            if is_paced:
+                if not self._pace.has_time:
+                    return now_ms
+                ready_ms = max((self._sender.ready_at_ms(x, PURGE) for x in others), default=0)
+                if ready_ms > now_ms:
+                    return min(ready_ms, now_ms + PACE_CHECK_MS)
+            if rows := self._next_rows(partition, proof[1], rows_max):
+                self._seq += 1
+                page = self._pages[self._seq] = _Page(self._seq, partition, proof, rows, others)
+                self._advance_page(page, now_ms, is_paced)
+        return NEVER_MS
+
+    def _next_rows(self, partition: int, number: int, rows_max: int) -> dict[bytes, bytes]:
+        """Return the checksums of the next purgeable rows, and leave the partition at its end."""
+        index, replica = self._expiry_index, self._replica
+        limits = self._purge_limits(self._cluster.name, number)
+        entries: list[ExpiryEntry] = []
+        for queue in index.row_queues(partition):
+            if limits is not None and queue.has_due(limits.wall_ms):
+                entries += index.due_page(queue, self._at, limits.wall_ms, rows_max - len(entries))
+            if len(entries) == rows_max:
+                break
+        rows, size = {}, 0
+        self._pace.spend(SEEK_COST_ROWS)
+        for entry in entries:
+            assert limits is not None
+            self._at = entry.key + b"\0"
+            if entry.changed_ms > limits.changed_ms:
+                continue
+            record = replica.record(entry.storage_key)
+            clock = dvv.decode(record[CHECKSUM_BYTES:])
+            if not index.remove_if_stale(entry, clock, replica.superseded_ids):
+                rows[entry.storage_key] = record[:CHECKSUM_BYTES]
+            self._pace.spend(1, len(record))
+            if (size := size + len(record)) >= PAGE_BYTES:
+                return rows
+        if len(entries) < rows_max:
             self._cold_start.pending.pop(partition, None)
             self._leave(partition)
-        else:
-            self._at = entries[-1][0] + b"\0"
+        elif not rows:
+            self._pace.spend(SEEK_COST_ROWS)
+        return rows
 
     def _leave(self, partition: int) -> None:
         del self._ready[partition]
         self._at = b""
 
-    def _advance_page(self, page: _Page, now_ms: int) -> None:
-        """Resend a page's request when due, or advance the page once all replicas respond."""
+    def _advance_page(self, page: _Page, now_ms: int, is_paced: bool = False) -> None:
+        """Send a page's request when due, or advance the page once all replicas respond."""
         ownership, sweep, mark = page.proof
         if not page.waiting and not page.purging and page.rows:
             if not self._may_collect(page.partition, *ownership.epoch):
-                self._page = None
+                del self._pages[page.req]
                 return
             page.purging = True
             page.tries = 0
@@ -441,7 +480,7 @@ class TombstoneGC:
                 page.partition, self._purgeable(self._cluster.name, sweep, page.rows.items()), mark
             )
         if not page.waiting or page.tries >= TRIES:
-            self._page = None
+            del self._pages[page.req]
         elif now_ms >= page.due_ms:
             wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
             page.due_ms = now_ms + wait_ms
@@ -449,12 +488,18 @@ class TombstoneGC:
             rows = [[storage_key, check] for storage_key, check in page.rows.items()]
             mark *= page.purging
             request = m.Bury(page.req, wait_ms, page.partition, *ownership.epoch, sweep, mark, rows)
-            self._outbox += [(name, request) for name in page.waiting]
+            for name in page.waiting:
+                if is_paced:  # the size covers both requests and both responses
+                    size = 4 * sum(len(key) + CHECKSUM_BYTES for key in page.rows)
+                    self._sender.send(name, PURGE, request, wait_ms, size)
+                else:
+                    self._outbox.append((name, request))
 
     def on_buried(self, sender: str, message: m.Buried, sent_at_ms: int) -> None:
         """Handle a replica's list of rows that can be, or have been, purged."""
-        page = self._page
-        if page is None or page.req != message.req or sender not in page.waiting:
+        self._sender.on_response(sender, PURGE, message.req)
+        page = self._pages.get(message.req)
+        if page is None or sender not in page.waiting:
             return
         if page.purging != bool(message.mark):
             return  # a late response to the previous phase
@@ -501,68 +546,74 @@ class TombstoneGC:
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
 
-    def _purgeable(self, leader: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
-        """Return the rows that can be purged, given this node's current state."""
-        return {
-            storage_key: check
-            for storage_key, check in rows
-            if self._is_purgeable(leader, number, storage_key, check)
-        }
-
-    def _is_purgeable(self, leader: str, number: int, storage_key: bytes, check: bytes) -> bool:
-        """Return whether the row matches `check`, is dead, and was unchanged long enough (Y2)."""
+    def _purge_limits(self, leader: str, number: int) -> _Limits | None:
+        """Return which rows a sweep covers, or None if this node does not remember it (Y2)."""
         answered_ms = self._answered.get(leader, {}).get(number)
-        entry = self._expiry_index.entry(storage_key)
-        if answered_ms is None or entry is None:
-            return False
-        if entry.changed_ms > answered_ms - self._config.quiet_ms:
-            return False
-        record = self._replica.record(storage_key)
-        if not record or record[:CHECKSUM_BYTES] != check:
-            return False
+        if answered_ms is None:
+            return None
         # A value that expired after the sweep waits for the next mark, because a removed node may
         # already have checked its rows against this one (see `returning`).
         swept_wall_ms = self._turn.wall_ms - (self._turn.now_ms - answered_ms)
-        clock = dvv.decode(record[CHECKSUM_BYTES:])
-        return not dvv.live(clock, swept_wall_ms, self._replica.superseded_ids)
+        return _Limits(answered_ms - self._config.quiet_ms, swept_wall_ms)
 
-    def _purge(self, partition: int, rows: dict[bytes, bytes], mark: int) -> None:
+    def _purgeable(self, leader: str, number: int, rows: Iterable[Any]) -> dict[bytes, bytes]:
+        """Return the records that match their checksum, are dead, and were unchanged in time."""
+        limits = self._purge_limits(leader, number)
+        records: dict[bytes, bytes] = {}
+        if limits is None:
+            return records
+        for storage_key, check in rows:
+            record = self._replica.record(storage_key)
+            if not record or record[:CHECKSUM_BYTES] != check:
+                continue
+            clock = dvv.decode(record[CHECKSUM_BYTES:])
+            entry = self._expiry_index.entry(storage_key, clock)
+            if entry is None or entry.changed_ms > limits.changed_ms:
+                continue
+            if not dvv.live(clock, limits.wall_ms, self._replica.superseded_ids):
+                records[storage_key] = record
+        return records
+
+    def _purge(self, partition: int, records: dict[bytes, bytes], mark: int) -> None:
         self._cluster.merge(f"c/{partition}", [mark])  # Y5
         self._marks.record_completed(partition, mark)
-        for storage_key in rows:
-            record = self._replica.record(storage_key)
+        for storage_key, record in records.items():
             self._deletions.record_purge(storage_key, record[CHECKSUM_BYTES:])
             self._replica.purge(storage_key, record)
-        self.stats["rows_collected"] += len(rows)
+        self.stats["rows_collected"] += len(records)
 
     # --- operator interface
 
     def view(self) -> reports.Tombstones:
         """Report the deleted and expired keys that this node collects, and what blocks them."""
         wall_ms = self._turn.wall_ms
+        self._expiry_index.count_due(wall_ms, COUNT_ROWS)
         led = [
-            known
-            for partition, known in self._expiry_index.partitions.items()
-            if known.ends_wall_ms <= wall_ms and self._leads(partition)
+            queue
+            for queue in self._expiry_index.queues.values()
+            if queue.due and queue.kind != EXPIRING_HINT and self._leads(queue.partition)
         ]
         return {
-            "keys": sum(known.dead_rows(wall_ms) for known in led),
-            "since_wall_ms": min((known.since_wall_ms for known in led), default=0),
+            "keys": sum(queue.due for queue in led),
+            "since_wall_ms": min((queue.earliest_ms for queue in led), default=0),
             "collected": self.stats["rows_collected"],
             "set_aside": self.stats["rows_set_aside"],
             "kept_by": self._blockers(),
+            "release_blocked": self._release.why_blocked(),
+            "unindexed": len(self._expiry_index.incomplete),
         }
 
     def key(self, storage_key: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
-        entry = self._expiry_index.entry(storage_key)
-        if entry is None or entry.ends_wall_ms > self._turn.wall_ms:
+        clock = dvv.decode(self._replica.obj(storage_key))
+        times = dvv.expiry_times(clock, self._replica.superseded_ids)
+        if times is None or times[0] > self._turn.wall_ms:
             return None
         partition = partition_of_storage_key(storage_key)
         blocked = self.blocked.get(partition)
         silent = [why for why in self._blockers().values() if why.endswith(SILENT)]
         why = WHY[blocked[1]].format(blocked[0]) if blocked else next(iter(silent), "")
-        return {"since_wall_ms": entry.since_wall_ms, "clears": self._leads(partition), "why": why}
+        return {"since_wall_ms": times[1], "clears": self._leads(partition), "why": why}
 
     def _leads(self, partition: int) -> bool:
         """Return whether this node is the partition's first replica that is still a member."""

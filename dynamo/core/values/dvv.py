@@ -14,6 +14,8 @@ A *clock* (the object of one key) is a list of entries sorted by actor:
 A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for the put, bit flags
 such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
 bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `last_write_wins`).
+A value that has expired may be *released*: it becomes a tombstone without a payload, and keeps its
+dot and all other fields. A merge prefers that form (see `release`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -75,6 +77,7 @@ UNREAD = 4  # written as a sibling by a client that had not read the existing si
 PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag and ignore it
 DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0
 KNOWN_TTL = 32  # DEFAULT_TTL, set or not, was not inferred from the expiry; ignored before 0.6.0
+RELEASED = 64  # a tombstone that was an expired value; not written while a member is before 0.7.0
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
@@ -134,8 +137,30 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
 def _sync(newer: Entry, older: Entry) -> Entry:
     # Of the dots up to `older`'s counter, those whose values it no longer holds are superseded.
     actor, n, values = newer
-    keep = n - older[COUNTER] + len(older[VALUES])
-    return newer if keep >= len(values) else (actor, n, values[:keep])
+    ahead = n - older[COUNTER]
+    keep = ahead + len(older[VALUES])
+    for at in range(ahead, min(keep, len(values))):  # the dots whose values both hold
+        other = older[VALUES][at - ahead]
+        if other[FLAGS] & RELEASED and other == _released(values[at]):
+            values = [*values[:at], other, *values[at + 1 :]]
+    return actor, n, values if keep >= len(values) else values[:keep]
+
+
+def _released(value: Value) -> Value:
+    put_id, flags, stamp_ms, expires_ms, _ = value
+    return put_id, flags | TOMBSTONE | RELEASED, stamp_ms, expires_ms, b""
+
+
+def release(clock: Clock, wall_ms: int) -> Clock:
+    """Return `clock` with a tombstone in place of each value that has expired by `wall_ms`."""
+    return [
+        (actor, n, [_released(x) if _has_expired(x, wall_ms) else x for x in values])
+        for actor, n, values in clock
+    ]
+
+
+def _has_expired(value: Value, wall_ms: int) -> bool:
+    return 0 < value[EXPIRES_MS] <= wall_ms and not value[FLAGS] & TOMBSTONE
 
 
 def discard(clock: Clock, context: Context) -> Clock:

@@ -8,6 +8,7 @@ from typing import Any
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.expiry_index import DELETED
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
 from dynamo.core.tombstones.deletions import DeletionLog
@@ -69,9 +70,10 @@ def collected_by_grace_seconds(patcher: Patcher) -> None:
     """Each replica purges old tombstones without consulting the others."""
 
     def run(self: TombstoneGC, now_ms: int) -> None:
-        for storage_key, line in self._expiry_index.page(b"", b"\xff" * 5, 64):
-            if not line.ends_wall_ms and line.changed_ms < now_ms - 3 * self._config.quiet_ms:
-                self._replica.purge(storage_key, self._replica.record(storage_key))
+        for entry in self._expiry_index.page(b"", b"\xff" * 5, 64):
+            is_old = entry.changed_ms < now_ms - 3 * self._config.quiet_ms
+            if entry.key[2] == DELETED and is_old and self._replica.record(entry.storage_key):
+                self._replica.purge(entry.storage_key, self._replica.record(entry.storage_key))
 
     patcher.set(TombstoneGC, "run", run)
 
@@ -92,9 +94,9 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
         sweep.waiting = here(self, sweep.waiting)
         ask(self, sweep, now_ms)
 
-    def _advance_page(self: TombstoneGC, page: _Page, now_ms: int) -> None:
+    def _advance_page(self: TombstoneGC, page: _Page, now_ms: int, is_paced: bool = False) -> None:
         page.waiting = here(self, page.waiting)
-        advance_page(self, page, now_ms)
+        advance_page(self, page, now_ms, is_paced)
 
     def _may_collect(self: TombstoneGC, *epoch: int) -> bool:
         state, self._detector = self._detector, _AlwaysUp()  # type: ignore[assignment]

@@ -41,9 +41,8 @@ def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, s
     """Report any remaining key that has only tombstones."""
     for name in names:
         node = world.hosts[name].node
-        for storage_key, _ in (
-            node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ()
-        ):
+        for entry in node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ():
+            storage_key = entry.storage_key
             values = dvv.values_of(dvv.decode(node.replica.obj(storage_key))) if node else []
             if values and all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values):
                 kept = {

@@ -9,7 +9,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
-from dynamo.core.base.spaces import EXPIRY
+from dynamo.core.base.spaces import DUE
 from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Host, Snapshot
 
@@ -72,7 +72,7 @@ class DiskFaults:
         disk = self._world.hosts[name].disk
         disk.corrupt_range(space, start, end)
         disk.compacts = compacts or disk.compacts
-        if space != EXPIRY:  # that index can be rebuilt from the rows
+        if space != DUE:  # that index can be rebuilt from the rows
             self.note_loss(name)
         self._world.record("unreadable", name, space, start, end)
 

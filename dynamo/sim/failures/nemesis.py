@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 
-from dynamo.core.base.spaces import EXPIRY, HINTS, IDS, OBJECTS
+from dynamo.core.base.spaces import DUE, HINTS, IDS, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, PARTIAL, Fault, links_of
@@ -314,14 +314,14 @@ class Nemesis:
     def _block(self, fault: Fault) -> bool:
         """Make some adjacent rows of one space unreadable."""
         name, rng = fault.host, self._rng(fault)
-        space = rng.choice((OBJECTS, OBJECTS, OBJECTS, HINTS, HINTS, IDS, EXPIRY))
+        space = rng.choice((OBJECTS, OBJECTS, OBJECTS, HINTS, HINTS, IDS, DUE))
         rows = [key for key, _ in self._world.hosts[name].disk.scan(space)]
         if not rows:
             return False
         first = past = rng.randrange(len(rows))
         most = first + rng.choice(BLOCK_ROWS)
         while past < min(most, len(rows)) and (
-            space in (IDS, EXPIRY) or self.limits.may_corrupt(name, rows[past])
+            space in (IDS, DUE) or self.limits.may_corrupt(name, rows[past])
         ):
             past += 1
         if past == first:

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT, PendingComparisons
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import CORRUPT, EXPIRY, OBJECTS
+from dynamo.core.base.spaces import CORRUPT, DUE, OBJECTS
 from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
@@ -123,7 +123,7 @@ def test_refill_pulls_pages_and_gives_the_same_rows_as_merging():
     for name in hand.names:
         hand.put(name, name, key="siblings", mode=m.BLIND)
     hand.settle(50)
-    indexed = [key for key, _ in hand.stores["n2"].scan(EXPIRY)]
+    indexed = [key for key, _ in hand.stores["n2"].scan(DUE)]
     hand.kill("n2")
     hand.wipe("n2")
     hand.sent.clear()
@@ -132,7 +132,7 @@ def test_refill_pulls_pages_and_gives_the_same_rows_as_merging():
     assert node.ready
     assert not [x for _, _, x in hand.sent if isinstance(x, m.Replicate)]
     assert list(hand.stores["n2"].scan(OBJECTS)) == list(hand.stores["n1"].scan(OBJECTS))
-    assert [key for key, _ in hand.stores["n2"].scan(EXPIRY)] == indexed != []
+    assert [key for key, _ in hand.stores["n2"].scan(DUE)] == indexed != []
     node.check_rows()
 
 

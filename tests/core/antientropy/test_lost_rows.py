@@ -10,7 +10,7 @@ import pytest
 from dynamo.cli.common import exits
 from dynamo.core.antientropy.lost_rows import KEY
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import CORRUPT, EXPIRY, HINTS, IDS, META, OBJECTS, TREES
+from dynamo.core.base.spaces import CORRUPT, DUE, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import SWITCHED
 from dynamo.core.values import crdt as cv
@@ -218,27 +218,29 @@ def test_tombstones_are_collected_after_the_expiry_index_is_lost():
     for key in keys[:5]:
         hand.delete(hand.owners(key)[0], f"gone-{key}", key=key)
     for name in hand.names:
-        hand.stores[name].corrupt_range(EXPIRY, *ALL)
+        hand.stores[name].corrupt_range(DUE, *ALL)
         hand.stores[name].compact()
     hand.run(100)
     for node in hand.nodes.values():
-        assert node.replica.expiry_index.rows() == 5
+        assert len(node.replica.expiry_index.page(b"", b"\xff", 9)) == 5
         assert not node.replica.expiry_index.incomplete
     settled(hand, 4_000)
     for name in hand.names:
         assert len(list(hand.stores[name].scan(OBJECTS))) == 5
 
 
-def test_interrupted_expiry_index_rebuild_completes_at_startup():
+def test_interrupted_expiry_index_rebuild_continues_after_a_restart():
     hand, keys = filled(10, nodes=1)
     hand.delete("n1", "gone", key=keys[0])
     store = hand.stores["n1"]
-    store.corrupt_range(EXPIRY, *ALL)
+    store.corrupt_range(DUE, *ALL)
     store.compact()
     hand.nodes["n1"].lost_rows.run()
     store.commit()
     hand.kill("n1")
-    assert hand.start("n1").replica.expiry_index.rows() == 1
+    node = hand.start("n1")
+    hand.run(100)
+    assert node.tombstone_gc.view()["keys"] == 1
 
 
 def test_retry_is_not_applied_again_after_put_ids_are_lost():

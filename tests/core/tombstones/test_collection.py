@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import ASIDE, EXPIRY, OBJECTS
+from dynamo.core.base.spaces import ASIDE, DUE, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
@@ -49,7 +49,7 @@ def test_deleted_key_is_collected_and_can_be_written_again():
     hand.run(2 * QUIET_MS)
     assert sum(rows(hand).values()) == 3, "collection first needs two rounds with all nodes"
     assert is_collected(hand)
-    assert not any(list(store.scan(EXPIRY)) for store in hand.stores.values())
+    assert not any(list(store.scan(DUE)) for store in hand.stores.values())
     assert hand.read(hand.owners()[1]) == []
     assert isinstance(hand.put(hand.owners()[2], "again"), m.PutOk)
     hand.settle()

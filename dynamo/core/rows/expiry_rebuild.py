@@ -1,0 +1,148 @@
+"""Builds, verifies and counts the expiry index in the background.
+
+The index is known to be complete only if the previous run maintained it, and the store has not been
+restored, repaired or converted since. Each run therefore records its boot number, which older
+releases raise as well, and the partitions that are still incomplete.
+
+An incomplete partition is checked in two passes, and so is one that the scrub has read. The first
+adds the entries that rows lack, and the second removes the entries that lack a row. In the
+meantime, some of its rows may wait for their purge (Y7).
+
+Releases up to 0.6.0 have another index. Without its `INDEX_COMPLETE` row they rebuild it, so the
+store can still be downgraded.
+"""
+
+from __future__ import annotations
+
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
+from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.cluster import ring
+from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range
+from dynamo.core.rows.replica import Replica
+from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
+
+INDEX_COMPLETE = b"fading"  # in META, while the index of an older release is complete
+STATE = b"expiry index"  # in META: the boot u64, and a bit for each incomplete partition
+
+# The size of a slice, and the pause after it. The pause is longer while there are client requests.
+SLICE_ROWS, SLICE_BYTES = 256, 1 << 20
+SLICE_MS, BUSY_SLICE_MS = 5, 40
+COUNT_ROWS = 2_048  # entries counted per step
+
+
+class ExpiryRebuilder:
+    """Keeps a store's expiry index complete, and its counts current."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._store = store = context.store
+        self._turn = context.turn
+        self.stats = context.stats
+        self.events = context.events
+        self._throttle = context.component(RepairThrottle)
+        self._replica = context.component(Replica)
+        self._index = self._replica.expiry_index
+        self._slice_ms = self._count_ms = 0  # when each is next due
+        self._size = 0  # the bytes read in this slice
+        self._index.lose(self._incomplete_partitions())
+        if store.get(META, INDEX_COMPLETE) is not None:
+            store.delete(META, INDEX_COMPLETE)
+        self._save()
+
+    def _incomplete_partitions(self) -> list[int]:
+        store, partitions = self._store, range(self._config.partitions)
+        state = store.get(META, STATE) or b""
+        is_maintained = state[:8] == (self._replica.identity.boot - 1).to_bytes(8, "big")
+        if is_maintained and not (store.unclean or store.undeleted):
+            mask = int.from_bytes(state[8:], "big")
+            return [partition for partition in partitions if mask >> partition & 1]
+        has_rows = any(store.keys(x, b"", b"\xff" * 3, 1) for x in (OBJECTS, EXPIRY, DUE))
+        return list(partitions) if has_rows else []
+
+    def _state(self) -> tuple[int, int]:
+        return self._replica.identity.boot, len(self._index.incomplete)
+
+    def _save(self) -> None:
+        self._saved = self._state()
+        mask = bytearray((self._config.partitions + 7) // 8 if self._index.incomplete else 0)
+        for partition in self._index.incomplete:
+            mask[-1 - (partition >> 3)] |= 1 << (partition & 7)
+        self._store.put(META, STATE, self._saved[0].to_bytes(8, "big") + mask)
+
+    def save_if_changed(self) -> None:
+        """Persist a new boot number, or partitions that have become incomplete."""
+        if self._saved != self._state():
+            self._save()
+
+    def run(self, now_ms: int) -> None:
+        """Check the next slice and count the entries that have become due, if it is time."""
+        index = self._index
+        pause_ms = BUSY_SLICE_MS if self._throttle.is_busy(now_ms) else SLICE_MS
+        if (index.rows_to_check or index.entries_to_check) and now_ms >= self._slice_ms:
+            self._slice_ms, self._size = now_ms + pause_ms, 0
+            left = SLICE_ROWS
+            while (index.rows_to_check or index.entries_to_check) and left > 0:
+                check = self._check_rows if index.rows_to_check else self._check_entries
+                left -= check(left, now_ms) + SEEK_COST_ROWS
+                if self._size >= SLICE_BYTES:
+                    break
+        if not index.is_empty and now_ms >= self._count_ms:
+            is_done = index.count_due(self._turn.wall_ms, COUNT_ROWS)
+            self._count_ms = now_ms + (self._config.quiet_ms // 2 if is_done else SLICE_MS)
+        self.save_if_changed()
+
+    def next_due_ms(self) -> int | None:
+        """Return when `run` is next due, or None if there is nothing to check or count."""
+        index = self._index
+        times = [] if index.is_empty else [self._count_ms]
+        if index.rows_to_check or index.entries_to_check:
+            times.append(self._slice_ms)
+        return min(times, default=None)
+
+    def _check_rows(self, rows_max: int, now_ms: int) -> int:
+        """Add the missing entries of the next rows, and return the number of rows read."""
+        index, replica = self._index, self._replica
+        partition, at = next(iter(index.rows_to_check.items()))
+        low, end = ring.partition_range(partition)
+        rows = 0
+        for storage_key, record in self._store.scan(OBJECTS, at or low, end, rows_max):
+            rows += 1
+            if intact(storage_key, record):  # the scrub handles the others
+                clock = dvv.decode(record[CHECKSUM_BYTES:])
+                if index.add_if_missing(storage_key, clock, replica.superseded_ids, now_ms):
+                    self._count_correction(partition)
+            self._size += len(record)
+            if rows == rows_max or self._size >= SLICE_BYTES:
+                index.rows_to_check[partition] = storage_key + b"\0"
+                return rows
+        del index.rows_to_check[partition]
+        index.entries_to_check[partition] = b""
+        if self._store.keys(EXPIRY, low, end, 1):
+            self._store.delete_range(EXPIRY, low, end)
+        if index.incomplete.pop(partition, self) is None:
+            self._save()
+        return rows
+
+    def _check_entries(self, rows_max: int, now_ms: int) -> int:
+        """Remove those of the next entries that lack their row, and return the number read."""
+        index, replica = self._index, self._replica
+        partition, at = next(iter(index.entries_to_check.items()))
+        low, end = row_entry_range(partition)
+        entries = index.page(at or low, end, rows_max)
+        for rows, entry in enumerate(entries, 1):
+            obj = replica.obj(entry.storage_key)
+            if index.remove_if_stale(entry, dvv.decode(obj), replica.superseded_ids):
+                self._count_correction(partition)
+            self._size += len(obj)
+            if rows == rows_max or self._size >= SLICE_BYTES:
+                index.entries_to_check[partition] = entry.key + b"\0"
+                return rows
+        del index.entries_to_check[partition]
+        index.recount(partition)
+        self._count_ms = min(self._count_ms, now_ms)
+        return len(entries)
+
+    def _count_correction(self, partition: int) -> None:
+        self.stats["expiry_entries_corrected"] += partition not in self._index.incomplete
