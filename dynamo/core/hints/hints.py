@@ -207,10 +207,14 @@ class Hints:
 
     def _put(self, storage_key: bytes, row: HintRow, before: HintRow | None) -> None:
         self._store.put(HINTS, storage_key, encode_record(storage_key, _encode(row)))
+        if before is None or before.obj != row.obj:
+            old = before.obj if before else b""
+            self._replica.expiry_index.update_hint(storage_key, old, row.obj)
         self._count_created(storage_key, before.hint_targets if before else [], row.hint_targets)
 
     def _delete(self, storage_key: bytes, before: HintRow | None) -> None:
         self._store.delete(HINTS, storage_key)
+        self._replica.expiry_index.update_hint(storage_key, before.obj if before else b"", b"")
         self._count_created(storage_key, before.hint_targets if before else [], [])
 
     def abandon(self, storage_key: bytes) -> None:
@@ -396,6 +400,8 @@ class Hints:
     def _count_row(self, storage_key: bytes, row: HintRow) -> None:
         """Index a stored hint that the count has reached."""
         self._index(storage_key, row)
+        # An older release may have written it.
+        self._replica.expiry_index.update_hint(storage_key, b"", row.obj)
         self._count_found(len(row.hint_targets))
 
     def _end_count(self) -> None:
