@@ -21,6 +21,8 @@ from bench.scale import scatter
 from bench.scale import suite as scale
 from bench.sites import drain
 from bench.sites import suite as sites
+from bench.soak import ratios
+from bench.soak import suite as soak
 from dynamo import DynamoError
 from dynamo.bench.engine.pool import Progress, WorkerFailed
 from dynamo.bench.results import hdr, oplog, page
@@ -37,7 +39,7 @@ SUITES = {
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
-    "slow-member": slow_member, "drain": drain,
+    "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

@@ -21,6 +21,8 @@ from bench.scale import scatter
 from bench.scale import suite as scale
 from bench.sites import drain
 from bench.sites import suite as sites
+from bench.soak import ratios
+from bench.soak import suite as soak
 from dynamo.storage import ENGINES
 
 T = TypeVar("T")
@@ -231,6 +233,26 @@ def _partial_failure_commands(command: Callable[..., Command]) -> None:
     add("--nodes", number(1, 3), "nodes in each site")
 
 
+def _soak_commands(command: Callable[..., Command]) -> None:
+    about = "run web sessions and cache entries on a large store, with a node down for a time"
+    common = f"--keys --size --rate --partitions --timeout {OUTPUT}"
+    add = command("soak", about, soak.Config, common)
+    add("--seconds", number(2.0, 86_400), "length of the run")
+    add("--store", ("dynamo", "redis"), "the store to measure")
+    add("--engine", ENGINES, "dynamo's storage engine")
+    add("--durability", ("interval", "fsync"), "when writes reach the disk")
+    add("--lifetime", number(60.0, 1e9), "TTL of a web session, in seconds")
+    add("--cache-ttl", SECONDS, "TTL of a cache entry, in seconds")
+    add("--cache-size", COMMON["--size"][0], "size of a cache entry in bytes")
+    add("--build", str, "folder that keeps the built store for later runs", metavar="FOLDER")
+    add("--build-only", bool, "build the store in the --build folder, and run no load")
+
+    about = "compare the costs of two soaks of different sizes"
+    add = command("soak-ratios", about, ratios.Config, "--json")
+    add("small", str, "the result file or folder of the smaller store")
+    add("large", str, "the result file or folder of the larger store")
+
+
 def parse(argv: list[str] | None) -> Namespace:
     about = "Benchmark dynamo on this machine. To measure a running ring, use `dynamo bench`."
     parser = ArgumentParser(prog="python -m bench", description=about, epilog=EXITS)
@@ -238,6 +260,7 @@ def parse(argv: list[str] | None) -> Namespace:
     _load_commands(command)
     _fault_commands(command)
     _partial_failure_commands(command)
+    _soak_commands(command)
     common = "--nodes --durability --processes --in-flight --size --seconds --repeats --timeout"
     about = "compare write throughput on one key with that on separate keys"
     add = command("hot", about, hot_keys.Config, f"{common} {OUTPUT}")

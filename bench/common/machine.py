@@ -32,6 +32,25 @@ def cpu_seconds(pid: int) -> float:
     return sum(map(int, _stat(pid)[11:13])) / TICKS_PER_SECOND
 
 
+class ProcessTotals(NamedTuple):
+    """What a process has used since it started, including threads and children that have exited."""
+
+    cpu_s: float
+    main_thread_s: float  # exact, and without compactions
+    written_bytes: int  # to the disk
+
+
+def totals(pid: int) -> ProcessTotals | None:
+    """Return a process's totals, or None if it has exited."""
+    try:
+        ticks = sum(map(int, _stat(pid)[11:15]))
+        main_thread_ns = int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+        io = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    except OSError:
+        return None
+    return ProcessTotals(ticks / TICKS_PER_SECOND, main_thread_ns / 1e9, int(io["write_bytes"]))
+
+
 def memory_mb(pids: Iterable[int]) -> list[float]:
     """Return the resident memory of the processes that are still running."""
     page = os.sysconf("SC_PAGE_SIZE")

@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 
 import dynamo
 from bench.common.bulk import key_of
@@ -24,20 +25,17 @@ READ, UPDATE = KINDS.index("read"), KINDS.index("update")
 COLUMNS = ("measurement", "result", "comparison")  # of every scenario's table
 
 
-class Traffic:
-    """Half reads and half overwrites. The client needs a merge function for siblings."""
+class BackgroundLoad:
+    """A load with a log and marked events. `choose` and `execute` are those of `LoadLoop`."""
 
     def __init__(
         self,
-        get: Callable[[str], Awaitable[object]],
-        put: Callable[[str, bytes], Awaitable[object]],
-        keys: int,
-        size: int,
+        execute: Callable[[int], Awaitable[int]],
         timeout_s: float,
-        failure: type[Exception] = dynamo.DynamoError,
+        choose: Callable[[], int] = lambda: READ,
     ) -> None:
-        self._get, self._put, self._failure = get, put, failure
-        self._keys, self._value, self._timeout_s = keys, b"w" * size, timeout_s
+        self._load = partial(LoadLoop, execute, choose, timeout_s)
+        self._timeout_s = timeout_s
         self._rng = random.Random(1)
         self.began, self.ops = time.monotonic(), OpLog()
         self.marks: list[Json] = []
@@ -46,17 +44,6 @@ class Traffic:
         """Record an event, and return its time since the start."""
         self.marks.append({"at_s": round(time.monotonic() - self.began, 2), "what": event})
         return self.marks[-1]["at_s"]
-
-    async def _execute(self, kind: int) -> int:
-        key = key_of(self._rng.randrange(self._keys))
-        try:
-            await (self._get(key) if kind == READ else self._put(key, self._value))
-        except self._failure:
-            return ERROR
-        return OK
-
-    def _load(self) -> LoadLoop:
-        return LoadLoop(self._execute, lambda: self._rng.choice((READ, UPDATE)), self._timeout_s)
 
     async def capacity(self, seconds: float) -> float:
         """Return the throughput of a closed loop."""
@@ -95,3 +82,28 @@ class Traffic:
         end = 1 + math.floor(max(self.ops.due, default=self.began) - self.began)
         seconds = enumerate(self.between(0, end, end))
         return [{"at_s": at, **each} for at, each in seconds if each["ok"] or each["failed"]]
+
+
+class Traffic(BackgroundLoad):
+    """Half reads and half overwrites. The client needs a merge function for siblings."""
+
+    def __init__(
+        self,
+        get: Callable[[str], Awaitable[object]],
+        put: Callable[[str, bytes], Awaitable[object]],
+        keys: int,
+        size: int,
+        timeout_s: float,
+        failure: type[Exception] = dynamo.DynamoError,
+    ) -> None:
+        super().__init__(self._execute, timeout_s, lambda: self._rng.choice((READ, UPDATE)))
+        self._get, self._put, self._failure = get, put, failure
+        self._keys, self._value = keys, b"w" * size
+
+    async def _execute(self, kind: int) -> int:
+        key = key_of(self._rng.randrange(self._keys))
+        try:
+            await (self._get(key) if kind == READ else self._put(key, self._value))
+        except self._failure:
+            return ERROR
+        return OK

@@ -11,10 +11,11 @@ from typing import Any
 
 from bench.common.stores import DURABILITY, RunningStore
 from bench.peers.connection import Connection, resolve
-from bench.peers.servers import HOST, absent, binary, ports, servers
+from bench.peers.servers import HOST, Servers, absent, binary, ports, servers
 from dynamo.bench.engine.drivers import StoreDriver
 
 REPLICAS = 2
+INFO_S = 2.0
 SYNCS = {"fsync": "always", "interval": "everysec", "memory": "no"}
 
 
@@ -29,20 +30,8 @@ class Redis:
 
     @contextmanager
     def start(self, nodes: int, durability: str, options: dict[str, Any]) -> Iterator[RunningStore]:
-        all_ports = ports(1 + REPLICAS)
         with servers("redis") as group:
-            for number, port in enumerate(all_ports):
-                folder = group.folder / f"r{number}"
-                folder.mkdir()
-                command = [binary("redis-server"), "--port", str(port), "--bind", HOST]
-                command += ["--dir", str(folder), "--save", "", "--daemonize", "no"]
-                command += ["--appendonly", "yes" if durability != "memory" else "no"]
-                command += ["--appendfsync", SYNCS[durability]]
-                command += ["--repl-diskless-sync-delay", "0"]
-                if number:
-                    command += ["--replicaof", HOST, str(all_ports[0])]
-                group.launch(f"r{number}", command)
-            group.await_true("redis with two replicas", lambda: _replicated(all_ports[0]))
+            all_ports = launch_all(group, durability)
             spec = RedisDriver.spec(
                 port=all_ports[0], read_port=all_ports[0], timeout_s=options["timeout_s"]
             )
@@ -50,15 +39,43 @@ class Redis:
             yield RunningStore(spec, guarantee, {"read_port": all_ports[1]}, group.pids)
 
 
+def launch_all(group: Servers, durability: str) -> list[int]:
+    """Start a primary and its replicas, and return their ports when the replicas are online."""
+    all_ports = ports(1 + REPLICAS)
+    for number in range(len(all_ports)):
+        launch(group, all_ports, number, durability)
+    group.await_true("redis with two replicas", lambda: _replicated(all_ports[0]))
+    return all_ports
+
+
+def launch(group: Servers, all_ports: list[int], number: int, durability: str) -> None:
+    """Start one server, in the folder that has its name. Server 0 is the primary."""
+    folder = group.folder / f"r{number}"
+    folder.mkdir(exist_ok=True)
+    command = [binary("redis-server"), "--port", str(all_ports[number]), "--bind", HOST]
+    command += ["--dir", str(folder), "--save", "", "--daemonize", "no"]
+    command += ["--appendonly", "yes" if durability != "memory" else "no"]
+    command += ["--appendfsync", SYNCS[durability]]
+    command += ["--repl-diskless-sync-delay", "0"]
+    if number:
+        command += ["--replicaof", HOST, str(all_ports[0])]
+    group.launch(folder.name, command)
+
+
+def info(port: int) -> dict[str, str]:
+    """Return the fields of a server's INFO, or none if it does not respond."""
+    try:
+        with socket.create_connection((HOST, port), INFO_S) as wire, wire.makefile("rb") as reply:
+            wire.sendall(b"INFO\r\n")
+            text = reply.read(int(reply.readline()[1:])).decode()
+    except (OSError, ValueError):
+        return {}
+    return dict(line.split(":", 1) for line in text.splitlines() if ":" in line)
+
+
 def _replicated(port: int) -> bool:
     """Return whether all of the primary's replicas are online."""
-    try:
-        with socket.create_connection((HOST, port), 0.5) as wire:
-            wire.settimeout(0.5)
-            wire.sendall(b"INFO replication\r\n")
-            return wire.recv(65_536).count(b"state=online") == REPLICAS
-    except OSError:
-        return False
+    return sum("state=online" in value for value in info(port).values()) == REPLICAS
 
 
 class NotReplicated(Exception):
@@ -84,7 +101,7 @@ class Pipeline:
         self._waiting: deque[tuple[list[asyncio.Future[Any]], bool]] = deque()
         self.connection = Connection(self._on_data, self._on_lost)
 
-    def request(self, *command: str | bytes) -> asyncio.Future[Any]:
+    def request(self, *command: str | bytes | int) -> asyncio.Future[Any]:
         caller: asyncio.Future[Any] = self._loop.create_future()
         self._waiting.append(([caller], bool(self._wait)))
         if self._wait:

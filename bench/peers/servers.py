@@ -82,13 +82,19 @@ class Servers:
                 )
             )
 
-    def await_true(self, what: str, ready: Callable[[], bool]) -> None:
+    def kill_last(self) -> None:
+        """Kill the server that was started last, and its children."""
+        popen = self._popens.pop()
+        os.killpg(popen.pid, signal.SIGKILL)
+        popen.wait()
+
+    def await_true(self, what: str, ready: Callable[[], bool], limit_s: float = START_S) -> None:
         """Wait for `ready()`. Raises PeerFailed on timeout or if a server exits."""
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + limit_s
         while not ready():
             ended = [popen for popen in self._popens if popen.poll() is not None]
             if ended or time.monotonic() > deadline:
-                raise PeerFailed(f"{what} did not start within {START_S:.0f} s: {self._tail()}")
+                raise PeerFailed(f"{what} did not start within {limit_s:.0f} s: {self._tail()}")
             time.sleep(0.05)
 
     def _tail(self) -> str:

@@ -25,6 +25,8 @@ def of_results(results: list[Json]) -> list[list[Plot]]:
                 runs.append(result)
         elif kind == "peers" and result["cells"]:
             pictures.append(peers(result))
+        elif kind == "soak":
+            pictures.append([soak(result)] if "samples" in result else [])
         else:
             pictures.append([single[kind](result)] if kind in single else [])
     if runs:
@@ -256,3 +258,43 @@ def slow_member(result: Json) -> Plot:
     axes[-1].set_xlabel("time [s]")
     draw_marks(list(axes), {"repeats": result["rows"][:1]})
     return Plot("slow-member", f"In dynamo, the leader is the primary. {result['about']}.", figure)
+
+
+def soak(result: Json) -> Plot:
+    """Resources, latency and backlogs over time. The outage is shaded."""
+    figure, axes = canvas(8, 13.0, sharex=True, height_ratios=(3, 3, 3, 3, 3, 1.5, 3, 2))
+    latency, failures, backlog, clears = axes[4:]
+    samples, series, outage = result["samples"], result["series"], result["outage"]
+    minutes = [each["at_s"] / 60 for each in samples]
+    resources = {
+        "cores": "CPU, all nodes\n[cores]", "memory_mb": "memory, largest\nnode [MB]",
+        "disk_mb": "disk, largest\nnode [MB]", "written_mb_s": "written, all\nnodes [MB/s]",
+    }  # fmt: skip
+    for axis, (name, label) in zip(axes, resources.items(), strict=False):
+        axis.plot(minutes, [each[name] for each in samples], color=colour(0), linewidth=1.1)
+        axis.set_ylabel(label)
+    for number, name in enumerate(("tombstones", "hints")):
+        backlog.plot(minutes, [x[name] for x in samples], color=colour(number + 2), label=name)
+    backlog.set_ylabel("backlog [keys]")
+    costs = [(each["at_s"] / 60, each["cpu_ms"]) for each in result["clears"]]
+    clears.plot(*zip(*costs, strict=True), "o", markersize=4, color=colour(0))
+    clears.set_ylabel("CPU of a\nclear [ms]")
+    clears.set_xlabel("time [min]")
+    for axis in (*axes[:4], backlog, clears):
+        axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
+        axis.yaxis.set_major_formatter(plain)
+    width = result["config"]["seconds"] / len(series) / 60
+    middles = [(number + 0.5) * width for number in range(len(series))]
+    for number, name in enumerate(("p99_ms", "p50_ms")):
+        line = [each[name] or None for each in series]
+        latency.plot(middles, line, color=colour(1 - number), linewidth=1.1, label=name[:3])
+    plain_ms(latency, "response [ms]")
+    plots.draw_failures(failures, middles, [each["failed"] for each in series], width)
+    for axis in (latency, backlog):
+        axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    for axis in axes:
+        axis.axvspan(outage["killed_s"] / 60, outage["restarted_s"] / 60, color="#eeeeee", zorder=0)
+    axes[0].set_title(f"Soak of {result['config']['store']}, {result['config']['keys']:,} keys")
+    marks = [mark | {"at_s": mark["at_s"] / 60} for mark in result["marks"]]
+    draw_marks(axes, {"repeats": [{"marks": marks}]})
+    return Plot("soak", f"{result['about']}. One node is down in the shaded period.", figure)

@@ -1,0 +1,149 @@
+"""The verdicts and costs of a soak, which are computed from its samples."""
+
+from __future__ import annotations
+
+from statistics import median
+
+from bench.soak.target import NODES
+from dynamo.bench.results.report import Report, Table, Verdict, compose, digits, others_busy
+from dynamo.bench.results.summary import Json
+
+LEVEL_SHARE = 0.05  # growth from one quarter to the next that still counts as level
+LEVEL_MB = {"memory_mb": 16.0, "disk_mb": 32.0}  # or this much: half of a memtable, and a whole one
+BACKLOG_S = 60.0  # at the end, at most the expiries of this period may await their purge
+JUDGED_S = 1_200.0  # a shorter run ends while caches and memtables are still filling
+EXAMPLES_SHOWN = 3
+
+
+def _quarter(result: Json, name: str, number: int) -> list[Json]:
+    """Return the samples or clears of a quarter of the run, counting from 1."""
+    length_s = result["config"]["seconds"] / 4
+    return [x for x in result[name] if min(4, x["at_s"] // length_s + 1) == number]
+
+
+def _last_quarter(result: Json) -> list[Json]:
+    return _quarter(result, "samples", 4) or result["samples"][-1:]
+
+
+def growth(result: Json, name: str) -> float:
+    """Return how far both the peak and the trough rose from the third quarter to the last.
+
+    Flushes and compactions make a sawtooth, and a single compaction raises only the peak. A leak
+    raises both.
+    """
+    last = [sample[name] for sample in _last_quarter(result)]
+    third = [sample[name] for sample in _quarter(result, "samples", 3)] or last
+    return min(max(last) - max(third), min(last) - min(third))
+
+
+def costs(result: Json) -> dict[str, float | None]:
+    """Return the CPU time of all nodes for a call, without the clears, and for a clear."""
+    last_clears = _quarter(result, "clears", 4)
+
+    def per_call(samples: list[Json], clears: list[Json]) -> float:
+        cpu_s = sum(x["cores"] * x["length_s"] for x in samples)
+        cpu_s -= sum(x["cpu_ms"] for x in clears) / 1000
+        return round(cpu_s * 1e6 / sum(x["length_s"] for x in samples) / result["config"]["rate"])
+
+    return {
+        "call_us": per_call(result["samples"], result["clears"]),
+        "last_quarter_call_us": per_call(_last_quarter(result), last_clears),
+        "clear_ms": round(median(x["cpu_ms"] for x in last_clears), 2) if last_clears else None,
+    }
+
+
+def verdicts(result: Json) -> list[Verdict]:
+    """Judge a run. In a short one, growth and a slow recovery are only warnings."""
+    is_long = result["config"]["seconds"] >= JUDGED_S
+    trends = [_level(result, "memory_mb"), _level(result, "disk_mb"), _purged(result)]
+    trends.append(_recovered(result))
+    if not _quarter(result, "clears", 4):
+        trends.append((False, "No clear of the small bucket began and ended in the last quarter."))
+    state = "are equal" if result["converged"] else "DIFFER"
+    return [
+        _calls(result),
+        (result["converged"], f"The replicas {state} after the run."),
+        *[(good or (False if is_long else None), text) for good, text in trends],
+        *[(None, f"A run under {JUDGED_S:,g} s is too short to judge growth.")] * (not is_long),
+    ]
+
+
+def _calls(result: Json) -> Verdict:
+    calls, errors = result["calls"], result["errors"]
+    if not calls["failed"] and not errors:
+        return True, f"All {calls['ok']:,} calls succeeded, and every value read was correct."
+    text = f"{calls['failed']:,} of {calls['ok'] + calls['failed']:,} calls of the mix failed."
+    listed = "; ".join(f"{count:,} x {name}" for name, count in errors.items())
+    return False, f"{text} Errors: {listed or 'none, so the load generator fell behind'}."
+
+
+def _level(result: Json, name: str) -> Verdict:
+    size, grown = median(x[name] for x in _last_quarter(result)), growth(result, name)
+    limit = max(LEVEL_MB[name], LEVEL_SHARE * size)
+    subject = "Memory" if name == "memory_mb" else "Disk use"
+    state = "is level" if grown <= limit else "GROWS"
+    change = f"{grown:+,.0f} MB in the last quarter (limit {limit:,.0f})"
+    return grown <= limit, f"{subject} {state} at {size:,.0f} MB: {change}."
+
+
+def _purged(result: Json) -> Verdict:
+    """Check the backlog that the nodes report, and the number of rows in case that is wrong."""
+    backlog = min(sample["tombstones"] + sample["hints"] for sample in _last_quarter(result))
+    grown, limit = growth(result, "rows"), BACKLOG_S * result["expiries_per_s"]
+    good = max(backlog, grown) <= limit
+    counts = f"{backlog:,} tombstones and hints remain, and rows changed by {grown:+,.0f}"
+    return good, f"Purging {'keeps up' if good else 'LAGS'}: {counts} (limit {limit:,.0f})."
+
+
+def _recovered(result: Json) -> Verdict:
+    outage, last = result["outage"], _last_quarter(result)
+    if "caught_up_s" not in outage or last[0]["at_s"] < outage["caught_up_s"]:
+        return False, "The restarted node had NOT caught up before the last quarter."
+    if all(sample["current"] < NODES for sample in last[-3:]):
+        return False, "A node is down or behind at the end."
+    start_s, took_s = outage["start_s"], outage["caught_up_s"] - outage["restarted_s"]
+    return True, f"The killed node served after {start_s:.1f} s, and caught up in {took_s:,.0f} s."
+
+
+def report(result: Json) -> Report:
+    notes = [
+        f"At {each['at_s']:,.1f} s, {each['call']}: {each['error']}"
+        for each in result["examples"][:EXAMPLES_SHOWN]
+    ]
+    notes.append(
+        "CPU and bytes written are totals of all nodes. Memory and disk use are of the largest "
+        f"node. The load generator used {result['client_cores']} cores. Building and starting the "
+        f"store took {result['prepared_s']} s."
+    )
+    table = Table(("measurement", "last quarter", "whole run"), _rows(result))
+    return compose(result, verdicts(result) + others_busy([result]), [table], notes)
+
+
+def _rows(result: Json) -> list[tuple[str, str, str]]:
+    """Return each measurement in the last quarter, and over the whole run."""
+    cost, samples, last = costs(result), result["samples"], _last_quarter(result)
+    rows = [("CPU per call", f"{cost['last_quarter_call_us']:,} µs", f"{cost['call_us']:,} µs")]
+    if cost["clear_ms"] is not None:
+        for label, name in (("CPU per clear", "cpu_ms"), ("duration of a clear", "took_ms")):
+            typical = median(x[name] for x in _quarter(result, "clears", 4))
+            worst = max(x[name] for x in result["clears"])
+            rows.append((label, f"{typical:,.1f} ms", f"up to {worst:,.1f} ms"))
+    for name in ("p50_ms", "p99_ms", "max_ms"):
+        times = [f"{digits(result[part][name])} ms" for part in ("last_quarter", "calls")]
+        rows.append((f"response, {name[:3]}", times[0], times[1]))
+    written = [
+        sum(x["written_mb_s"] * x["length_s"] for x in part) / sum(x["length_s"] for x in part)
+        for part in (last, samples)
+    ]
+    rows.append(("written", f"{digits(written[0])} MB/s", f"{digits(written[1])} MB/s"))
+    sizes = {
+        "memory_mb": "memory",
+        "disk_mb": "disk use",
+        "tombstones": "tombstones",
+        "hints": "hints",
+    }
+    for name, label in sizes.items():
+        unit = " MB" if name.endswith("_mb") else ""
+        typical, peak = median(x[name] for x in last), max(x[name] for x in samples)
+        rows.append((label, f"{typical:,.0f}{unit}", f"up to {peak:,.0f}{unit}"))
+    return rows

@@ -1,0 +1,121 @@
+"""The soak's dynamo ring: three nodes with production defaults."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+import dynamo
+from bench.common import bulk
+from bench.common.monitor import QUERY_TIMEOUT_S, addresses_of, pids_of
+from bench.soak import build
+from bench.soak.dataset import CACHE, SESSIONS, SMALL
+from bench.soak.target import NODES, NodeState
+from dynamo.admin.transport import AdminTransport
+from dynamo.bench.engine.pool import Progress
+from dynamo.bench.results.summary import Json
+from dynamo.bench.target import PRODUCTION
+from dynamo.embedded.ring import Ring
+from dynamo.storage.engines import engine_of
+
+CONVERGE_S = 60.0
+LOG_LINES_MAX = 30  # per node
+_WARNING = re.compile(r"^\S+ (?:WARNING|ERROR|CRITICAL) .*", re.MULTILINE)
+
+
+@contextmanager
+def start(
+    built: Path, partitions: int, durability: str, progress: Progress
+) -> Iterator[RingTarget]:
+    """Run a ring whose nodes each hold a copy of a build, and are in sync."""
+    progress("Starting the ring", 0.0)
+    options = PRODUCTION | {"partitions": partitions, "engine": engine_of(built / build.DATA)}
+    with dynamo.local(NODES, durability=durability, **options) as ring:
+        for name in ring.nodes:
+            ring.stop(name)
+        for name in ring.nodes:
+            build.install(built, ring.path / name / "node.toml")
+        bulk.start_all(ring)
+        bulk.await_trees(ring)
+        ring.wait_converged(CONVERGE_S)
+        yield RingTarget(ring, f"{NODES} dynamo nodes on {options['engine']}")
+
+
+class RingClient:
+    """Stores bytes. Each call has its own request scope, as in the cache backends."""
+
+    def __init__(self, kv: dynamo.AsyncClient) -> None:
+        self._buckets = {name: kv.bucket(name, codec="raw") for name in (SESSIONS, CACHE, SMALL)}
+
+    async def get(self, bucket: str, key: str) -> bytes | None:
+        with dynamo.request():
+            return await self._buckets[bucket].get(key)
+
+    async def put(self, bucket: str, key: str, value: bytes, ttl_s: float) -> None:
+        with dynamo.request():
+            await self._buckets[bucket].put(key, value, ttl=ttl_s)
+
+    async def touch(self, bucket: str, key: str, ttl_s: float) -> bool:
+        with dynamo.request():
+            return await self._buckets[bucket].touch(key, ttl_s)
+
+    async def clear(self, bucket: str) -> int:
+        with dynamo.request():
+            return await self._buckets[bucket].delete_all()
+
+
+class RingTarget:
+    def __init__(self, ring: Ring, about: str) -> None:
+        self._ring, self._victim = ring, ring.nodes[-1]
+        self._serving = addresses_of(ring)  # a query of the killed node would wait for its timeout
+        self.about = about
+        self.folders = [ring.path / name / "data" for name in ring.nodes]
+        self.pids = pids_of(ring)
+
+    @asynccontextmanager
+    async def connect(self, timeout_s: float) -> AsyncIterator[RingClient]:
+        url = self._ring.url
+        async with dynamo.connect_async(url, key="", timeout=timeout_s, wait=CONVERGE_S) as kv:
+            yield RingClient(kv)
+
+    def kill(self) -> None:
+        del self._serving[self._victim]
+        self._ring.kill(self._victim)
+
+    def restart(self) -> None:
+        bulk.launch(self._ring, self._victim)
+        process = self._ring._process(self._victim)
+        self.pids.append(process.pid)
+        process.await_serving()
+        self._serving[self._victim] = process.client
+
+    def _statuses(self) -> dict[str, Json]:
+        return AdminTransport().status(dict(self._serving), "status", QUERY_TIMEOUT_S)
+
+    def states(self) -> list[NodeState]:
+        return [
+            NodeState(
+                rows=reply["keys"],
+                is_current=reply["ready"] and not reply["counting"] and not reply["behind"]["arcs"],
+                tombstones=reply["deleted"]["keys"],
+                hints=sum(reply["hints"].values()),
+            )
+            for reply in self._statuses().values()
+        ]
+
+    def is_converged(self) -> bool:
+        try:
+            self._ring.wait_converged(CONVERGE_S)
+        except dynamo.DynamoError:
+            return False
+        return True
+
+    def diagnostics(self) -> Json:
+        replies, details = self._statuses(), {}
+        for name in self._ring.nodes:
+            log = (self._ring.path / name / "node.log").read_text("utf-8", "replace")
+            warnings = _WARNING.findall(log)[-LOG_LINES_MAX:]
+            details[name] = {"warnings": warnings, "status": replies.get(name)}
+        return details

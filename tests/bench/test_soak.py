@@ -1,0 +1,119 @@
+"""`python -m bench soak`: its build, its check of values and its verdicts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from bench import __main__ as command
+from bench.soak import checks
+from bench.soak.dataset import Sessions
+from bench.soak.mix import Mix
+
+Json = dict[str, Any]
+
+
+def result_of(keys: int = 1_000, **curves: Callable[[int], float]) -> Json:
+    """Return the result of a faultless half hour. `curves` give sampled values by time."""
+    level = {"cores": 0.3, "memory_mb": 150, "disk_mb": 1_000, "rows": keys, "tombstones": 500}
+    level |= {"hints": 0, "current": 3, "length_s": 5}
+    return {
+        "bench": "soak",
+        "format": 2,
+        "about": "a test",
+        "config": {"keys": keys, "seconds": 1_800, "rate": 300},
+        "calls": {"ok": 540_000, "failed": 0},
+        "errors": {},
+        "converged": True,
+        "expiries_per_s": 60,
+        "outage": {"restarted_s": 450, "start_s": 1, "caught_up_s": 500},
+        "clears": [{"at_s": 1_700, "cpu_ms": 100}],
+        "samples": [
+            level | {"at_s": at_s} | {name: curve(at_s) for name, curve in curves.items()}
+            for at_s in range(5, 1_801, 5)
+        ],
+    }
+
+
+@pytest.mark.parametrize(
+    ("name", "curve", "is_good"),
+    [
+        ("disk_mb", lambda at_s: 1_000 + at_s % 400, True),
+        ("disk_mb", lambda at_s: 1_500 if at_s == 1_700 else 1_000, True),
+        ("disk_mb", lambda at_s: 1_000 + at_s % 400 + at_s / 4, False),
+        ("memory_mb", lambda at_s: 150 + at_s / 20, False),
+        ("rows", lambda at_s: 1_000 + 60 * at_s, False),
+        ("tombstones", lambda at_s: 20_000 if at_s < 600 else 500, True),
+        ("hints", lambda at_s: 20_000, False),
+        ("current", lambda at_s: 3 if at_s < 1_700 else 2, False),
+    ],
+)
+def test_growth_fails_a_soak_but_a_sawtooth_does_not(
+    name: str, curve: Callable[[int], float], is_good: bool
+) -> None:
+    verdicts = checks.verdicts(result_of(1_000, **{name: curve}))
+    assert [good for good, _ in verdicts if not good] == ([] if is_good else [False])
+
+
+@pytest.mark.parametrize(("cores", "code"), [(0.44, 0), (0.46, 1)])
+def test_a_call_may_cost_half_as_much_again_in_the_larger_store(
+    tmp_path: Path, cores: float, code: int
+) -> None:
+    (tmp_path / "small").write_text(json.dumps(result_of()))
+    (tmp_path / "large").write_text(json.dumps(result_of(10_000, cores=lambda _: cores)))
+    assert command.main(["soak-ratios", str(tmp_path / "small"), str(tmp_path / "large")]) == code
+
+
+class ForgetfulClient:
+    """Acknowledges every write, and stores nothing."""
+
+    async def get(self, bucket: str, key: str) -> bytes | None:
+        return None
+
+    async def put(self, bucket: str, key: str, value: bytes, ttl_s: float) -> None:
+        pass
+
+    async def touch(self, bucket: str, key: str, ttl_s: float) -> bool:
+        return False
+
+    async def clear(self, bucket: str) -> int:
+        return 0
+
+
+def test_a_missing_value_is_a_failed_call() -> None:
+    sessions = Sessions(1_000, 10, 86_400, int(time.time() * 1000))
+    mix = Mix(ForgetfulClient(), sessions, 1, 10, 600)
+
+    async def make_calls() -> None:
+        for _ in range(2_000):
+            await mix.call(0)
+
+    asyncio.run(make_calls())
+    kinds = ("session read", "session touch", "cache read")
+    assert set(mix.failures.counts) == {f"{kind}: WrongValue" for kind in kinds}
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+@pytest.mark.parametrize("engine", ["auto", pytest.param("sqlite", marks=pytest.mark.slow)])
+def test_a_ring_serves_a_kept_build_through_an_outage(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], engine: str
+) -> None:
+    store = ["soak", "--build", str(tmp_path / "build"), "--engine", engine, "--partitions", "4"]
+    assert command.main([*store, "--keys", "500", "--build-only"]) == 0
+    assert command.main([*store, "--keys", "600", "--build-only"]) == command.USAGE
+    capsys.readouterr()
+    load = "--keys 500 --seconds 3 --rate 50 --timeout 10 --json --png --out"
+    code = command.main([*store, *load.split(), str(tmp_path)])
+    result = json.loads(capsys.readouterr().out)
+    assert (code, result["examples"], result["converged"]) == (0, [], True)
+    assert result["calls"]["ok"] > 0
+    assert result["samples"][0]["rows"] >= 500
+    assert "start_s" in result["outage"]
+    assert (tmp_path / "soak.png").exists()
