@@ -42,6 +42,8 @@ def checked(message: m.Message, allowed: m.Kinds) -> m.Message:
 
 
 class ManualRing:
+    epoch_ms = 1_000_000  # too early for ring time, so each node uses its own clock
+
     def __init__(self, nodes: int = 3, **config) -> None:
         config = {"partitions": 8, "probe_ms": 100, "probe_timeout_ms": 40} | config
         self.config = Config(**{"suspicion_ms": 300, **config})
@@ -50,6 +52,7 @@ class ManualRing:
         self.stores = {name: MemoryStore() for name in self.names}
         self.nodes: dict[str, Node] = {}
         self.now = 0
+        self.ahead_ms: dict[str, int] = {}  # the error of each wall clock
         self.flying: list[tuple[str, str, m.Message]] = []
         self.held: list[tuple[str, str, m.Message]] = []
         self.sent: list[tuple[str, str, m.Message]] = []
@@ -120,7 +123,8 @@ class ManualRing:
         for name, node in list(self.nodes.items()):
             if skip_idle and not inboxes[name] and node.next_due_ms() > self.now:
                 continue
-            for dst, message in node.step(self.now, inboxes[name], 1_000_000 + self.now):
+            wall_ms = self.epoch_ms + self.now + self.ahead_ms.get(name, 0)
+            for dst, message in node.step(self.now, inboxes[name], wall_ms):
                 self._send(name, dst, message)
             node.check()
 

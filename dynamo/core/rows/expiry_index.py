@@ -4,9 +4,14 @@ Each entry is written in the same transaction as its row:
 
     partition u16 | kind u8 | wall time u64 | rest of the storage key  ->  boot | changed_ms
 
-    DELETED         a row of tombstones; the time is that of the last delete
-    EXPIRING        a row whose other values all expire; the time is that of the last expiry
-    EXPIRING_HINT   the same for a hint
+    kind            the entry is for                           its time is that of
+    DELETED         a row of tombstones                        the last delete
+    EXPIRING        a row whose other values all expire        the last expiry
+    EXPIRING_HINT   a hint with a value that expires           the first expiry
+    SIBLING         a row that outlives one of its values      the first expiry
+
+The purge reads the first two kinds, and `release` the last three. A stale entry of the last two is
+removed when it is due.
 
 An entry's key follows from its row, so a write replaces the entry without looking it up. `boot` and
 `changed_ms` give the row's last change on that run's monotonic clock. An earlier boot means that
@@ -34,7 +39,8 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
-DELETED, EXPIRING, EXPIRING_HINT = 0, 1, 2
+DELETED, EXPIRING, EXPIRING_HINT, SIBLING = range(4)
+PURGED_KINDS = (DELETED, EXPIRING)
 SEEK_COST_ROWS = 16  # the cost of finding a queue's next entry, in rows
 
 _PREFIX_BYTES = 3  # the partition and the kind
@@ -75,8 +81,16 @@ def _possible_row_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
 
 
 def _hint_key(storage_key: bytes, obj: bytes) -> bytes:
-    times = dvv.expiry_times(dvv.decode(obj))
-    return _entry_key(storage_key, EXPIRING_HINT, times[0]) if times and times[0] else b""
+    first_ms = dvv.first_expiry(dvv.decode(obj))
+    return _entry_key(storage_key, EXPIRING_HINT, first_ms) if first_ms else b""
+
+
+def _sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
+    """The key of the entry for a value that expires before the rest of its row, or b""."""
+    if len(dvv.values_of(clock)) < 2 or not (first_ms := dvv.first_expiry(clock)):
+        return b""
+    times = dvv.expiry_times(clock)
+    return b"" if times and times[0] == first_ms else _entry_key(storage_key, SIBLING, first_ms)
 
 
 def _time_of(key: bytes) -> int:
@@ -151,13 +165,24 @@ class ExpiryIndex:
             self.remove(key)
         if key := _row_key(storage_key, new, superseded):
             self._add(key, now_ms)
+        if old and (key := _sibling_key(storage_key, old)):
+            self.remove(key)
+        if key := _sibling_key(storage_key, new):
+            self._add_once(key, now_ms)
 
     def update_hint(self, storage_key: bytes, old: bytes, new: bytes) -> None:
         """Update the index for a hint whose object changes. Either may be empty."""
         if old and not self.is_empty and (key := _hint_key(storage_key, old)):
             self.remove(key)
-        if new and (key := _hint_key(storage_key, new)) and self._store.get(DUE, key) is None:
-            self._add(key, 0)
+        if new and (key := _hint_key(storage_key, new)):
+            self._add_once(key, 0)
+
+    def _add_once(self, key: bytes, now_ms: int) -> bool:
+        """Write an entry unless it exists, and return whether it was missing."""
+        is_missing = self._store.get(DUE, key) is None
+        if is_missing:
+            self._add(key, now_ms)
+        return is_missing
 
     def _add(self, key: bytes, now_ms: int) -> None:
         self._store.put(DUE, key, _ENTRY.pack(self._boot, now_ms))
@@ -212,12 +237,9 @@ class ExpiryIndex:
     def add_if_missing(
         self, storage_key: bytes, clock: dvv.Clock, superseded: Any, now_ms: int
     ) -> bool:
-        """Write a row's entry if it lacks one, and return whether it did."""
-        key = _row_key(storage_key, clock, superseded)
-        if not key or self._store.get(DUE, key) is not None:
-            return False
-        self._add(key, now_ms)
-        return True
+        """Write the entries that a row lacks, and return whether there were any."""
+        keys = _row_key(storage_key, clock, superseded), _sibling_key(storage_key, clock)
+        return sum(self._add_once(key, now_ms) for key in keys if key) > 0
 
     def remove_if_stale(self, entry: ExpiryEntry, clock: dvv.Clock, superseded: Any) -> bool:
         """Remove an entry unless it is that of the row `clock`, and return whether it did."""
@@ -281,7 +303,7 @@ class ExpiryIndex:
 
     def row_queues(self, partition: int) -> list[Queue]:
         """The queues of a partition's deleted and expiring rows."""
-        prefixes = [partition.to_bytes(2, "big") + bytes([kind]) for kind in (DELETED, EXPIRING)]
+        prefixes = [partition.to_bytes(2, "big") + bytes([kind]) for kind in PURGED_KINDS]
         return [self.queues[prefix] for prefix in prefixes if prefix in self.queues]
 
     def entry(self, storage_key: bytes, clock: dvv.Clock) -> ExpiryEntry | None:
@@ -310,17 +332,18 @@ class ExpiryIndex:
 
     def check(self) -> None:
         """Verify the partitions that `expiry_rebuild` is not correcting. Reads every row."""
-        required, allowed = [], set()
+        required: list[bytes] = []
+        allowed = set()
         for storage_key, record in self._store.scan(OBJECTS):
             assert intact(storage_key, record), "Y7: a corrupt row has no known entry"
             clock = dvv.decode(record[CHECKSUM_BYTES:])
-            required.append(_row_key(storage_key, clock, ()))
+            required += [_row_key(storage_key, clock, ()), _sibling_key(storage_key, clock)]
             allowed.add(_possible_row_key(storage_key, clock))
         for key in filter(None, required):
             if partition_of_storage_key(key) not in self.rows_to_check:
                 assert self._store.get(DUE, key) is not None, "Y7: a row lacks its entry"
         for queue in self.queues.values():
-            if queue.kind == EXPIRING_HINT or self.is_checking(queue.partition):
+            if queue.kind not in PURGED_KINDS or self.is_checking(queue.partition):
                 continue
             keys = [key for key, _ in self._store.scan(DUE, queue.prefix, queue.end(NEVER_MS))]
             assert allowed.issuperset(keys), "Y7: an entry lacks its row"
@@ -332,6 +355,6 @@ class ExpiryIndex:
 
 
 def row_entry_range(partition: int) -> tuple[bytes, bytes]:
-    """The key range of the entries of a partition's rows."""
+    """The key range of a partition's entries of the `PURGED_KINDS`."""
     start = partition.to_bytes(2, "big")
     return start, start + bytes([EXPIRING_HINT])

@@ -172,11 +172,15 @@ class Replica:
             self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
 
-    def release(self, storage_key: bytes, record: bytes, clock: dvv.Clock, wall_ms: int) -> None:
-        """Replace the values that have expired by `wall_ms` in the row `record` by tombstones."""
+    def release(self, storage_key: bytes, record: bytes, wall_ms: int) -> bool:
+        """Replace the values that have expired by `wall_ms` by tombstones. Return False if none."""
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
         released = dvv.release(clock, wall_ms)
+        if released == clock:
+            return False
         self.expiry_index.update(storage_key, clock, released, self.superseded_ids, self._now)
         self._write(storage_key, record, dvv.encode(released))
+        return True
 
     def purge(self, storage_key: bytes, record: bytes) -> None:
         """Purge a key whose row is `record`. No older version may exist on any node."""

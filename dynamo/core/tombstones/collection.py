@@ -70,7 +70,7 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.expiry_index import EXPIRING_HINT, SEEK_COST_ROWS, ExpiryEntry
+from dynamo.core.rows.expiry_index import PURGED_KINDS, ExpiryEntry
 from dynamo.core.rows.expiry_rebuild import COUNT_ROWS
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.cold_start import ColdStart
@@ -280,7 +280,7 @@ class TombstoneGC:
         ownerships, wall_ms = self._cluster.table.ownerships, self._turn.wall_ms
         proofs = {}
         queues = self._expiry_index.queues.values()
-        due = {x.partition: None for x in queues if x.kind != EXPIRING_HINT and x.has_due(wall_ms)}
+        due = {x.partition: None for x in queues if x.kind in PURGED_KINDS and x.has_due(wall_ms)}
         candidates: Iterable[int] = due
         if self._cold_start.token:
             pending = self._cold_start.pending
@@ -439,7 +439,7 @@ class TombstoneGC:
             if len(entries) == rows_max:
                 break
         rows, size = {}, 0
-        self._pace.spend(SEEK_COST_ROWS)
+        self._pace.spend_seek()
         for entry in entries:
             assert limits is not None
             self._at = entry.key + b"\0"
@@ -449,14 +449,12 @@ class TombstoneGC:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
             if not index.remove_if_stale(entry, clock, replica.superseded_ids):
                 rows[entry.storage_key] = record[:CHECKSUM_BYTES]
-            self._pace.spend(1, len(record))
+            self._pace.spend_row(len(record))
             if (size := size + len(record)) >= PAGE_BYTES:
                 return rows
         if len(entries) < rows_max:
             self._cold_start.pending.pop(partition, None)
             self._leave(partition)
-        elif not rows:
-            self._pace.spend(SEEK_COST_ROWS)
         return rows
 
     def _leave(self, partition: int) -> None:
@@ -591,7 +589,7 @@ class TombstoneGC:
         led = [
             queue
             for queue in self._expiry_index.queues.values()
-            if queue.due and queue.kind != EXPIRING_HINT and self._leads(queue.partition)
+            if queue.due and queue.kind in PURGED_KINDS and self._leads(queue.partition)
         ]
         return {
             "keys": sum(queue.due for queue in led),

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.rows.expiry_index import SEEK_COST_ROWS
 from dynamo.core.rows.replica import Replica
 
 ROWS_PER_WRITE = 2
 BUSY_DIVISOR = 4
 BYTES_PER_ROW = 4 << 10  # reading this much costs as much as handling a row
-PAGES_MAX = 8  # the most that writes can add to one step
+STEP_ROWS_MAX = 2_048  # the most that writes can add to one step
 IDLE_MS = 1_000  # a job that has paused this long had no backlog, so earlier writes are ignored
 
 
@@ -34,7 +35,7 @@ class Pace:
         """Renew the budget, and return the number of rows in a page."""
         owed = max(0, self._owed) + ROWS_PER_WRITE * (self._index.added - self._added)
         is_active = now_ms - self._began_ms < IDLE_MS
-        self._owed = min(owed, PAGES_MAX * self._page_rows) if is_active else 0
+        self._owed = min(owed, STEP_ROWS_MAX) if is_active else 0
         self._added, self._began_ms = self._index.added, now_ms
         divisor = BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1
         self._left = max(1, self._page_rows // divisor)
@@ -44,11 +45,14 @@ class Pace:
         """Do not count the job's own changes as writes."""
         self._added = self._index.added
 
-    def spend(self, rows: int, size: int = 0) -> None:
-        """Record that rows of this total size have been handled."""
-        cost = rows + size // BYTES_PER_ROW
-        self._left -= cost
-        self._owed -= rows
+    def spend_seek(self) -> None:
+        """Record that the index has been searched."""
+        self._left -= SEEK_COST_ROWS
+
+    def spend_row(self, size: int) -> None:
+        """Record that a row of this size has been handled."""
+        self._left -= 1 + size // BYTES_PER_ROW
+        self._owed -= 1
 
     @property
     def has_time(self) -> bool:
@@ -57,5 +61,5 @@ class Pace:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the writes are ahead by a page or more."""
-        return self._owed >= self._page_rows
+        """Whether the writes are ahead by a page or more, and this step may catch up."""
+        return self._owed >= self._page_rows and self._left > -STEP_ROWS_MAX

@@ -11,8 +11,8 @@ under last write wins, and a hint still delivers its clock. All replicas compute
 a merge prefers them, so a node that returns with the value adopts the tombstone.
 
 Values are released as they expire while a member is down or this disk is full. Otherwise the purge
-comes first and saves the extra write, unless it is `OVERDUE_SWEEPS` late for any other reason.
-Passes start at multiples of ring time, so that replicas differ only briefly.
+comes first and saves the extra write, unless it is `OVERDUE_SWEEPS` late for any other reason,
+such as a live sibling. Passes start at multiples of ring time, so replicas differ only briefly.
 
 Invariant
   Y8  A value is released only after it has expired by ring time and by the clocks of two nodes.
@@ -30,11 +30,10 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.releases import RELEASED_VALUES
 from dynamo.core.cluster.ringtime import SLACK_MS
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.expiry_index import DELETED, EXPIRING, SEEK_COST_ROWS, ExpiryEntry, Queue
+from dynamo.core.rows.expiry_index import DELETED, EXPIRING_HINT, Queue
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES
 
 OVERDUE_SWEEPS = 6  # a purge that nothing blocks takes up to four
 PASSES_PER_SWEEP = 4
@@ -107,33 +106,31 @@ class ValueRelease:
     def _release_page(self, queue: Queue, rows_max: int) -> None:
         """Release a queue's first entries, each of which then leaves it."""
         entries = self._index.due_page(queue, b"", self._until_wall_ms, rows_max)
-        release = self._release_row if queue.kind == EXPIRING else self._release_hint
-        self._pace.spend(SEEK_COST_ROWS)
+        release = self._release_hint if queue.kind == EXPIRING_HINT else self._release_row
+        self._pace.spend_seek()
         for entry in entries:
-            self._pace.spend(1, release(entry))
+            self._index.remove(entry.key)
+            self._pace.spend_row(release(entry.storage_key))
             if not (self._pace.has_time or self._pace.is_behind):
                 return
         if len(entries) < rows_max:
             self._queues.pop()
 
-    def _release_row(self, entry: ExpiryEntry) -> int:
-        """Release a row's values, and return its previous size."""
-        replica, storage_key = self._replica, entry.storage_key
-        record = replica.record(storage_key)
-        clock = dvv.decode(record[CHECKSUM_BYTES:])
-        if not self._index.remove_if_stale(entry, clock, replica.superseded_ids):
-            replica.release(storage_key, record, clock, self._until_wall_ms)
-            self.stats["rows_released"] += 1
+    def _release_row(self, storage_key: bytes) -> int:
+        """Release a row's expired values, and return its previous size."""
+        record = self._replica.record(storage_key)
+        self.stats["rows_released"] += self._replica.release(
+            storage_key, record, self._until_wall_ms
+        )
         return len(record)
 
-    def _release_hint(self, entry: ExpiryEntry) -> int:
-        """Release a hint's values, and return its previous size."""
-        self._index.remove(entry.key)
-        row = self._hints.row(entry.storage_key)
+    def _release_hint(self, storage_key: bytes) -> int:
+        """Release a hint's expired values, and return its previous size."""
+        row = self._hints.row(storage_key)
         if row is None or not row.obj:
             return 0
         obj = dvv.encode(dvv.release(dvv.decode(row.obj), self._until_wall_ms))
         if obj != row.obj:
-            self._hints.write(entry.storage_key, row._replace(obj=obj))
+            self._hints.write(storage_key, row._replace(obj=obj))
             self.stats["hints_released"] += 1
         return len(row.obj)

@@ -159,6 +159,12 @@ def release(clock: Clock, wall_ms: int) -> Clock:
     ]
 
 
+def first_expiry(clock: Clock) -> int:
+    """The earliest wall-clock time at which a value that is not a tombstone expires, or 0."""
+    times = [x[EXPIRES_MS] for x in values_of(clock) if not x[FLAGS] & TOMBSTONE]
+    return min([at_ms for at_ms in times if at_ms > 0], default=0)
+
+
 def _has_expired(value: Value, wall_ms: int) -> bool:
     return 0 < value[EXPIRES_MS] <= wall_ms and not value[FLAGS] & TOMBSTONE
 

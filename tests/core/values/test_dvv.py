@@ -159,3 +159,22 @@ def test_merge_is_commutative_associative_and_idempotent(seed):
     assert len(results) == 1
     for clock in clocks:
         assert dvv.merge(clock, clock) == clock
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_merge_remains_a_join_with_released_values(seed):
+    rng = random.Random(seed)
+    actors, clocks = [bytes([n]) * dvv.ACTOR_BYTES for n in range(3)], [[], [], []]
+    history = []
+    for step in range(30):
+        at, other = rng.randrange(3), rng.choice(clocks)
+        context = dvv.context_of(other) if rng.random() < 0.3 else {}
+        written = value(f"v{step}", expires=rng.randrange(10))
+        clocks[at] = dvv.put(dvv.merge(clocks[at], other), context, actors[at], written)[0]
+        history += [clocks[at], dvv.release(clocks[at], rng.randrange(10))]
+    for _ in range(50):
+        a, b, c = rng.sample(history, 3)
+        assert dvv.merge(a, b) == dvv.merge(b, a)
+        assert dvv.merge(dvv.merge(a, b), c) == dvv.merge(a, dvv.merge(b, c))
+        assert dvv.merge(a, dvv.release(a, 5)) == dvv.release(a, 5)
+        assert dvv.live(dvv.merge(dvv.release(a, 5), b), 5) == dvv.live(dvv.merge(a, b), 5)

@@ -1,0 +1,184 @@
+"""The expiry index: work follows the rows that are due, and a wrong index only delays it (Y7)."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
+from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.rows.expiry_rebuild import INDEX_COMPLETE, SLICE_ROWS
+from dynamo.core.values import dvv
+from dynamo.core.values.records import encode_record
+from tests.support.tombstones import collecting_ring, delete, rows
+
+QUIET_MS = 310
+HOUR_MS = 3_600_000
+
+
+def obj(hand, name: str, ttl_ms: int) -> bytes:
+    wall_ms = hand.epoch_ms + hand.now
+    value = (name.encode().ljust(16), 0, wall_ms, ttl_ms and wall_ms + ttl_ms, b"v")
+    return dvv.encode([(b"A" * dvv.ACTOR_BYTES, 1, [value])])
+
+
+def fill(hand, prefix: str, count: int, ttl_ms: int) -> None:
+    """Write rows directly to all nodes."""
+    for name, node in hand.nodes.items():
+        for n in range(count):
+            key = hand.storage_key(f"{prefix}{n}")
+            node.replica.merge(
+                partition_of_storage_key(key), key, obj(hand, f"{prefix}{n}", ttl_ms)
+            )
+        hand.stores[name].commit()
+
+
+def count_reads(store, monkeypatch) -> Counter[int]:
+    """Count the rows that are read from each space."""
+    reads: Counter[int] = Counter()
+    get, scan = store.get, store.scan
+
+    def counted_get(space, key):
+        reads[space] += 1
+        return get(space, key)
+
+    def counted_scan(space, *args):
+        for row in scan(space, *args):
+            reads[space] += 1
+            yield row
+
+    monkeypatch.setattr(store, "get", counted_get)
+    monkeypatch.setattr(store, "scan", counted_scan)
+    return reads
+
+
+def test_a_purge_reads_only_the_rows_that_are_due(monkeypatch):
+    hand = collecting_ring(1, partitions=1)
+    fill(hand, "session", 2_000, HOUR_MS)
+    hand.run(50)
+    reads = count_reads(hand.stores["n1"], monkeypatch)
+    fill(hand, "page", 5, 10)
+    hand.run(6 * QUIET_MS)
+    assert hand.nodes["n1"].replica.keys == 2_000
+    assert reads[OBJECTS] + reads[DUE] < 100
+
+
+@pytest.mark.parametrize("is_clean", [True, False])
+def test_startup_does_not_read_the_index(is_clean, monkeypatch):
+    hand = collecting_ring(1)
+    fill(hand, "session", 2_000, HOUR_MS)
+    if is_clean:
+        hand.nodes["n1"].close()
+    hand.kill("n1")
+    hand.stores["n1"].fresh = hand.stores["n1"].unclean = False
+    reads = count_reads(hand.stores["n1"], monkeypatch)
+    node = hand.start("n1")
+    hand.run(QUIET_MS)
+    assert not node.replica.expiry_index.incomplete
+    assert reads[DUE] < 50
+
+
+def test_the_count_of_dead_rows_survives_a_restart():
+    hand = collecting_ring(2, n=2, w=1, r=1)
+    fill(hand, "session", 50, HOUR_MS)
+    fill(hand, "page", 30, 10)
+    hand.isolate("n2")
+    hand.run(20)
+    hand.kill("n1")
+    hand.start("n1")
+    hand.run(4_000)
+    assert sum(node.tombstone_gc.view()["keys"] for node in hand.nodes.values()) == 30
+
+
+def run_older_release(hand, name: str) -> None:
+    """Change a stopped node's store as 0.6.0 would: without the index, and in a boot of its own."""
+    store = hand.stores[name]
+    store.put(META, b"boot", (int.from_bytes(store.get(META, b"boot")) + 1).to_bytes(8))
+    store.put(META, INDEX_COMPLETE, b"")
+    for n in range(3 * SLICE_ROWS):
+        key = hand.storage_key(f"old{n}")
+        store.put(OBJECTS, key, encode_record(key, obj(hand, f"old{n}", 10)))
+        store.put(EXPIRY, key, bytes(32))
+    key = hand.storage_key("page0")
+    store.put(OBJECTS, key, encode_record(key, obj(hand, "permanent", 0)))
+    store.commit()
+
+
+def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
+    hand = collecting_ring(1)
+    fill(hand, "page", 2, 10)
+    hand.kill("n1")
+    run_older_release(hand, "n1")
+    store = hand.stores["n1"]
+    hand.start("n1")
+    hand.run(3)
+    assert store.get(META, INDEX_COMPLETE) is None, "so that a downgrade rebuilds the old index"
+    hand.kill("n1")
+    node = hand.start("n1")
+    assert node.tombstone_gc.view()["unindexed"], "an interrupted build continues"
+    hand.run(8 * QUIET_MS)
+    assert (rows(hand), hand.read("n1", "page0")) == ({"n1": 1}, ["v"])
+    assert not node.tombstone_gc.view()["unindexed"]
+    assert [*store.scan(EXPIRY), *store.scan(DUE)] == []
+
+
+def test_the_scrub_corrects_an_index_that_is_wrong():
+    hand = collecting_ring(3)
+    for key in ("live", "deleted"):
+        hand.put("n1", key, key=key)
+    delete(hand, "deleted")
+    for name, node in hand.nodes.items():
+        hand.stores[name].delete_range(DUE, b"", None)
+        expired = dvv.decode(obj(hand, "stale", 1))
+        node.replica.expiry_index.update(hand.storage_key("live"), [], expired, (), 0)
+    hand.run(8 * QUIET_MS)
+    assert set(rows(hand).values()) == {2}
+    for node in hand.nodes.values():
+        node.scrub.read_all()
+    hand.run(8 * QUIET_MS)
+    assert (set(rows(hand).values()), hand.read("n1", "live")) == ({1}, ["live"])
+    for name, node in hand.nodes.items():
+        assert node.stats["expiry_entries_corrected"]
+        assert list(hand.stores[name].scan(DUE)) == []
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_the_index_matches_the_rows_after_any_writes(seed):
+    rng, hand = random.Random(seed), collecting_ring(3, partitions=2, exchange_rows=3)
+    for step in range(150):
+        via, key = rng.choice(hand.names), f"k{rng.randrange(12)}"
+        options = {"key": key, "mode": rng.choice([m.AUTO, m.AUTO, m.BLIND])}
+        if rng.random() < 0.05:
+            hand.kill(via)
+            hand.start(via)
+        elif rng.random() < 0.3:
+            hand.delete(via, f"d{step}", **options)
+        else:
+            hand.put(via, f"v{step}", ttl_ms=rng.choice([0, 5, 100, 900, (1 << 62) - 1]), **options)
+        for node in hand.nodes.values():
+            node.replica.expiry_index.check()
+
+
+def test_pages_of_many_partitions_are_in_flight_at_once():
+    hand = collecting_ring(3, partitions=64)
+    fill(hand, "page", 300, 10)
+    hand.hold = lambda src, dst, message: isinstance(message, m.Buried)
+    while not hand.held:
+        hand.run(1)
+    hand.run(30)
+    assert len({message.req for _, _, message in hand.held}) > 32
+    hand.settle(6 * QUIET_MS)
+    assert not any(rows(hand).values())
+
+
+def test_the_purge_keeps_up_with_steps_that_store_more_than_a_page():
+    hand = collecting_ring(1, partitions=1, exchange_rows=2)
+    backlog = []
+    for step in range(8 * QUIET_MS):
+        fill(hand, f"{step}-", 3, 1)
+        hand.run(1)
+        backlog.append(hand.nodes["n1"].replica.keys)
+    assert max(backlog) < 3 * 4 * QUIET_MS
