@@ -6,7 +6,7 @@ import pytest
 
 import dynamo
 import dynamo.admin
-from dynamo.cli import main
+from dynamo.cli.main import main
 from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.gateway import until

@@ -414,12 +414,13 @@ class Inspection:
 
 def _value(n: int, value: dvv.Value) -> reports.Value:
     put_id, flags, stamp_ms, expires_ms, payload = value
+    is_deleted = flags & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
     return {
         "n": n,
         "put_id": put_id.hex(),
         "stamp_ms": stamp_ms,
-        "expires_ms": 0 if flags & dvv.TOMBSTONE else expires_ms,
-        "tombstone": bool(flags & dvv.TOMBSTONE),
+        "expires_ms": 0 if is_deleted else expires_ms,
+        "tombstone": is_deleted,
         "bytes": len(payload),
         "payload": b64encode(payload[:PAYLOAD_BYTES_MAX]).decode("ascii"),
     }
