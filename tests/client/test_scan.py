@@ -91,7 +91,7 @@ def test_page_lists_only_keys_with_the_prefix():
 def test_filtered_rows_count_toward_the_page_limit():
     hand = filled()
     partition = hand.partition()
-    keys, upto, _ = page(hand, "n1", partition, match=b"\x05other", limit=1)
+    keys, upto, _ = page(hand, "n1", partition, match=b"\x07defaultother", limit=1)
     assert keys == []
     assert upto == hand.storage_key(keys_of(hand, partition)[0])
 
@@ -607,6 +607,7 @@ def test_scan_returns_the_same_entries_as_reads():
 @pytest.mark.parametrize("match", [b"\x07default000012", b"\x07default0000", b"\x05other"])
 def test_search_by_key_finds_the_same_keys_in_fewer_pages(match):
     hand, partition = full_partition(5_000)
+    hand.nodes["n1"].replica.trees.tree(partition).buckets = None
     stored = [key[4:] for key, _ in hand.stores["n1"].scan(OBJECTS, *ring.partition_range(0))]
     listed, start, pages = [], b"", 0
     while start or not pages:
@@ -620,6 +621,7 @@ def test_search_by_key_finds_the_same_keys_in_fewer_pages(match):
 def test_large_rows_are_not_skipped_by_key():
     """RocksDB reads the values of the keys that it skips."""
     hand, partition = full_partition(200, value_bytes=20_000)
+    hand.nodes["n1"].replica.trees.tree(partition).buckets = None
     assert page(hand, "n1", partition, match=b"\x05other", limit=256)[1]
 
 

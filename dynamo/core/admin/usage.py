@@ -16,7 +16,7 @@ from typing import NamedTuple
 from dynamo.core.base import groups, reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
-from dynamo.core.base.store import Store
+from dynamo.core.base.store import Row, Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
@@ -91,19 +91,28 @@ class Usage:
             if not is_replica or not self._replica.identity.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue
-            for storage_key, record in self._store.scan(
-                OBJECTS, start, ring.partition_range(partition)[1]
-            ):
+            for storage_key, record in self._rows(partition, start, match):
                 if rows >= PAGE_ROWS or size >= PAGE_BYTES:
                     page["cursors"][str(partition)] = storage_key.hex()
                     return
                 rows += 1
                 size += len(record)
                 full = full_key_of(storage_key)
-                if matches(full, match) and intact(storage_key, record):
+                if record and matches(full, match) and intact(storage_key, record):
                     clock = dvv.decode(record[CHECKSUM_BYTES:])
                     if live := self._visibility.visible_values(
                         clock, self._visibility.is_last_write_wins(full)
                     ):
                         yield LiveKey(full, len(storage_key) + len(record), len(live))
             page["cursors"][str(partition)] = ""
+
+    def _rows(self, partition: int, start: bytes, match: bytes) -> Iterator[Row]:
+        """Yield the rows that may match. Each seek adds an empty record, to count as work."""
+        summary = self._replica.trees.buckets(partition)
+        bucket_rows = None if summary is None else summary.rows(match)
+        if summary is None or bucket_rows is None or 2 * bucket_rows > summary.total_rows:
+            yield from self._store.scan(OBJECTS, start, ring.partition_range(partition)[1])
+            return
+        for low, high in summary.ranges(match, start):
+            yield low, b""
+            yield from self._store.scan(OBJECTS, low, high)

@@ -9,6 +9,10 @@ therefore queries enough replicas and reads the listed keys. `synced` says wheth
 omissions count toward R (R4, X1). On request, a page has each row's checksum and a share of the
 small values, which saves the read if the replicas agree.
 
+A scan of one bucket seeks to the leaves that have its rows (see `bucket_summary`). It reads the
+partition in order instead while there is no summary, or if that is cheaper: the bucket has a good
+share of the rows, and the rows that such pages skip have been small.
+
 A corrupt record is quarantined, as on any read, and the same page reports `synced` 0. So does a
 node that does not currently serve reads for the partition. As with GET, the request has no epoch to
 check.
@@ -22,6 +26,8 @@ examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds t
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
+from itertools import islice
 from typing import Any, NamedTuple
 
 from dynamo.core.base import groups, sort_keys
@@ -40,6 +46,7 @@ from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import response_values
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.bucket_summary import BucketSummary, KeyRange, bucket_prefixes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
@@ -52,6 +59,8 @@ VALUE_BYTES = 2 << 10  # a larger row needs a get, which bounds the memory of a 
 SAMPLE_ROWS = 16
 SKIPS_PER_ROW = 8  # this many keys can be skipped for the cost of listing one
 SKIPPED_BYTES = 4 << 20  # the expected size of the rows skipped per page, which RocksDB reads
+SEEK_ROWS = 16  # a seek costs as much as skipping this many small rows
+SEEK_BYTES = 4 << 10  # or this many bytes
 QUEUE_MAX = 256
 
 
@@ -62,6 +71,7 @@ class _Selection(NamedTuple):
     upto: bytes
     cost: int  # in matching rows
     size: int  # the bytes examined
+    saved: int = 0  # by not seeking, in bytes; negative if rows of other buckets outweigh that
 
 
 class Scanning:
@@ -80,6 +90,7 @@ class Scanning:
         self._table = context.component(OwnershipTable)
         self._hints = context.component(Hints)
         self._queue: deque[tuple[Any, m.Scan, int]] = deque()
+        self._skip_budget = 0  # bytes of other buckets that may be read; see `_Selection.saved`
         self._relay.handlers[m.Scan] = self.on_scan
 
     def on_scan(self, client: Any, message: m.Scan, sent_at_ms: int) -> None:
@@ -147,7 +158,8 @@ class Scanning:
             low, high = max(low, first), min(high, first + sort_keys.END)
         start = request.start + b"\0" if request.start else low
         limit = min(request.limit, ROWS_MAX)
-        rows, upto, cost, size = self._select(OBJECTS, start, high, match, limit)
+        summary = self._replica.trees.buckets(partition)
+        rows, upto, cost, size, _ = self._find(OBJECTS, (start, high), match, limit, summary)
         listed = {
             storage_key: record
             for storage_key, record in rows
@@ -168,6 +180,48 @@ class Scanning:
         stamp = self._stamp(partition)
         return cost, size, m.ScanIs(request.req, keys, upto, stamp, request.node, checks, values)
 
+    def _find(
+        self, space: int, span: KeyRange, match: bytes, limit: int, summary: BucketSummary | None
+    ) -> _Selection:
+        """Return up to `limit` matching rows, by seeking or by reading in order."""
+        # A group is a single range already.
+        bucket_rows = None if summary is None or groups.is_grouped(match) else summary.rows(match)
+        if summary is None or bucket_rows is None:
+            return self._select(space, *span, match, limit)
+        total_rows = summary.total_rows
+        is_alone, is_dense = bucket_rows >= total_rows, bucket_rows * SEEK_ROWS >= total_rows
+        if is_alone or (is_dense and self._skip_budget >= 0):
+            selection = self._select(space, *span, match, limit)
+            self._skip_budget = min(self._skip_budget + selection.saved, PAGE_BYTES)
+            return selection
+        ranges = list(islice(summary.ranges(match, span[0]), limit))
+        selection = self._seek_rows(space, ranges, span[1], match, limit)
+        self._skip_budget = min(self._skip_budget + selection.cost * SEEK_BYTES, PAGE_BYTES)
+        return selection
+
+    def _seek_rows(
+        self, space: int, ranges: Iterable[KeyRange], end: bytes, match: bytes, limit: int
+    ) -> _Selection:
+        """Read the ranges below `end`. An empty one counts toward `limit` like a row."""
+        rows: list[Row] = []
+        examined = size = key_bytes = 0
+        for low, high in ranges:
+            if low >= end:
+                break
+            before = examined
+            for row in self._store.scan(space, low, min(high, end), limit - examined):
+                examined += 1
+                size += len(row[1])
+                if groups.matches(row[0][POSITION_BYTES:], match):
+                    rows.append(row)
+                    key_bytes += len(row[0])
+                if examined == limit or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
+                    return _Selection(rows, row[0], examined, size)
+            examined += examined == before
+            if examined == limit:  # `high` itself is no match
+                return _Selection(rows, high if high < end else b"", examined, size)
+        return _Selection(rows, b"", examined, size)
+
     def _select(self, space: int, start: bytes, end: bytes, match: bytes, limit: int) -> _Selection:
         """Return up to `limit` matching rows. A sample decides whether to search by key alone."""
         if not match or limit <= SAMPLE_ROWS:
@@ -178,23 +232,30 @@ class Scanning:
         is_sparse = len(sample.rows) * SKIPS_PER_ROW <= SAMPLE_ROWS
         are_small = sample.size * SKIPS_PER_ROW * limit <= SAMPLE_ROWS * SKIPPED_BYTES
         read = self._search_keys if is_sparse and are_small else self._read_rows
-        rows, upto, cost, size = read(space, sample.upto + b"\0", end, match, limit - SAMPLE_ROWS)
-        return _Selection(sample.rows + rows, upto, sample.cost + cost, sample.size + size)
+        rest = read(space, sample.upto + b"\0", end, match, limit - SAMPLE_ROWS)
+        cost, size = sample.cost + rest.cost, sample.size + rest.size
+        return _Selection(sample.rows + rest.rows, rest.upto, cost, size, sample.saved + rest.saved)
 
     def _read_rows(
         self, space: int, start: bytes, end: bytes, match: bytes, limit: int
     ) -> _Selection:
         rows: list[Row] = []
-        examined = size = key_bytes = 0
+        examined = size = key_bytes = other_rows = other_bytes = 0
+        upto, bucket = b"", bucket_prefixes(match)
         for row in self._store.scan(space, start, end, limit):
             examined += 1
             size += len(row[1])
             if not match or groups.matches(row[0][POSITION_BYTES:], match):
                 rows.append(row)
                 key_bytes += len(row[0])
+            elif not row[0].startswith(bucket, POSITION_BYTES):
+                other_rows += 1
+                other_bytes += len(row[1])
             if examined == limit or size >= PAGE_BYTES or key_bytes >= RESPONSE_BYTES:
-                return _Selection(rows, row[0], examined, size)
-        return _Selection(rows, b"", examined, size)
+                upto = row[0]
+                break
+        saved = (examined - other_rows) * SEEK_BYTES - other_bytes
+        return _Selection(rows, upto, examined, size, saved)
 
     def _search_keys(
         self, space: int, start: bytes, end: bytes, match: bytes, limit: int

@@ -590,6 +590,9 @@ class Replica:
             if self.trees.known(partition)
         }
         assert stored == summed, "M1: a tree is the sum of the rows of its partition"
+        for partition in summed:
+            tree = self.trees.tree(partition)
+            assert tree.summary_covers(trees.tree(partition)), "M4: a summary names every row"
 
 
 def _seems_purged(partition: int, counter: int, values: list[dvv.Value]) -> bool:

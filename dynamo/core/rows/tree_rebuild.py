@@ -1,8 +1,9 @@
 """Saves, loads and rebuilds Merkle trees.
 
 Trees are held in memory, saved on clean shutdown and loaded at startup. After a crash, they are
-rebuilt SLICE_ROWS at a time while the node serves. A partition is not compared until its tree is
-complete (M3).
+rebuilt SLICE_ROWS or SLICE_BYTES at a time while the node serves. A partition is not compared until
+its tree is complete (M3). A shutdown saves the trees that are complete, so that a node which only
+runs briefly finishes over several runs.
 
 A saved tree is never older than the rows (M2): it records the boot that wrote it and is deleted in
 the next run's first batch. A tree that missed a write would hide it from repair permanently
@@ -11,6 +12,9 @@ the next run's first batch. A tree that missed a write would hide it from repair
 `MerkleTrees.start_rebuild` verifies a tree in the same way, using the old one until the new one is
 complete. A mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is
 used.
+
+Bucket summaries are saved after BOOT_KEY, where releases up to 0.6.0 delete them unread. Each names
+the root of its tree. A tree that is loaded without its summary is used, and rebuilt to gain one.
 """
 
 from __future__ import annotations
@@ -20,9 +24,11 @@ from collections.abc import Callable
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.store import Row
 from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
+from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
@@ -31,13 +37,17 @@ from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tr
 # BACKOFF_MAX times longer again while they are queuing. Five nodes that share two cores and all
 # rebuild lose 5 to 7% of their throughput (`python -m bench reunion`).
 SLICE_ROWS = 350
+SLICE_BYTES = 4 << 20
 SLICE_MS = 10
 BUSY_SLICE_MS = 40
 BACKOFF_MAX = 4.0
 PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
+PROBE_BYTES = 16 << 20  # of rows read at startup to find the empty partitions
 
 BOOT_KEY = b"\xff\xff\xff"  # the boot that saved the trees; sorts after all partitions
 BOOT_BYTES = 8
+PARTIAL = b"partial"  # follows the boot if some trees are missing; earlier releases then load none
+ROOT_BYTES = 8
 
 
 class TreeRebuilder:
@@ -45,6 +55,7 @@ class TreeRebuilder:
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
+        self._partitions = context.config.partitions
         self.stats = context.stats
         self._throttle = context.component(RepairThrottle)
         self._replica = context.component(Replica)
@@ -53,15 +64,20 @@ class TreeRebuilder:
         self._urgent = False
         whole = self._load()
         context.store.delete_range(TREES, b"", None)
+        for partition in self._trees.roots():
+            if self._trees.buckets(partition) is None:
+                self._trees.start_rebuild(partition)
         if not whole:
             for partition in self._populated():
-                self._trees.begin(partition)
+                if not self._trees.rows_of(partition):
+                    self._trees.begin(partition)
             self.run(0, lambda: False)
 
     def _load(self) -> bool:
-        """Load the trees saved by the previous run, and return whether they are usable."""
+        """Load the trees saved by the previous run, and return whether that is all of them."""
         before = (self._replica.identity.boot - 1).to_bytes(BOOT_BYTES, "big")
-        if self._store.unclean or self._store.get(TREES, BOOT_KEY) != before:
+        saved_by = None if self._store.unclean else self._store.get(TREES, BOOT_KEY)
+        if saved_by not in (before, before + PARTIAL):
             return False
         packed = {}
         for name, record in self._store.scan(TREES, b"", BOOT_KEY):
@@ -69,24 +85,39 @@ class TreeRebuilder:
                 return False
             packed[int.from_bytes(name, "big")] = record[CHECKSUM_BYTES:]
         self._trees.unpack(packed)
-        return True
+        self._load_summaries()
+        self._trees.loaded = saved_by == before
+        return self._trees.loaded
+
+    def _load_summaries(self) -> None:
+        for name, record in self._store.scan(TREES, BOOT_KEY + b"\0"):
+            tree = self._trees.tree(int.from_bytes(name[len(BOOT_KEY) :], "big"))
+            root, body = tree.root.to_bytes(ROOT_BYTES, "big"), record[CHECKSUM_BYTES:]
+            if tree.buckets is None and intact(name, record) and body.startswith(root):
+                tree.buckets = BucketSummary.unpack(body[ROOT_BYTES:])
 
     def save(self) -> None:
         """Save the trees under the current boot number. No row may change afterwards."""
-        if self._trees.unknown:
-            return
         for partition, packed in self._trees.pack().items():
             name = partition.to_bytes(2, "big")
             self._store.put(TREES, name, encode_record(name, packed))
-        self._store.put(TREES, BOOT_KEY, self._replica.identity.boot.to_bytes(BOOT_BYTES, "big"))
+            tree = self._trees.tree(partition)
+            if tree.buckets is not None and not tree.buckets.is_wrong:
+                body = tree.root.to_bytes(ROOT_BYTES, "big") + tree.buckets.pack()
+                self._store.put(TREES, BOOT_KEY + name, encode_record(BOOT_KEY + name, body))
+        boot = self._replica.identity.boot.to_bytes(BOOT_BYTES, "big")
+        self._store.put(TREES, BOOT_KEY, boot + PARTIAL if self._trees.unknown else boot)
 
     def _populated(self) -> list[int]:
-        """Return the partitions that have rows, using one seek for each."""
+        """Return the partitions that may have rows, using one seek for each up to PROBE_BYTES."""
         partition_ids: list[int] = []
-        start = b""
+        start, size = b"", 0
         while row := next(iter(self._store.scan(OBJECTS, start, None, 1)), None):
             partition_ids.append(partition_of_storage_key(row[0]))
             start = ring.partition_range(partition_ids[-1])[1]
+            size += len(row[1])
+            if size >= PROBE_BYTES:
+                return [*partition_ids, *range(partition_ids[-1] + 1, self._partitions)]
         return partition_ids
 
     def run(self, now_ms: int, is_missed: Callable[[], bool]) -> None:
@@ -102,25 +133,31 @@ class TreeRebuilder:
         self._ran_ms = now_ms
         spare = self._throttle.is_busy(now_ms) and not urgent
         self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
-        left = SLICE_ROWS
-        while rebuilding and left > 0:
-            partition = next(iter(rebuilding))
-            left -= self._slice(partition, left, now_ms) + PARTITION_COST_ROWS
+        rows_left, bytes_left = SLICE_ROWS, SLICE_BYTES
+        while rebuilding and rows_left > 0 and bytes_left > 0:
+            # Unknown trees come first, because anti-entropy waits for them.
+            partition = next(iter(self._trees.unknown or rebuilding))
+            rows, size = self._slice(partition, rows_left, bytes_left)
+            rows_left -= rows + PARTITION_COST_ROWS
+            bytes_left -= size
 
-    def _slice(self, partition: int, rows_max: int, now_ms: int) -> int:
+    def _slice(self, partition: int, rows_max: int, bytes_max: int) -> tuple[int, int]:
+        """Add a partition's next rows to its new tree, and return their number and size."""
         rebuild, end = self._trees.rebuilding[partition], ring.partition_range(partition)[1]
-        rows = list(self._store.scan(OBJECTS, rebuild.at, end, rows_max))
+        rows: list[Row] = []
+        size = 0
+        for row in self._store.scan(OBJECTS, rebuild.at, end, rows_max):
+            rows.append(row)
+            size += len(row[1])
+            if size >= bytes_max:
+                break
         if self._trees.rebuilding.get(partition) is not rebuild:
-            return len(rows)  # the scan found lost rows, which restarted the rebuild
-        at = rows[-1][0] + b"\0" if len(rows) == rows_max else b""
-        if (
-            self._trees.rebuild_slice(
-                partition, ((storage_key, tree_hash(record)) for storage_key, record in rows), at
-            )
-            is False
-        ):
+            return len(rows), size  # the scan found lost rows, which restarted the rebuild
+        at = rows[-1][0] + b"\0" if len(rows) == rows_max or size >= bytes_max else b""
+        checksums = ((storage_key, tree_hash(record)) for storage_key, record in rows)
+        if self._trees.rebuild_slice(partition, checksums, at) is False:
             self.stats["trees_wrong"] += 1
-        return len(rows)
+        return len(rows), size
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""

@@ -23,6 +23,8 @@ A rebuild reads slices in key order while writes continue. Changes below the cur
 new tree; later rows are still to be read. The old tree stays in use (`start_rebuild`) unless it is
 known to be wrong (`forget`).
 
+Each tree carries a summary of the buckets in its leaves, for scans (see `bucket_summary`).
+
 Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition, or twice
 that with key groups.
 
@@ -37,6 +39,7 @@ from array import array
 from collections.abc import Iterable
 
 from dynamo.core.base import groups
+from dynamo.core.rows.bucket_summary import BucketSummary
 
 FANOUT = 64  # parents per root, and leaves per parent
 GROUP_BYTES = 8 * FANOUT
@@ -67,7 +70,7 @@ def unequal(mine: bytes, theirs: bytes) -> list[int]:
 class MerkleTree:
     """The Merkle tree of one partition."""
 
-    __slots__ = ("_parents", "grouped_rows", "groups", "large", "root", "rows")
+    __slots__ = ("_parents", "buckets", "grouped_rows", "groups", "large", "root", "rows")
 
     def __init__(self) -> None:
         self.root = 0
@@ -78,6 +81,7 @@ class MerkleTree:
         # the leaves that have more than a group should.
         self.grouped_rows: dict[int, array[int]] = {}
         self.large: dict[int, int] = {}
+        self.buckets: BucketSummary | None = BucketSummary()  # None if loaded without one
         # Computed on first use and then maintained. Recomputing them for each request was a third
         # of the cost of syncing a partition.
         self._parents: array[int] | None = None
@@ -92,9 +96,16 @@ class MerkleTree:
         if self._parents is not None:
             self._parents[number] ^= delta
         self.root ^= delta
+        if not rows:
+            return
         self.rows += rows
-        if rows and storage_key[4:5] == b"\0":
+        if storage_key[4:5] == b"\0":
             self._count_grouped(leaf, rows)
+        if self.buckets is not None:
+            if rows > 0:
+                self.buckets.add(storage_key)
+            else:
+                self.buckets.remove(storage_key)
 
     def _count_grouped(self, leaf: int, rows: int) -> None:
         counts = self.grouped_rows.get(leaf >> 6)
@@ -117,8 +128,13 @@ class MerkleTree:
             self._parents = array("Q", [_sum(group) if group else 0 for group in self.groups])
         return _GROUP.pack(*self._parents)
 
+    def summary_covers(self, rebuilt: MerkleTree) -> bool:
+        """Whether the bucket summary, if there is one, agrees with a tree built from the rows."""
+        assert rebuilt.buckets is not None, "only a loaded tree lacks a summary"
+        return self.buckets is None or self.buckets.covers(rebuilt.buckets)
+
     def pack(self) -> bytes:
-        """Serialize the tree. Equal trees give equal bytes."""
+        """Serialize the tree, without its bucket summary. Equal trees give equal bytes."""
         parts = [
             b"%c%b" % (number, _GROUP.pack(*group))
             for number, group in enumerate(self.groups)
@@ -134,6 +150,7 @@ class MerkleTree:
     @classmethod
     def unpack(cls, packed: bytes) -> MerkleTree:
         tree = cls()
+        tree.buckets = None
         tree.root, tree.rows = _HEAD.unpack_from(packed)
         for at in range(_HEAD.size, len(packed), 1 + GROUP_BYTES):
             number, values = packed[at], array("Q", _GROUP.unpack_from(packed, at + 1))
@@ -165,7 +182,7 @@ class MerkleTrees:
 
     def __init__(self) -> None:
         self._trees: dict[int, MerkleTree] = {}
-        self.loaded = False  # the trees were loaded from the previous run
+        self.loaded = False  # all trees were loaded from the previous run
         self.rebuilding: dict[int, PartialTree] = {}
         # Partition with an unknown tree (M3) -> its expected row count, kept up to date with each
         # change, or None if that is unknown too.
@@ -187,6 +204,10 @@ class MerkleTrees:
     def tree(self, partition: int) -> MerkleTree:
         """A partition's known tree. Do not modify it."""
         return self._trees.get(partition, _EMPTY)
+
+    def buckets(self, partition: int) -> BucketSummary | None:
+        """A partition's bucket summary, or None until it has been built."""
+        return None if partition in self.unknown else self.tree(partition).buckets
 
     def roots(self) -> dict[int, int]:
         """The root hashes of all known, non-empty partitions, in order."""
@@ -282,7 +303,9 @@ class MerkleTrees:
             self.missing_rows[partition] = expected - rebuild.tree.rows
         if rebuild.tree.rows:
             self._trees[partition] = rebuild.tree
-        return before.pack() == rebuild.tree.pack() if known else None
+        if not known:
+            return None
+        return before.pack() == rebuild.tree.pack() and before.summary_covers(rebuild.tree)
 
     # --- saving and loading
 

@@ -1,0 +1,213 @@
+"""Records which Merkle leaves of a partition have rows of which bucket.
+
+Rows are stored in the order of their hashes, so a bucket is spread over the whole store. Within a
+leaf, however, its plain keys are one range, and its groups are another. With the leaves known, a
+scan seeks to these ranges and reads no other rows.
+
+    tag      20 bits of the hash of a bucket's name; its groups have a tag of their own
+    entry    tag | leaf, one per row, in a sorted array
+    table    a row count per leaf, which replaces the entries of a tag once it is smaller
+
+A summary may name too many leaves, because tags collide, or because a count has reached COUNT_MAX
+and is no longer decremented. That costs a seek which finds nothing.
+
+Invariant
+  M4  A complete summary names the leaf of every row. Scans use no other summary.
+
+Cost: 4 bytes per row, and at most 4 kB per tag. A summary above BYTES_MAX is abandoned until its
+tree is next rebuilt.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+import struct
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterator
+from itertools import compress, groupby, repeat
+
+import mmh3
+import msgspec
+
+from dynamo.core.base import groups
+from dynamo.core.base.storage_keys import POSITION_BYTES, leaf_of, partition_prefix_of
+
+LEAVES = 4096
+TAG_MASK = 0xFFFF_F000
+ENTRY_BYTES = 4
+TABLE_ROWS = LEAVES // ENTRY_BYTES  # a tag with this many rows gets a table
+COUNT_MAX = 255
+BYTES_MAX = 512 << 10
+COMPACT_EVERY = 64  # entries
+
+KeyRange = tuple[bytes, bytes]
+
+_hash = mmh3.mmh3_32_uintdigest
+_NONZERO = re.compile(rb"[^\0]")
+_decode = msgspec.msgpack.Decoder(tuple[bool, bytes, list[tuple[int, int, bytearray]]]).decode
+
+
+def _tag(key: bytes, at: int) -> int:
+    """The tag of the full key, or full-key prefix, that starts at offset `at`."""
+    try:
+        end = at + 1 + (key[at] or 1 + key[at + 1])
+    except IndexError:
+        return 0
+    return _hash(key[at:end]) & TAG_MASK
+
+
+def _after(prefix: bytes) -> bytes:
+    """The first key after all keys that start with `prefix`."""
+    head = prefix.rstrip(b"\xff")
+    return b"%b%c" % (head[:-1], head[-1] + 1)
+
+
+def bucket_prefixes(match: bytes) -> tuple[bytes, ...]:
+    """The full-key prefixes of the groups and plain keys of the bucket that `match` names."""
+    plain = match[1:] if groups.is_grouped(match) else match
+    if not plain or not 0 < plain[0] < len(plain):
+        return ()
+    head = plain[: 1 + plain[0]]
+    return b"\0" + head, head
+
+
+class _LeafCounts:
+    __slots__ = ("counts", "rows")
+
+    def __init__(self, rows: int, counts: bytearray) -> None:
+        self.rows = rows
+        self.counts = counts
+
+
+class BucketSummary:
+    """The leaves of each bucket in one partition."""
+
+    __slots__ = ("_entries", "_tables", "is_complete", "is_wrong")
+
+    def __init__(self) -> None:
+        self._entries = array("I")
+        self._tables: dict[int, _LeafCounts] = {}
+        self.is_complete = True
+        self.is_wrong = False  # a row was removed that had never been added
+
+    # --- updates
+
+    def add(self, storage_key: bytes) -> None:
+        """Record a new row."""
+        tag, leaf = _tag(storage_key, POSITION_BYTES), storage_key[2] << 8 | storage_key[3]
+        table = self._tables.get(tag)
+        if table is not None:
+            table.rows += 1
+            if table.counts[leaf] < COUNT_MAX:
+                table.counts[leaf] += 1
+        elif self.is_complete:
+            entries = self._entries
+            entries.insert(bisect_left(entries, tag | leaf), tag | leaf)
+            if not len(entries) % COMPACT_EVERY:
+                self._compact(tag)
+
+    def remove(self, storage_key: bytes) -> None:
+        """Record the removal of a row."""
+        tag, leaf = _tag(storage_key, POSITION_BYTES), leaf_of(storage_key)
+        table, entries = self._tables.get(tag), self._entries
+        if table is not None and table.counts[leaf]:
+            table.rows -= 1
+            if not table.rows:
+                del self._tables[tag]
+            elif table.counts[leaf] < COUNT_MAX:
+                table.counts[leaf] -= 1
+        elif (at := bisect_left(entries, tag | leaf)) < len(entries) and entries[at] == tag | leaf:
+            del entries[at]
+        elif self.is_complete:
+            self.is_wrong = True
+            self._abandon()
+
+    def _compact(self, tag: int) -> None:
+        """Give a tag a table if that saves memory, and enforce BYTES_MAX."""
+        low, high = self._span(tag, 0)
+        if high - low >= TABLE_ROWS:
+            counts = bytearray(LEAVES)
+            for entry in self._entries[low:high]:
+                if counts[entry - tag] < COUNT_MAX:
+                    counts[entry - tag] += 1
+            self._tables[tag] = _LeafCounts(high - low, counts)
+            self._entries = self._entries[:low] + self._entries[high:]
+        if ENTRY_BYTES * len(self._entries) + LEAVES * len(self._tables) > BYTES_MAX:
+            self._abandon()
+
+    def _abandon(self) -> None:
+        self._entries, self._tables, self.is_complete = array("I"), {}, False
+
+    # --- queries
+
+    @property
+    def total_rows(self) -> int:
+        """The rows of all buckets, if the summary is complete."""
+        return len(self._entries) + sum(table.rows for table in self._tables.values())
+
+    def rows(self, match: bytes) -> int | None:
+        """An upper bound on the rows of the bucket that `match` names, or None if it is unknown."""
+        prefixes = bucket_prefixes(match)
+        if not prefixes or not self.is_complete:
+            return None
+        rows = 0
+        for prefix in prefixes:
+            low, high = self._span(tag := _tag(prefix, 0), 0)
+            rows += self._tables[tag].rows if tag in self._tables else high - low
+        return rows
+
+    def ranges(self, match: bytes, start: bytes) -> Iterator[KeyRange]:
+        """Yield, in order, the ranges from the storage key `start` on that may have a match.
+
+        `rows(match)` must be known, and the summary must not change during the iteration.
+        """
+        partition, first = partition_prefix_of(start), leaf_of(start.ljust(POSITION_BYTES, b"\0"))
+        spots = [
+            zip(self._leaves(_tag(prefix, 0), min(first, LEAVES)), repeat(prefix))
+            for prefix in groups.prefixes_of_matches(match)
+        ]
+        for leaf, prefix in heapq.merge(*spots):
+            low = partition + leaf.to_bytes(2, "big") + prefix
+            if (high := _after(low)) > start:
+                yield max(low, start), high
+
+    def _span(self, tag: int, first_leaf: int) -> tuple[int, int]:
+        entries = self._entries
+        return bisect_left(entries, tag + first_leaf), bisect_left(entries, tag + LEAVES)
+
+    def _leaves(self, tag: int, first: int) -> Iterator[int]:
+        if tag in self._tables:
+            return (count.start() for count in _NONZERO.finditer(self._tables[tag].counts, first))
+        low, high = self._span(tag, first)
+        return (entry - tag for entry, _ in groupby(self._entries[low:high]))
+
+    # --- verification
+
+    def covers(self, rebuilt: BucketSummary) -> bool:
+        """Whether M4 holds, given a summary that was just built from the rows."""
+        if not self.is_complete:
+            return not self.is_wrong
+        return self._distinct_entries() >= rebuilt._distinct_entries()
+
+    def _distinct_entries(self) -> set[int]:
+        entries = set(self._entries)
+        for tag, table in self._tables.items():
+            entries.update(compress(range(tag, tag + LEAVES), table.counts))
+        return entries
+
+    # --- saving and loading
+
+    def pack(self) -> bytes:
+        entries = struct.pack(f"<{len(self._entries)}I", *self._entries)
+        tables = [(tag, table.rows, table.counts) for tag, table in self._tables.items()]
+        return msgspec.msgpack.encode((self.is_complete, entries, tables))
+
+    @classmethod
+    def unpack(cls, packed: bytes) -> BucketSummary:
+        summary = cls()
+        summary.is_complete, entries, tables = _decode(packed)
+        summary._entries = array("I", struct.unpack(f"<{len(entries) // ENTRY_BYTES}I", entries))
+        summary._tables = {tag: _LeafCounts(rows, counts) for tag, rows, counts in tables}
+        return summary
