@@ -167,7 +167,8 @@ class Scanning:
             or self.has_live_value(storage_key, OBJECTS, record)
         }
         if self._hints.has_pending(partition):
-            hints = self._select(HINTS, start, upto + b"\0" if upto else high, match, limit)
+            span = start, upto + b"\0" if upto else high
+            hints = self._find(HINTS, span, match, limit, self._hints.buckets(partition))
             upto, cost, size = hints.upto or upto, cost + hints.cost, size + hints.size
             for storage_key, record in hints.rows:
                 if self.has_live_value(storage_key, HINTS, record):

@@ -32,6 +32,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key,
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
+from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
@@ -60,6 +61,7 @@ class Hints:
         self._replica = context.component(Replica)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.pending: dict[str, HintIndex] = {}  # by target
+        self._buckets: dict[int, BucketSummary] = {}  # of the hints in `pending`, by partition
         # The (target, storage key) of hints in flight that have not been written since they were
         # sent. Comparing hints would not do, because `add_own` can write an identical one.
         self.unchanged: set[tuple[str, bytes]] = set()
@@ -257,7 +259,10 @@ class Hints:
 
     def _index(self, storage_key: bytes, row: HintRow) -> None:
         partition = partition_of_storage_key(storage_key)
+        if partition not in self._buckets:
+            self._buckets[partition] = BucketSummary()
         for hint_target in row.hint_targets:
+            self._buckets[partition].add(storage_key)
             if hint_target not in self.pending:
                 self.pending[hint_target] = HintIndex(row.since_ms)
             index = self.pending[hint_target]
@@ -275,8 +280,11 @@ class Hints:
         for hint_target in hint_targets:
             index = self.pending[hint_target]
             index.add(partition, -1, -len(row.obj) - ROW_OVERHEAD_BYTES)
+            self._buckets[partition].remove(storage_key)
             if not index.count:
                 del self.pending[hint_target]
+        if not self.has_pending(partition):
+            self._buckets.pop(partition, None)
 
     def mark_delivered(self, hint_target: str, storage_key: bytes, row: HintRow) -> None:
         hint_targets = [other for other in row.hint_targets if other != hint_target]
@@ -319,6 +327,10 @@ class Hints:
             partition in index.partitions for index in self.pending.values()
         )
 
+    def buckets(self, partition: int) -> BucketSummary | None:
+        """The bucket summary of a partition's hints, or None until they have been counted."""
+        return None if partition in self.uncounted else self._buckets.get(partition)
+
     @property
     def empty(self) -> bool:
         """Whether this node is known to have no hints."""
@@ -343,6 +355,7 @@ class Hints:
         self._store.delete_range(HINTS, b"", None)
         self.stats["hints_discarded"] += sum(self.counts().values())
         self.pending.clear()
+        self._buckets.clear()
         self.to_reroute.clear()
         self._end_count()
 
@@ -367,6 +380,7 @@ class Hints:
             )
             partitions = range(start, stop)
         counts = self.counts()
+        self._buckets = {x: summary for x, summary in self._buckets.items() if x not in partitions}
         for index in self.pending.values():
             for partition in [x for x in index.partitions if x in partitions]:
                 count, size = index.partitions[partition]
@@ -442,16 +456,21 @@ class Hints:
     def check(self) -> None:
         """Assert that the index matches the stored hints (H4). Reads every hint row."""
         stored: dict[str, HintIndex] = {}
+        buckets: dict[int, BucketSummary] = {}
         for storage_key, record in self._store.scan(HINTS):
             assert intact(storage_key, record), "hint record"
             row = decode_hint(record[CHECKSUM_BYTES:])
             for hint_target in row.hint_targets if self._is_counted(storage_key) else ():
                 index = stored.setdefault(hint_target, HintIndex(0))
                 size = len(row.obj) + ROW_OVERHEAD_BYTES
-                index.add(partition_of_storage_key(storage_key), 1, size)
+                partition = partition_of_storage_key(storage_key)
+                index.add(partition, 1, size)
+                buckets.setdefault(partition, BucketSummary()).add(storage_key)
         assert stored.keys() == self.pending.keys(), "H4"
         for hint_target, index in stored.items():
             assert index.partitions == self.pending[hint_target].partitions, "H4"
+        for partition, summary in buckets.items():
+            assert self._buckets[partition].covers(summary), "M4: a summary names every hint"
 
 
 def _latest(stored_ids: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:

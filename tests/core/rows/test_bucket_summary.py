@@ -12,11 +12,12 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.cluster import ring
+from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.rows import bucket_summary, tree_rebuild
 from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.core.rows.tree_rebuild import BOOT_KEY
 from dynamo.core.values import dvv
-from dynamo.core.values.records import encode_record, tree_hash
+from dynamo.core.values.records import HintRow, encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
 
@@ -190,6 +191,18 @@ def test_top_keys_of_a_bucket_reads_only_that_bucket(one):
     page = Usage(node.cluster, one.store, node.replica, node.visibility).top(f"{SMALL.hex()} 0000")
     assert len(page["keys"]) == one.rows_read == 20
     assert page["cursors"] == {"0": ""}
+
+
+@pytest.mark.parametrize("limit", [1, 256])
+def test_scan_reads_only_the_hints_of_its_bucket(one, monkeypatch, limit):
+    obj = dvv.encode([(b"a" * 12, 1, [(bytes(16), 0, 1, 0, b"v")])])
+    hinted = [SMALL + b"hinted%d" % number for number in range(5)]
+    for storage_key in in_order(hinted + plain(b"other", 500)):
+        one.node.hints.write(storage_key, HintRow(["n2"], 0, obj))
+    monkeypatch.setattr(HintDelivery, "run", lambda *_: None)
+    assert one.scan(SMALL, limit) == sorted(plain(b"small", 20) + hinted)
+    assert one.rows_read <= 35
+    one.node.hints.check()
 
 
 # --- restarts -------------------------------------------------------------------------------------
