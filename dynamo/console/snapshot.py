@@ -82,7 +82,7 @@ def snapshot(
     return result | {
         "verdict": health.label.lower(),
         "findings": [x.finding.as_json() | {"check": x.check, "nodes": x.nodes} for x in current],
-        "checks": [{"name": check.name, "fine": check.ok_text} for check in checks.CHECKS],
+        "checks": [{"name": x.name, "fine": x.passed_text(inputs)} for x in checks.CHECKS],
         "metrics": metrics.get(RING, Point())._asdict(),
         "away": survey.unavailable,
         "under_replicated": len(under_replicated),

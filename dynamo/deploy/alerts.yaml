@@ -124,6 +124,12 @@ groups:
         annotations:
           summary: "rebalancing is stalled on {{ $labels.instance }}"
           action: "run dynamo tasks to see what it is waiting for"
+      - alert: DynamoDiskFillingUp
+        expr: dynamo_disk_full_in_seconds < 2 * 86400
+        for: 1m
+        annotations:
+          summary: "{{ $labels.instance }} will reject writes within two days, because its disk is filling up"
+          action: "run dynamo health to see the cause and the time that is left"
       - alert: DynamoDiskFull
         expr: dynamo_disk_free_bytes / dynamo_disk_size_bytes < 0.1
         for: 5m

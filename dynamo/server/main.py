@@ -51,6 +51,7 @@ from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingSto
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
 from dynamo.server.discovery import Discovery
+from dynamo.server.disk_monitor import DiskMonitor
 from dynamo.server.exit_codes import (
     FAILED,
     REFUSED,
@@ -308,6 +309,8 @@ def _loop(
     reclaimer = Reclaimer(
         store, lambda: Volume(replica.net_bytes + sum(node.hints.sizes().values()), replica.keys)
     )
+    disk_monitor = DiskMonitor(settings.data_dir, store, node, reclaimer.error)
+    node.inspection.disk = disk_monitor.report
     usage = Usage(node.cluster, store, replica, node.visibility)
     node.inspection.handlers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
     node.inspection.queries |= {
@@ -333,6 +336,7 @@ def _loop(
         seeds.poll()
         rotation.poll(now_ms)
         reclaimer.poll(now_ms)
+        disk_monitor.poll(now_ms)
         if store.engine == SQLITE:
             peers.poll(now_ms)
         if table is not None:

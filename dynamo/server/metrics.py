@@ -168,6 +168,7 @@ class NodeMetrics:
         for name, (key, text) in COUNTERS.items():
             yield _counter(name, text, stats[key])
         yield from _disk(settings.data_dir)
+        yield _disk_forecast(status)
         yield from _process(self._began_s)
 
     def _requests(self, status: reports.Status) -> Iterable[Family]:
@@ -312,6 +313,14 @@ def _disk(path: Path) -> Iterable[Family]:
         "disk_free_bytes", "Free space on the file system of the data directory", disk.free
     )
     yield _gauge("disk_size_bytes", "Size of the file system of the data directory", disk.total)
+
+
+def _disk_forecast(status: reports.Status) -> Family:
+    disk = status["disk"]
+    left_ms = disk["full_in_ms"] if disk else None
+    seconds = "+Inf" if left_ms is None else left_ms / 1000
+    text = "Estimated time until the disk is full; +Inf unless it is filling steadily"
+    return _gauge("disk_full_in_seconds", text, seconds if status["writable"] else 0)
 
 
 def _process(began_s: float) -> Iterable[Family]:

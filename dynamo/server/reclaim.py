@@ -87,6 +87,10 @@ class Reclaimer:
             "error": self._error,
         }
 
+    def error(self) -> str:
+        """Why the last compaction failed, or "". Unlike `report`, this lists no files."""
+        return self._error
+
     def wait_ms(self, now_ms: int) -> int | None:
         """How long the event loop may wait before `poll` has to advance a running compaction."""
         return None if self._job is None else max(0, self._sample_ms - now_ms)

@@ -70,6 +70,7 @@ def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
         },
         "hints": {name: {"hints": []} for name in NAMES},
         "transfers": {name: {"transfers": []} for name in NAMES},
+        "groups": {name: {"groups": []} for name in NAMES},
         "clocks": {name: {"s": 1_000.0} for name in NAMES},
     }
 
@@ -85,6 +86,7 @@ def check_input(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> Ch
         repair=replies["repair"],
         hints=replies["hints"],
         transfers=replies["transfers"],
+        groups=replies["groups"],
     )
 
 

@@ -2,8 +2,8 @@
 
 Checks only inspect replies that were already collected. `status` and `health` collect less than
 `doctor`, and a check reports nothing if its input is absent. A finding with a level lowers the
-ring's health (see `verdict`); one without is a warning for `doctor`. Transient findings do not fail
-`doctor` unless they persist.
+ring's health (see `verdict`); one without is a warning for `doctor`, which the other two show only
+if it is urgent. Transient findings do not fail `doctor` unless they persist.
 
 The thresholds avoid alarms during normal restarts and rebalancing, while leaving time to act before
 a problem causes or conceals data loss.
@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Sized
-from operator import itemgetter
+from collections.abc import Callable, Container, Iterator, Sized
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.health.deployment_checks import bootstrap, ignored_settings
 from dynamo.admin.health.deployment_checks import zones as zone_placement
+from dynamo.admin.health.disk_checks import disks
 from dynamo.admin.health.findings import (
     DEGRADED,
     RECOVERING,
@@ -44,6 +45,7 @@ from dynamo.admin.health.node_checks import (
     settings,
     versions,
 )
+from dynamo.admin.health.purge_checks import bring_back, tombstones
 from dynamo.admin.survey import (
     LOSS_FIX,
     Survey,
@@ -55,14 +57,12 @@ from dynamo.client.formatting import duration_text, join_words, key_text, plural
 from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
 from dynamo.core.base.messages import EMPTY
 
-DISK_FREE_MIN = 0.1
 DESCRIPTORS_MIN = 4_096
 DESCRIPTORS_USED_MAX = 0.8
 # Hints for a live node are delivered in seconds. For a node that is down, allow an hour.
 HINT_STUCK_S, HINT_OLD_S = 300, 3_600
 # Anti-entropy checks each partition every ten seconds; a large repair can delay it for minutes.
 UNVERIFIED_S = 900
-TOMBSTONE_S = 3_600
 TRANSFER_S = 600
 HINTED_EFFECT = "these writes are readable from the other replicas"
 
@@ -134,22 +134,28 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
 def hints(inputs: CheckInput) -> Iterator[Finding]:
     now_s, old, unreachable = time.time(), {}, inputs.survey.unavailable
     yield from _growing_backlogs(inputs.survey)
+    yield from _uncounted_hints(inputs.survey)
     for name, reply in inputs.hints.items():
         for hint in reply["hints"]:
             target = hint["home"]
             age_s = now_s - (hint.get("oldest_wall_ms") or now_s * 1000) / 1000
             away = target in unreachable
-            if age_s < (HINT_OLD_S if away else HINT_STUCK_S):
+            is_full = target in inputs.survey.disk_full
+            if age_s < (HINT_OLD_S if away else HINT_STUCK_S) and not is_full:
                 continue
             old[target] = True
             kept = plural(hint["count"], "hint")
+            state = f", though {target} is up"
+            fix = f"check the log and disk of {target}; {suggest.command('hints')} shows progress"
+            if away:
+                state, fix = "", bring_back([target])
+            elif is_full:
+                state = f", because the disk of {target} is full"
+                fix = f"free disk space on {target}"
             yield Finding(
                 f"{name} holds {kept} for {target} ({size_text(hint['bytes'])}), pending for "
-                f"{duration_text(age_s)}" + ("" if away else f", though {target} is up"),
-                _bring_back([target])
-                if away
-                else f"check the log and disk of {target}; "
-                f"{suggest.command('hints')} shows progress",
+                f"{duration_text(age_s)}{state}",
+                fix,
                 HINTED_EFFECT,
                 RECOVERING,
                 nodes=(name, target),
@@ -171,6 +177,18 @@ def hints(inputs: CheckInput) -> Iterator[Finding]:
             RECOVERING,
             True,
             nodes=tuple(waiting),
+        )
+
+
+def _uncounted_hints(survey: Survey) -> Iterator[Finding]:
+    if names := [name for name, reply in survey.replies.items() if reply.get("hints_uncounted")]:
+        yield Finding(
+            f"{join_words(names)} {_is(names)} still counting {_its(names)} hints",
+            suggest.from_node(WAIT_COMMAND),
+            HINTED_EFFECT,
+            RECOVERING,
+            True,
+            nodes=tuple(names),
         )
 
 
@@ -322,23 +340,6 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
             )
 
 
-def tombstones(inputs: CheckInput) -> Iterator[Finding]:
-    keys, since_ms, kept = inputs.survey.tombstones()
-    age_s = time.time() - since_ms / 1000
-    if keys and kept and age_s > TOMBSTONE_S:
-        # A node whose join was aborted is not in the survey, but may still hold data.
-        down = [x for x, about in inputs.membership.members.items() if about.get("state") == "down"]
-        gone = [name for name in kept if name in (*inputs.survey.unavailable, *down)]
-        yield Finding(
-            f"{plural(keys, 'tombstone')} cannot be purged, the oldest for "
-            f"{duration_text(age_s)}: {'; '.join(kept.values())}",
-            _bring_back(gone)
-            if gone
-            else f"run {suggest.command('repair')}, and check {suggest.command('transfers')}",
-            nodes=tuple(kept),
-        )
-
-
 def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
     for name, (count, _) in inputs.survey.set_aside.items():
         yield Finding(
@@ -351,10 +352,6 @@ def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
             DEGRADED,
             nodes=(name,),
         )
-
-
-def _bring_back(away: list[str]) -> str:
-    return f"bring {join_words(away)} back, or: {suggest.command('cluster remove', away[0])}"
 
 
 def transfers(inputs: CheckInput) -> Iterator[Finding]:
@@ -376,40 +373,6 @@ def transfers(inputs: CheckInput) -> Iterator[Finding]:
 
 
 # --- machines -------------------------------------------------------------------------------------
-
-
-def disks(inputs: CheckInput) -> Iterator[Finding]:
-    for name, error in inputs.survey.directory_errors.items():
-        yield Finding(
-            f"{name} is rejecting writes: {error}",
-            f"make the directory available again and restart {name}; with an empty directory, it "
-            "copies its data from the other replicas",
-            level=DEGRADED,
-            nodes=(name,),
-        )
-    for name in inputs.survey.disk_full:
-        yield Finding(
-            f"{name} is rejecting writes: its disk is full",
-            f"free disk space on {name}, and writes resume immediately; or move data off "
-            f"{name} by adding a node: {suggest.command('cluster join', 'NODE')}",
-            level=DEGRADED,
-            if_serving="all keys are readable, clients write through the other nodes, and missed "
-            "writes are stored as hints",
-            nodes=(name,),
-        )
-    for name in inputs.metrics:
-        if name in inputs.survey.disk_full:
-            continue
-        free = inputs.metric(name, "dynamo_disk_free_bytes")
-        whole = inputs.metric(name, "dynamo_disk_size_bytes")
-        if free is not None and whole and free < DISK_FREE_MIN * whole:
-            yield Finding(
-                f"{name} has {100 * free / whole:.0f} % of its disk left ({size_text(int(free))}), "
-                "and will reject writes once it is full",
-                f"free disk space, or move data off {name} by adding a node: "
-                f"{suggest.command('cluster join', 'NODE')}",
-                nodes=(name,),
-            )
 
 
 def descriptors(inputs: CheckInput) -> Iterator[Finding]:
@@ -442,11 +405,27 @@ def large_groups(inputs: CheckInput) -> Iterator[Finding]:
 
 
 class Check(NamedTuple):
-    """A named health check. `ok_text` is displayed when it has no findings."""
+    """A named health check. `ok_text` is displayed when it has no findings.
+
+    `replies` selects the replies on which it relies, if each node can only speak for itself.
+    """
 
     name: str
     ok_text: str
     run: CheckFunction
+    replies: Callable[[CheckInput], Container[str]] | None = None
+
+    def unchecked(self, inputs: CheckInput) -> list[str]:
+        """Return the members about which this check knows nothing."""
+        if self.replies is None:
+            return []
+        return [name for name in inputs.survey.ring.nodes if name not in self.replies(inputs)]
+
+    def passed_text(self, inputs: CheckInput) -> str:
+        """Return `ok_text`, limited to the members that were checked."""
+        if names := self.unchecked(inputs):
+            return f"not checked on {join_words(names)}; elsewhere, {self.ok_text}"
+        return self.ok_text
 
     @property
     def label(self) -> str:
@@ -465,6 +444,9 @@ _LABELS = {
     "aside": "quarantine",
 }
 
+_STATUS, _METRICS = attrgetter("survey.replies"), attrgetter("metrics")
+_REPAIR, _HINTS = attrgetter("repair"), attrgetter("hints")
+_GROUPS, _TRANSFERS = attrgetter("groups"), attrgetter("transfers")
 
 CHECKS = (
     Check("bootstrap", "no second ring exists, and no node would create one alone", bootstrap),
@@ -473,25 +455,25 @@ CHECKS = (
     Check("links", "every pair of live nodes can communicate", links),
     Check("speed", "no node or link is much slower than the others", speed),
     Check("names", "no two processes share a node name", duplicate_names),
-    Check("requests", "all nodes accept client requests", requests),
+    Check("requests", "all nodes accept client requests", requests, _STATUS),
     Check("changes", "no ring change is in progress", changes),
-    Check("doors", "no node allows unauthenticated remote access", authentication),
-    Check("versions", "all nodes run the same version", versions),
-    Check("settings", "client-visible settings match on all nodes", settings),
-    Check("config", "the configured replication factor is in effect", ignored_settings),
-    Check("clocks", "node clocks are in sync", clocks),
+    Check("doors", "no node allows unauthenticated remote access", authentication, _STATUS),
+    Check("versions", "all nodes run the same version", versions, _STATUS),
+    Check("settings", "client-visible settings match on all nodes", settings, _STATUS),
+    Check("config", "the configured replication factor is in effect", ignored_settings, _STATUS),
+    Check("clocks", "node clocks are in sync", clocks, _STATUS),
     Check("copies", "there are enough nodes and zones for the replicas", replication),
-    Check("hints", "hinted handoff has no backlog", hints),
-    Check("comparing", "anti-entropy recently found the replicas in sync", anti_entropy),
-    Check("damage", "every key has an intact replica", corruption),
-    Check("losses", "no disk has lost keys", losses),
-    Check("tombstones", "tombstones are purged on time", tombstones),
-    Check("groups", "no key group exceeds the supported size", large_groups),
-    Check("aside", "no keys are quarantined", quarantined_keys),
-    Check("transfers", "no partition transfer is stalled", transfers),
-    Check("directories", "no data directory was unexpectedly empty", directories),
-    Check("disks", "all nodes have enough disk space", disks),
-    Check("descriptors", "file descriptor limits are sufficient", descriptors),
+    Check("hints", "hinted handoff has no backlog", hints, _HINTS),
+    Check("comparing", "anti-entropy recently found the replicas in sync", anti_entropy, _REPAIR),
+    Check("damage", "every key has an intact replica", corruption, _REPAIR),
+    Check("losses", "no disk has lost keys", losses, _STATUS),
+    Check("tombstones", "tombstones are purged on time", tombstones, _STATUS),
+    Check("groups", "no key group exceeds the supported size", large_groups, _GROUPS),
+    Check("aside", "no keys are quarantined", quarantined_keys, _STATUS),
+    Check("transfers", "no partition transfer is stalled", transfers, _TRANSFERS),
+    Check("directories", "no data directory was unexpectedly empty", directories, _STATUS),
+    Check("disks", "all nodes have enough disk space", disks, _METRICS),
+    Check("descriptors", "file descriptor limits are sufficient", descriptors, _METRICS),
 )
 
 

@@ -26,6 +26,7 @@ class Finding(NamedTuple):
     transient problem, and `why` gives the cause if it is known. `nodes` are the nodes that the
     problem is about; it is empty for a problem of the ring as a whole. `if_serving` replaces
     `effect` if the sites of those nodes can serve every key; only it may claim that they can.
+    `is_urgent` marks a warning that `status` and `health` show, although it has no effect yet.
     """
 
     what: str
@@ -37,6 +38,7 @@ class Finding(NamedTuple):
     why: str = ""
     nodes: tuple[str, ...] = ()
     if_serving: str = ""
+    is_urgent: bool = False
 
     @property
     def message(self) -> str:

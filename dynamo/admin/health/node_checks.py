@@ -8,6 +8,7 @@ from typing import Any
 
 from dynamo.admin import suggest
 from dynamo.admin.health.availability import bucket_availability
+from dynamo.admin.health.disk_checks import DiskDiagnosis
 from dynamo.admin.health.findings import (
     ALL_SERVED,
     CHANGING,
@@ -109,9 +110,10 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     elif not survey.is_starting and (finding := _awaiting_ring(survey, gone)):
         yield finding
     elif live - len(full) < survey.w:
+        disks = f"disks of {join_words(full)} are" if full[1:] else f"disk of {full[0]} is"
         yield Finding(
-            f"no key can be written: the disks of {join_words(full)} are full",
-            f"free disk space on {join_words(full)}: writes resume immediately",
+            f"no key can be written: the {disks} full",
+            f"{DiskDiagnosis(inputs).fix(full)}. Writes resume as soon as there is space",
             level=CRITICAL,
             nodes=tuple(full),
         )
@@ -143,7 +145,7 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
         yield Finding(
             f"{gone}{100 * len(unwritten) / len(survey.ring.owners):.0f} % of the keys cannot be "
             "written: the disks of all their live replicas are full",
-            f"free disk space on {join_words(full)}: writes resume immediately",
+            f"{DiskDiagnosis(inputs).fix(full)}. Writes resume as soon as there is space",
             level=CRITICAL,
             nodes=tuple(full),
         )

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.collect import collect_basic
@@ -33,12 +33,14 @@ class HealthReport:
     """The health of a ring. The report is true if `ok` is.
 
     `level` is that of the worst finding: "healthy", "changing", "recovering", "degraded" or
-    "critical". `findings` are sorted worst first, and `summary` is one line for people.
+    "critical". `findings` are sorted worst first, and `summary` is one line for people. `warnings`
+    are urgent problems that do not affect the level yet, such as a disk that will soon be full.
     """
 
     level: str
     summary: str
     findings: tuple[HealthFinding, ...]
+    warnings: tuple[HealthFinding, ...] = field(default=(), compare=False)
 
     @property
     def ok(self) -> bool:
@@ -50,8 +52,11 @@ class HealthReport:
 
 
 def health_report(health: Verdict) -> HealthReport:
-    findings = tuple(HealthFinding(x.level, x.message, x.fix, x.nodes) for x in health.findings)
-    return HealthReport(health.level, health.sentence, findings)
+    findings, warnings = (
+        tuple(HealthFinding(x.level, x.message, x.fix, x.nodes) for x in each)
+        for each in (health.findings, health.warnings)
+    )
+    return HealthReport(health.level, health.sentence, findings, warnings)
 
 
 def await_health(

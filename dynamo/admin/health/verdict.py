@@ -30,7 +30,8 @@ STARTUP_CHECKS = ("keys", "nodes", "links", "requests", "changes", "comparing")
 class Verdict(NamedTuple):
     """The ring's health. `findings` are sorted worst first; `problems` adds to `sentence`.
 
-    `starting` means that the findings are those of a new ring. It does not affect the level.
+    `starting` means that the findings are those of a new ring. It does not affect the level, and
+    neither do `warnings`, the urgent findings that have no effect yet.
     """
 
     level: str
@@ -38,6 +39,7 @@ class Verdict(NamedTuple):
     findings: list[Finding]
     problems: list[str]
     starting: bool = False
+    warnings: tuple[Finding, ...] = ()
 
     @property
     def label(self) -> str:
@@ -55,6 +57,11 @@ class Verdict(NamedTuple):
 def verdict(inputs: CheckInput) -> Verdict:
     """Determine the ring's health and its effect on reads and writes."""
     by_check = findings(inputs)
+    warnings = tuple(each for check in by_check.values() for each in check if each.is_urgent)
+    return _current_health(inputs, by_check)._replace(warnings=warnings)
+
+
+def _current_health(inputs: CheckInput, by_check: dict[str, list[Finding]]) -> Verdict:
     ranked = [each for check in by_check.values() for each in check if each.level != HEALTHY]
     ranked.sort(key=lambda each: -LEVELS.index(each.level))
     if not ranked:

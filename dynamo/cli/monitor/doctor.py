@@ -36,7 +36,9 @@ def doctor(shell: Shell) -> int:
         checks = [check.name for check in CHECKS]
         head = {"findings": by_transience[False], "passing": by_transience[True]}
         passed = [name for name in checks if not by_check[name]]
-        shell.emit(head | {"checks": checks, "passed": passed, "silent": inputs.survey.silent})
+        unchecked = {check.name: names for check in CHECKS if (names := check.unchecked(inputs))}
+        coverage = {"silent": inputs.survey.silent, "unchecked": unchecked}
+        shell.emit(head | {"checks": checks, "passed": passed} | coverage)
     else:
         _print(shell, inputs, by_check)
     return exits.UNHEALTHY if problems else exits.OK
@@ -50,7 +52,9 @@ def _print(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]])
     grid.add_column(no_wrap=True)
     for check in CHECKS:
         if not by_check[check.name]:
-            grid.add_row(show.text(("ok", "green")), check.label, show.text((check.ok_text, "dim")))
+            mark = ("partial", "yellow") if check.unchecked(inputs) else ("ok", "green")
+            text = check.passed_text(inputs)
+            grid.add_row(show.text(mark), check.label, show.text((text, "dim")))
         for finding in by_check[check.name]:
             mark = ("transient", "yellow") if finding.transient else ("PROBLEM", "bold red")
             means = f"; {finding.effect}" if finding.effect else ""

@@ -9,7 +9,7 @@ import click
 
 from dynamo.admin.health.availability import AvailabilityReport, predict_availability
 from dynamo.admin.health.collect import collect_basic
-from dynamo.admin.health.findings import HEALTHY
+from dynamo.admin.health.findings import HEALTHY, Finding
 from dynamo.admin.health.report import await_health
 from dynamo.admin.health.verdict import verdict
 from dynamo.admin.progress import ProgressCallback, ProgressReport
@@ -17,7 +17,7 @@ from dynamo.admin.site_lag import measure_lag
 from dynamo.admin.status import status_json
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.cli.monitor.status import LEVEL_STYLES, print_lag, print_verdict
+from dynamo.cli.monitor.status import LEVEL_STYLES, print_lag, print_verdict, print_warnings
 from dynamo.client.formatting import escaped, join_words, key_json, key_text
 
 WATCH_S = 1.0
@@ -46,7 +46,8 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
 
     Also checks that no partition is moving and that all nodes agree on the ring state. Exits with 0
     if the ring is healthy, 5 if it is not or is still starting, and 3 if no node is reachable. Use
-    it in scripts, for example between the restarts of two nodes.
+    it in scripts, for example between the restarts of two nodes. It also warns of a disk that
+    will soon be full, which does not change the exit code.
 
     With --without, it shows the share of keys that could not be read or written if those nodes
     failed now, in addition to any that are down, and exits with 5 only if there are such keys. Each
@@ -121,13 +122,16 @@ def _reason_printer(shell: Shell) -> ProgressCallback:
 def _watch(shell: Shell) -> None:
     printed = None
     while True:
+        warnings: tuple[Finding, ...] = ()
         try:
             health = verdict(collect_basic(shell.connection))
             level = (health.label, LEVEL_STYLES[health.level])
             text = "; ".join([health.sentence, *health.problems])
+            warnings = health.warnings
         except ConnectionError as error:
             level, text = ("UNREACHABLE", "bold red"), str(error)
-        if (level, text) != printed:
-            printed = level, text
+        if (state := (level, text, [warning.nodes for warning in warnings])) != printed:
+            printed = state
             shell.print(show.text((time.strftime("%H:%M:%S "), "dim"), level, f": {text}"))
+            print_warnings(shell, warnings)
         time.sleep(WATCH_S)

@@ -9,7 +9,7 @@ from typing import Any
 from dynamo.admin import suggest
 from dynamo.admin.changes import describe_change
 from dynamo.admin.health.collect import collect_basic
-from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, RECOVERING
+from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, RECOVERING, Finding
 from dynamo.admin.health.node_checks import settings
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
@@ -37,6 +37,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import SERVING
 from dynamo.storage.engines import SQLITE, TITLES
 
+WARNINGS_SHOWN = 5
 LEVEL_STYLES = {
     HEALTHY: "bold green",
     CHANGING: "bold cyan",
@@ -285,12 +286,24 @@ def _hints_held(reply: reports.Status) -> str:
 
 
 def print_verdict(shell: Shell, health: Verdict, then: str = "") -> None:
-    """Print the health summary, its problems, and the suggested next command."""
+    """Print the health summary, its problems and warnings, and the suggested next command."""
     shell.print(show.text((health.label, LEVEL_STYLES[health.level]), f": {health.sentence}"))
     if health.problems:
         shell.print(show.notes((("", ""), problem) for problem in health.problems))
+    print_warnings(shell, health.warnings)
     if then:
         shell.notify(f"\nNext: {then}")
+
+
+def print_warnings(shell: Shell, warnings: tuple[Finding, ...]) -> None:
+    """Print the urgent findings that have no effect yet, and their fixes."""
+    shown = warnings[:WARNINGS_SHOWN]
+    for finding in shown:
+        shell.print(show.text(("WARNING", "bold yellow"), f": {finding.message}."))
+    if more := len(warnings) - len(shown):
+        shell.print(f"{suggest.command('doctor')} shows {plural(more, 'more warning')}.")
+    for fix in dict.fromkeys(finding.fix for finding in shown):
+        shell.print(show.text(("Fix", "bold"), f": {fix}"))
 
 
 def _next_step(survey: Survey, membership: Membership) -> str:
@@ -351,7 +364,11 @@ def _hint_summary(survey: Survey, replies: dict[str, reports.Hints], total: int)
     waiting: Counter[str] = Counter()
     for hint in (hint for reply in replies.values() for hint in reply["hints"]):
         waiting[hint["home"]] += hint["count"]
-    if not total:
+    refused = sum(reply.get("refused", 0) for reply in replies.values())
+    counting = [name for name, reply in survey.replies.items() if reply.get("hints_uncounted")]
+    if not total and (refused or counting or survey.unavailable or survey.disk_full):
+        text = "No pending hints."
+    elif not total:
         text = "No pending hints: every write has reached all its replicas or is in flight."
     else:
         size = sum(hint["bytes"] for reply in replies.values() for hint in reply["hints"])
@@ -363,11 +380,12 @@ def _hint_summary(survey: Survey, replies: dict[str, reports.Hints], total: int)
         text += f" for {hint_targets[0]}." if len(hint_targets) == 1 else f": {each}."
     created = sum(reply.get("created", 0) for reply in replies.values())
     delivered = sum(reply.get("delivered", 0) for reply in replies.values())
-    refused = sum(reply.get("refused", 0) for reply in replies.values())
     text += f" Since the nodes started: {created:,} created, {delivered:,} delivered"
     text += f", {refused:,} refused." if refused else "."
     if rerouted := sum(reply.get("rerouted", 0) for reply in replies.values()):
         text += f" {rerouted:,} rerouted after ownership changes."
+    if counting:
+        text += f" Still counting: {join_words(counting)}."
     if survey.silent:
         text += f" Not counted: {join_words(survey.silent)}, which did not respond."
     return text

@@ -114,6 +114,7 @@ class Inspection:
         self._callbacks = others
         self.auth_mode = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
+        self.disk: Callable[[], reports.Disk | None] = lambda: None  # set by the server
         # Queries with an argument. They raise ValueError if it is malformed.
         self.queries: dict[str, Callable[[str], object]] = {}
         name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
@@ -185,6 +186,7 @@ class Inspection:
             "settings": self.settings(),
             "writable": self._store.has_free_space(),
             "directory_error": self._store.directory_error(),
+            "disk": self.disk(),
             "peers": self._detector.states(),
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),
             "links": self._detector.links.report(),

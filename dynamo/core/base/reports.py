@@ -162,6 +162,29 @@ class Outlier(TypedDict):
     for_ms: int
 
 
+class DiskUse(TypedDict):
+    """What a disk holds, or has gained. The parts of the store are estimates."""
+
+    data_bytes: int  # including tombstones and expired values
+    hint_bytes: int
+    obsolete_bytes: int  # left by a failed compaction
+    other_bytes: int  # files outside the store
+    keys: int
+
+
+class Disk(TypedDict):
+    """A node's disk. The forecast is None unless steady growth will soon use up `room_bytes`."""
+
+    size_bytes: int
+    free_bytes: int
+    room_bytes: int  # until the node may reject puts
+    used: DiskUse
+    full_in_ms: int | None
+    growth: DiskUse | None  # in the last `growth_ms`
+    growth_ms: int | None
+    compaction_error: str  # "" unless there is still too little space to compact
+
+
 class Status(Identity):
     """A node's overall status."""
 
@@ -184,6 +207,7 @@ class Status(Identity):
     lag: NotRequired[Lag]
     writable: bool
     directory_error: NotRequired[str]  # why it is not writable, unless its disk is full
+    disk: NotRequired[Disk | None]  # None for a store without files
     peers: dict[str, str]
     silent_ms: dict[str, int]
     links: NotRequired[dict[str, list[int]]]
