@@ -114,6 +114,7 @@ class HintDelivery:
         self._seq = context.request_id_base | RequestIds.HINTS
         self._now_ms = 0
         self._seen = (-1, -1)  # the ring state that `to_reroute` was computed from
+        self._convert_at = b""  # the cursor of `_convert_to_rows`
         self._in_flight: OrderedDict[int, Delivery] = OrderedDict()  # request -> delivery
         self._progress: dict[str, Progress] = {}  # by target
         self._send_ms = NEVER_MS  # when the next hint may be sent
@@ -182,7 +183,10 @@ class HintDelivery:
     def _convert_to_rows(self) -> None:
         """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
-        for storage_key, _ in hints.page(b"", b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES):
+        page = hints.page(self._convert_at, b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES)
+        # A scan from the first key would have to skip every deleted hint until the next compaction.
+        self._convert_at = page[-1][0] if page else b""
+        for storage_key, _ in page:
             row = hints.row(storage_key)
             if row is None:
                 continue

@@ -30,6 +30,8 @@ LISTED_MAX = 100_000
 # commit, so a shorter interval would use CPU long after the last client request.
 EXPIRE_EVERY_MS = 100
 EXPIRE_BATCH_MIN = 32
+GROUP_IDS_MAX = 1_024  # per entry of `_by_expiry`, which is copied when some of its ids expire
+CHECKED_IDS_MAX = 1_000  # at an ordinary startup, see `load_ids`
 IDS_PER_RESPONSE_MAX = 50_000  # to a new replica; each partition's latest are sent
 
 
@@ -60,14 +62,20 @@ class PutIds:
         self._without_row: dict[bytes, int] = {}
 
     def load_ids(self, now_ms: int) -> None:
-        """Load the stored put ids and restart their retention period."""
+        """Load the stored put ids and restart their retention period.
+
+        An id must not outlive a lost row. A reported loss removes such ids (`forget_for_range`), so
+        all rows are looked up only if the store may have lost some without knowing which.
+        """
         due = now_ms + self._memory_ms
+        is_suspect = self._store.unclean or self._store.undeleted
         # The loss happened during startup or in an earlier run, so assume that it is recent. A
         # store that wrongly considers its ids complete could apply an increment twice (T4).
         if self._store.get(META, LOST) is not None:
             self._lost = {ALL_PARTITIONS: now_ms}
-        for put_id, value in list(self._store.scan(IDS)):
-            if len(value) > 2 and not self._has_row(value[2:]):
+        for number, (put_id, value) in enumerate(self._store.scan(IDS)):
+            is_checked = is_suspect or number < CHECKED_IDS_MAX
+            if is_checked and len(value) > 2 and not self._has_row(value[2:]):
                 self._store.delete(IDS, put_id)
                 self.stats["ids_without_a_row"] += 1
                 continue
@@ -104,7 +112,7 @@ class PutIds:
     def _index(self, put_id: bytes, partition: int, due_ms: int) -> None:
         self.superseded_ids[put_id] = due_ms << PARTITION_BITS | partition
         by_expiry = self._by_expiry
-        if by_expiry and by_expiry[-1][0] == due_ms:
+        if by_expiry and by_expiry[-1][0] == due_ms and len(by_expiry[-1][1]) < GROUP_IDS_MAX:
             by_expiry[-1][1].append(put_id)
         else:
             by_expiry.append((due_ms, [put_id]))
@@ -186,22 +194,29 @@ class PutIds:
 
     def forget_for_row(self, storage_key: bytes) -> None:
         """Forget the put ids that a lost row superseded."""
-        for put_id in [
-            put_id for put_id, value in self._store.scan(IDS) if value[2:] == storage_key
-        ]:
-            self.revive(put_id)
-        self._forget_without_row([partition_of_storage_key(storage_key)])
+        partition_ids = [partition_of_storage_key(storage_key)]
+        for put_id, row_key in self._rows_of_ids(partition_ids):
+            if row_key == storage_key:
+                self.revive(put_id)
+        self._forget_without_row(partition_ids)
 
     def forget_for_range(
         self, start: bytes, end: bytes | None, partition_ids: Collection[int]
     ) -> None:
         """Forget the put ids superseded by lost rows in a key range within `partition_ids`."""
-        for put_id, value in list(self._store.scan(IDS)):
-            storage_key = value[2:]
+        for put_id, storage_key in self._rows_of_ids(partition_ids):
             inside = start <= storage_key and (end is None or storage_key < end)
             if storage_key and inside and not self._has_row(storage_key):
                 self.revive(put_id)
         self._forget_without_row(partition_ids)
+
+    def _rows_of_ids(self, partition_ids: Collection[int]) -> list[tuple[bytes, bytes]]:
+        """Return these partitions' ids, each with the key of the row that superseded it, or b""."""
+        return [
+            (put_id, (self._store.get(IDS, put_id) or b"")[2:])
+            for put_id, due in self.superseded_ids.items()
+            if due & PARTITION_MASK in partition_ids
+        ]
 
     def _forget_without_row(self, partition_ids: Collection[int]) -> None:
         for put_id in [

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.spaces import IDS, OBJECTS
+from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
 from tests.support.manual_ring import ManualRing
 
 
@@ -70,3 +73,52 @@ def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
     hand.settle()
     hand.run(3_000)  # longer than ids are kept
     assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
+
+
+@pytest.fixture
+def many_ids() -> ManualRing:
+    """A ring whose stopped node n1 has many ids that the row of "k" superseded."""
+    hand = ManualRing()
+    hand.put("n1", "v")
+    put_ids = [b"%16d" % number for number in range(3 * CHECKED_IDS_MAX)]
+    hand.nodes["n1"].replica.ids.remember_all(put_ids, hand.partition(), hand.storage_key())
+    hand.run(1)
+    hand.kill("n1")
+    return hand
+
+
+def record_spaces(monkeypatch, store, method: str) -> list[int]:
+    spaces, real = [], getattr(store, method)
+
+    def recording(space, *args, **options):
+        spaces.append(space)
+        return real(space, *args, **options)
+
+    monkeypatch.setattr(store, method, recording)
+    return spaces
+
+
+def test_an_ordinary_startup_looks_up_the_rows_of_few_ids(many_ids, monkeypatch):
+    gets = record_spaces(monkeypatch, many_ids.stores["n1"], "get")
+    ids = many_ids.start("n1").replica.ids
+    assert len(ids.superseded_ids) == 3 * CHECKED_IDS_MAX
+    assert gets.count(OBJECTS) <= CHECKED_IDS_MAX
+    assert max(len(group) for _, group in ids._by_expiry) <= GROUP_IDS_MAX
+
+
+@pytest.mark.parametrize("flag", ["unclean", "undeleted"])
+def test_a_store_that_may_have_lost_rows_drops_every_id_without_a_row(many_ids, flag):
+    store = many_ids.stores["n1"]
+    store.delete(OBJECTS, many_ids.storage_key())
+    setattr(store, flag, True)
+    assert not many_ids.start("n1").replica.superseded_ids
+
+
+def test_a_corrupt_row_reads_only_the_ids_of_its_partition(many_ids, monkeypatch):
+    ids, store = many_ids.start("n1").replica.ids, many_ids.stores["n1"]
+    other = next(key for key in "abcdef" if many_ids.partition(key) != many_ids.partition())
+    gets, scans = (record_spaces(monkeypatch, store, method) for method in ("get", "scan"))
+    ids.forget_for_row(many_ids.storage_key(other))
+    assert IDS not in gets + scans
+    ids.forget_for_row(many_ids.storage_key())
+    assert not ids.superseded_ids
