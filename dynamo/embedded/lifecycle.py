@@ -472,14 +472,19 @@ class RingLifecycle:
         """Wait until `names` are synced, and they and their reachable peers see each other as up.
 
         The wait is bounded: a partition may be unable to sync while a peer is down, or may be
-        large. Nodes that have left the ring are ignored, even if they still run.
+        large. It is extended while a whole ring rebuilds the Merkle trees that it needs to sync.
+        Nodes that have left the ring are ignored, even if they still run.
         """
         names = [name for name in names if name in self.nodes]
         others = [name for name in self._reachable() if name in self.nodes]
         whole = len(others) == len(self.nodes) and not self._is_partitioned
         began = time.monotonic()
         deadline = began + (READY_S if whole else READY_DEGRADED_S)
-        while not self._are_ready(names, others):
+        trees_left = float("inf")
+        while not self._are_ready(names, others, statuses := self._query_status(others, 1.0)):
+            unknown = sum(status.get("counting", 0) for status in statuses.values())
+            if whole and len(statuses) == len(others) and 0 < unknown < trees_left:
+                trees_left, deadline = unknown, time.monotonic() + READY_S
             departed = {x["node"] for x in self._member_reports() if x["status"] in DEPARTED}
             names, others = ([x for x in each if x not in departed] for each in (names, others))
             for name in names:
@@ -491,8 +496,7 @@ class RingLifecycle:
             # Back off, because status requests slow down nodes that are starting.
             time.sleep(max(0.02, min(0.5, (time.monotonic() - began) / 10)))
 
-    def _are_ready(self, names: list[str], others: list[str]) -> bool:
-        statuses = self._query_status(others, 1.0)
+    def _are_ready(self, names: list[str], others: list[str], statuses: dict[str, Any]) -> bool:
         for name in names:
             mine = statuses.get(name)
             if mine is None or not mine["ready"]:
