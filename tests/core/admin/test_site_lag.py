@@ -106,6 +106,15 @@ def test_the_bound_waits_for_rows_that_a_removed_node_hands_over():
     assert_covers_until_healed(hand, hand.now + 100)
 
 
+def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
+    hand = two_sites()
+    hints = hand.nodes["n1"].hints
+    monkeypatch.setattr(hints, "count_slice", lambda: None)
+    hints.uncounted = range(1)
+    hand.run(300)
+    assert hand.lag() >= 300
+
+
 def test_the_bound_covers_a_refused_hint():
     hand = two_sites(hint_bytes_max=1)
     stop_rows(hand)

@@ -554,6 +554,22 @@ def test_removed_node_hands_over_its_hints_as_rows(hand):
     hand.nodes["n6"].check_rows()
 
 
+def test_removed_node_converts_its_hints_without_scanning_the_deleted_ones_again(hand, monkeypatch):
+    monkeypatch.setattr("dynamo.core.hints.hint_delivery.REROUTE_ROWS", 2)
+    hand.run(100)
+    hints, starts = hand.nodes["n6"].hints, []
+    obj = dvv.encode(dvv.put([], {}, b"A" * 12, (b"another put.....", 0, 0, 0, b"hinted"))[0])
+    for key in "abcdef":
+        hints.add(hand.storage_key(key), "n1", obj, True, 0)
+    page = hints.page
+    monkeypatch.setattr(hints, "page", lambda at, *rest: starts.append(at) or page(at, *rest))
+    hand.desired_status("n6", REMOVED, FORCED)
+    hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
+    hand.run(100)
+    assert hints.empty
+    assert starts.count(b"") == 1
+
+
 def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
     keys = hand.fill(3)
     hand.kill("n3")
