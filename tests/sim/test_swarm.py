@@ -16,6 +16,9 @@ from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose, generate
 from tests.support.repetitions import slow_after
 
+# The pinned seeds below each number found their faults before the generator had that feature.
+ADDED_FEATURES = {"background syncs": 40_700, "finite disks": 46_000}
+
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:
     drawn = {pair for seed in range(500) for pair in combinations(choose(seed), 2)}
@@ -110,9 +113,9 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 )
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
     scenario = draw(seed, "swarm")
-    if 100 < seed < 40_700:  # it found its fault before the generator had this feature
-        features = tuple(name for name in scenario.features if name != "background syncs")
-        scenario = replace(generate(seed, features, "swarm"), drills=scenario.drills)
+    later = [name for name, first_seed in ADDED_FEATURES.items() if 100 < seed < first_seed]
+    features = tuple(name for name in scenario.features if name not in later)
+    scenario = replace(generate(seed, features, "swarm"), drills=scenario.drills)
     report = run(scenario, tracing=False)
     assert not report.violations, report.story()
 

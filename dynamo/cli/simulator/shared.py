@@ -68,8 +68,8 @@ PROFILE = click.option(
     type=ProfileName(),
     metavar="NAME",
     help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
-    "conditions, groups, expiry, wan, available, hot, replicas, scatter, sites, bad-node, "
-    "thin-link or swarm. "
+    "conditions, groups, expiry, wan, available, hot, replicas, scatter, sites, space, "
+    "bad-node, thin-link or swarm. "
     "Without this option, the profile is swarm, or the one that finds an injected bug.",
 )
 PLANT = click.option(

@@ -136,7 +136,7 @@ def run(
     of 500 seeds or more misses a legal pair of features or, with --profile default, reaches less
     than 95 % of the expected rare states.
     """
-    from dynamo.sim.campaigns.rare_states import RARE_STATES
+    from dynamo.sim.campaigns.rare_states import states_of
     from dynamo.sim.campaigns.totals import CampaignTotals
 
     if seeds is not None and count is not None:
@@ -144,7 +144,7 @@ def run(
     chosen = _seeds(seeds, count, minutes)
     profile = profile_for(profile, plant)
     totals = CampaignTotals(
-        RARE_STATES,
+        states_of(profile),
         require_states=profile == "default" and not plant,
         require_pairs=profile == "swarm" and not plant,
     )

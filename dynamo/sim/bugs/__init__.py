@@ -37,6 +37,7 @@ from dynamo.sim.bugs import (
     replication,
     sites,
     slow_links,
+    space,
     syncs,
     watches,
 )
@@ -72,6 +73,7 @@ BUGS: dict[str, InjectedBug] = {
         partial,
         diagnostics,
         syncs,
+        space,
     )
     for bug in module.bug.entries
 }

@@ -137,6 +137,21 @@ GROUPS: dict[str, dict[str, str]] = {
 }
 
 RARE_STATES: tuple[str, ...] = tuple(name for group in GROUPS.values() for name in group)
+# The states that need the feature "finite disks", and the profiles that have it.
+FINITE_DISKS = {
+    "disk filled": "the stored bytes reach the size of a disk",
+    "disk filled during an outage": "they do so while a member is down",
+    "disk enlarged for live data": "the live data does not fit when the faults end",
+    "rows_released": "an expired value in a row loses its payload",
+    "hints_released": "an expired value in a hint loses its payload",
+    "released during an outage": "a value loses its payload while a member is down",
+}
+FINITE_DISK_PROFILES = ("swarm", "space")
+
+
+def states_of(profile: str) -> tuple[str, ...]:
+    """Return the states that a campaign with this profile reports."""
+    return (*RARE_STATES, *FINITE_DISKS) if profile in FINITE_DISK_PROFILES else RARE_STATES
 
 
 def missed(marks: Mapping[str, int]) -> list[str]:

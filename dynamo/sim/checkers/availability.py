@@ -201,7 +201,8 @@ class AvailabilityChecker(Checker):
             return len(ready) >= max(r, pr, 1)
         w = self._level(asked, config.w, len(owners))
         pw = self._level(strictly, 0, len(owners)) if strictly else 0
-        if any(host.disk.disk_full for host in world.hosts.values()) or len(there) < pw:
+        disks = [host.disk for host in world.hosts.values()]
+        if any(x.disk_full or x.full_ms >= op.started_ms for x in disks) or len(there) < pw:
             return False
         holders = len(there)
         if op.flags & m.SLOPPY:

@@ -1,8 +1,8 @@
 """Determines whether a ring, or a connected part of it, has converged (is at rest).
 
-At rest, no deliverable hint remains, all running nodes are seen as up, and the replicas of each
-partition are equal. When only a part is checked, the other nodes, their hints and their perceived
-liveness are ignored.
+At rest, no disk is full, no deliverable hint remains, all running nodes are seen as up, and the
+replicas of each partition are equal. When only a part is checked, the other nodes, their hints and
+their perceived liveness are ignored.
 """
 
 from __future__ import annotations
@@ -12,12 +12,16 @@ from collections.abc import Mapping, Sequence
 from dynamo.core.base.messages import Site
 from dynamo.core.cluster.items import IN, LEAVING, LEFT
 from dynamo.core.values import dvv
+from dynamo.sim.checkers.released_values import unreleased_value
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
 
 def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Return the invariant id and reason why these nodes are not at rest, or ("", "")."""
+    for name in filter(world.census.inside, names):
+        if (disk := world.hosts[name].disk).is_filled:
+            return "I32", f"{name} uses {disk.used_bytes} of {disk.size_bytes} bytes of its disk"
     for name in names:
         number, why = _unsettled_node(world, world.hosts[name], names)
         if number:
@@ -33,8 +37,10 @@ def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
         }
         if len(dict.fromkeys(roots.values())) > 1:
             return "I5", f"partition {partition} has differing Merkle roots {roots}"
-    whole = len(names) >= len(world.running)
-    return _remaining_tombstone(world, names) if world.buries and whole else ("", "")
+    if len(names) < len(world.running):
+        has_finite_disks = any(host.disk.size_bytes for host in world.hosts.values())
+        return unreleased_value(world, names) if has_finite_disks else ("", "")
+    return _remaining_tombstone(world, names) if world.buries else ("", "")
 
 
 def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, str]:

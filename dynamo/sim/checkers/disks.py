@@ -15,6 +15,7 @@ in `oracle`.
     LwwChecker           I1 I4 I5   see `lww`
     DegradedChecker      I22        see `degraded`
     EditChecker          I24        see `edits`
+    ReleaseChecker       I33        see `released_values`
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
+from dynamo.sim.checkers.released_values import ReleaseChecker
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -212,7 +214,7 @@ class DotChecker(Checker):
                 "I2", key, f"{host.name} stores {uid}, which was never written to this key"
             )
             return
-        if not write.delete:
+        if not write.delete and not value[dvv.FLAGS] & dvv.RELEASED:  # see `ReleaseChecker`
             oracle.compare(key, write, value[dvv.PAYLOAD], host.where)
         if not write.kept:
             oracle.committed(write)
@@ -337,8 +339,9 @@ def _covers(storage_key: bytes, record: bytes | None, clock: dvv.Clock) -> bool:
 
 
 class HintChecker(Checker):
-    """Checks that a hint is deleted only once its target has the data (H1) or it was rerouted to
-    all current owners (H5), and that every hint is delivered, rerouted or pending.
+    """Checks that a hint is deleted, or loses part of its clock, only once its target has the data
+    (H1) or it was rerouted to all current owners (H5), and that every hint is delivered, rerouted
+    or pending.
 
     The data of a hint that refers to the local row is that row when the hint was last written.
     """
@@ -382,10 +385,12 @@ class HintChecker(Checker):
             if before is not None and intact(storage_key, before):
                 hint_targets, _, obj, _ = decode_hint(before[CHECKSUM_BYTES:])
                 gone = [hint_target for hint_target in hint_targets if hint_target not in left]
-                if gone and not _quarantines(first, storage_key):
+                has_regressed = obj and now and why_regressed(clock_of(obj), clock_of(now))
+                unserved = hint_targets if has_regressed else gone
+                if unserved and not _quarantines(first, storage_key):
                     own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
                     if obj or own:
-                        self._check(host, storage_key, gone, obj or own[CHECKSUM_BYTES:])
+                        self._check(host, storage_key, unserved, obj or own[CHECKSUM_BYTES:])
             if not (gone and left):  # it was written, not just delivered to some of its targets
                 self._rows.pop((host.name, storage_key), None)
             if now != obj:
@@ -543,12 +548,14 @@ class LimitChecker(Checker):
         node = host.node
         if node is None:
             return {}
+        index = node.replica.expiry_index
         left = {
             "operations": len(node.operations.pending),
             "bytes": node.operations.bytes_held,
             "hints on the wire": len(node.hint_delivery._in_flight),
             "walks": _walks(node.exchange),
             "keys with waiting puts": len(node.reservations.waiting),
+            "partitions to index": len(index.rows_to_check) + len(index.entries_to_check),
         }
         return {what: count for what, count in left.items() if count}
 
@@ -565,4 +572,5 @@ CHECKERS: tuple[type[Checker], ...] = (
     LwwChecker,
     DegradedChecker,
     EditChecker,
+    ReleaseChecker,
 )

@@ -7,7 +7,7 @@ increment of an integer counts exactly once.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Any
 
 from dynamo.core.base.spaces import OBJECTS
@@ -25,18 +25,18 @@ INTEGER_PREFIX, INTEGER_SUFFIX = b"\x00<", b">"
 CLOCKS_OFF_MS = 60_000  # a marker may be written again by a node with a slower clock
 
 
-def _marker_expiry_ms(storage_key: bytes, record: bytes | None) -> int:
-    """Return when a row's last revocation marker expires, or 0 if it has none."""
+def _markers(storage_key: bytes, record: bytes | None, known: Container[bytes]) -> dict[bytes, int]:
+    """Return the expiry of each revocation marker in a row, by put id.
+
+    Those in `known` count even if they have been released, which I33 allows only after that time.
+    """
     if record is None or not intact(storage_key, record):
-        return 0
-    return max(
-        (
-            value[dvv.EXPIRES_MS]
-            for value in dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
-            if any(session.ended for session in web_session.decode(value[dvv.PAYLOAD]))
-        ),
-        default=0,
-    )
+        return {}
+    return {
+        put_id: expires_ms
+        for put_id, _, _, expires_ms, payload in dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))
+        if put_id in known or any(session.ended for session in web_session.decode(payload))
+    }
 
 
 class EditChecker(Checker):
@@ -55,8 +55,10 @@ class EditChecker(Checker):
             if space != OBJECTS or not (key := full_key_of(storage_key)).startswith(PREFIX):
                 continue
             after = host.disk.peek(OBJECTS, storage_key)
-            required_ms = _marker_expiry_ms(storage_key, before) - CLOCKS_OFF_MS
-            if after is not None and _marker_expiry_ms(storage_key, after) < required_ms:
+            markers = _markers(storage_key, before, ())
+            required_ms = max(markers.values(), default=0) - CLOCKS_OFF_MS
+            kept_ms = max(_markers(storage_key, after, markers).values(), default=0)
+            if after is not None and kept_ms < required_ms:
                 self.oracle.accuse("I24", key, f"{host.name} drops or shortens a revocation marker")
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:

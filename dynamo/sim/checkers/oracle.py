@@ -70,6 +70,9 @@ Violations are reported under these ids, each checked in whole or in part:
   I29  end      keys are readable and writable exactly when the health checks say so (`drill`)
   I30  end      the stop guard refuses exactly when stopping the node makes calls fail (`drill`)
   I31  end      a healthy ring has every write on its replicas; a healed one is healthy (`drill`)
+  I32  whole    once the live data fits, no disk stays full and puts succeed (`disk_space`)
+  I33  whole    a value is released only once two clocks have expired it, and keeps its id and times
+  I34  end      expired rows and hints lose their payloads while a member is down
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

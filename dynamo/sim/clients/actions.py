@@ -36,6 +36,8 @@ invalidate, empty
           delete a key or a CRDT through `kv.delete`; see `deleting`
 increment, session
           edit a cache integer or a web session; see `edits`
+cache, evict
+          store a large value that expires or is deleted; see `caching`
 repeat    put the same value twice, as a retry does; see `repeats`
 quit      exit the application with operations in flight, and restart it
 """
@@ -53,6 +55,7 @@ from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.availability import has_tiny_tables
 from dynamo.sim.checkers.history import INFO, OK
+from dynamo.sim.clients.caching import cache, evict
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
 from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
@@ -413,11 +416,14 @@ ACTIONS: dict[str, Action] = {
     "discard": discard,
     "increment": increment,
     "session": session,
+    "cache": cache,
+    "evict": evict,
 }
 # The buckets whose properties an action needs.
 BUCKETS = {
     "last": (lww.BUCKET, lww.LAST_WRITE_WINS),
     "discard": (lww.BUCKET, lww.LAST_WRITE_WINS),
+    "cache": (lww.BUCKET, lww.LAST_WRITE_WINS),
     "clear_newest": (NEWEST_BUCKET, lww.LAST_WRITE_WINS),
     "rewrite": (TTL_BUCKET, WITH_DEFAULT_TTL),
 }

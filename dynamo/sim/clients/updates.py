@@ -79,13 +79,15 @@ def _update(
     amount: int,
     element: str = "",
     context: bytes = b"",
+    ttl_ms: int = 0,
 ) -> Generator[list[Any], None, Write]:
     """Send one update made of these steps. An element "" is named after its write."""
     known = KnownState(context, 0, []) if context else BLANK
     op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
     element = element or write.uid
     steps = steps_of(element.encode())
-    op.params = msgspec.structs.replace(op.params, payload=msgspec.msgpack.encode([kind, steps]))
+    payload = msgspec.msgpack.encode([kind, steps])
+    op.params = msgspec.structs.replace(op.params, payload=payload, ttl_ms=ttl_ms)
     op.at_most_once = not cv.repeatable(steps)
     few_ids = client.world.config.ids_max < FEW_IDS
 
@@ -105,9 +107,11 @@ def _update(
     return write
 
 
-def add_element(client: SimClient, key: bytes) -> Generator[list[Any], None, Write]:
-    """Add an element to a set. It is named after the write, which is returned."""
-    return _update(client, key, cv.SET, lambda element: [[[], cv.ADD, element]], 1)
+def add_element(
+    client: SimClient, key: bytes, element: str = "", ttl_ms: int = 0
+) -> Generator[list[Any], None, Write]:
+    """Add an element to a set, and return the write. An element "" is named after the write."""
+    return _update(client, key, cv.SET, lambda x: [[[], cv.ADD, x]], 1, element, ttl_ms=ttl_ms)
 
 
 def count(client: SimClient) -> Lane:

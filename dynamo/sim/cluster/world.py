@@ -82,6 +82,7 @@ class World:
         durability: str = "fsync",
         interval_ms: int = 0,
         sync_ms: int = 0,
+        disk_bytes: int = 0,
         drift: Sequence[int] = (),
         zones: Sequence[str] = (),
     ) -> None:
@@ -94,7 +95,7 @@ class World:
         self.table = self.census.table
         self.addresses, self.address_of = self.census.addresses, self.census.address_of
         self._rng = random.Random(f"{seed}/hosts")
-        self._disks = partial(Disk, durability, interval_ms, sync_ms)
+        self._disks = partial(Disk, durability, interval_ms, sync_ms, disk_bytes)
         self._drift = dict(zip(names, drift, strict=False))
         self.hosts = {name: self._host(name) for name in names}
         self.clones = Clones(self)

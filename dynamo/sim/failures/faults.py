@@ -6,6 +6,7 @@ down. Each fault reverts itself unless `heal` does so first.
 
   processes
     kill       crash between steps, or shut down cleanly, and restart later
+    outage     `kill` for seconds, of one host at a time
     before     crash in the next writing step, before the commit
     after      crash after the commit, before sending anything
     sending    crash after sending some frames
@@ -95,11 +96,12 @@ PARTIAL = {
 }
 PARTIAL_MS = 2_500  # long enough for the peers to find an outlier
 # Injected only on request: the first is beyond the guarantees, and swarm seeds have the others.
-ON_REQUEST = ("restore", "clone", "site", "rack", *PARTIAL)
+ON_REQUEST = ("restore", "clone", "site", "rack", "outage", *PARTIAL)
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
+OUTAGE_MS = 2_000  # long enough to fill a finite disk
 RACK_MS = 2_000  # long enough for a host to detect that its peers are down
 
 
@@ -151,6 +153,8 @@ def schedule(
             for_ms += longest_ms  # longer than the suspicion timeout
         elif kind in PARTIAL:
             for_ms += PARTIAL_MS
+        elif kind == "outage":
+            for_ms += OUTAGE_MS
         elif kind == "oneway":
             for_ms = until_ms - at_ms
         amount_ms = _amount_ms(rng, kind, for_ms)

@@ -51,6 +51,7 @@ class Nemesis:
             "rack": lambda fault: not self.injected["rack"] and self._cut(fault),
             "slow": self._slow,
             "kill": self._kill,
+            "outage": self._outage,
             "loop": self._loop,
             "blackout": self._blackout,
             "pause": self._pause,
@@ -205,6 +206,10 @@ class Nemesis:
             self._world.kill(fault.host)
         self._world.at(self._world.now_ms + fault.for_ms, self._world.start, fault.host)
         return True
+
+    def _outage(self, fault: Fault) -> bool:
+        hosts = self._world.hosts
+        return all(hosts[name].node for name in self._world.running) and self._kill(fault)
 
     def _loop(self, fault: Fault) -> bool:
         """Crash the process at a random point in each round, and restart it with the next."""
@@ -389,7 +394,8 @@ class Nemesis:
     # --- clocks -----------------------------------------------------------------------------------
 
     def _skew(self, fault: Fault) -> bool:
-        self._world.hosts[fault.host].wall_ms += fault.amount_ms
+        host = self._world.hosts[fault.host]
+        host.set_wall(host.wall_ms + fault.amount_ms)
         return True
 
     def _strobe(self, fault: Fault) -> bool:
@@ -397,8 +403,5 @@ class Nemesis:
         start_ms = host.wall_ms
         every_ms = max(2, fault.for_ms // 20)
         for i, at_ms in enumerate(range(0, fault.for_ms, every_ms)):
-            self._later(at_ms, self._set_wall, fault.host, start_ms + (i % 2) * fault.amount_ms)
+            self._later(at_ms, host.set_wall, start_ms + (i % 2) * fault.amount_ms)
         return True
-
-    def _set_wall(self, name: str, wall_ms: int) -> None:
-        self._world.hosts[name].wall_ms = wall_ms

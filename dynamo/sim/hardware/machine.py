@@ -9,6 +9,9 @@ A process can crash at three points in a step (N1 defines the required result):
 A disk with `sync_ms` syncs in the background. A crash then also cuts the power, which loses any
 suffix of the batches that are not synced yet.
 
+A disk with `size_bytes` is full while its keys and values, in all spaces, take that many bytes. It
+still stores what its node writes, as a real one does in its reserve.
+
 The disk survives a crash. These disk faults can be injected:
 
     full         free space is below the reserve, and `has_free_space` is false
@@ -31,7 +34,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from dynamo.core.base import frames
-from dynamo.core.base.spaces import DEFERRABLE, HINTS, OBJECTS
+from dynamo.core.base.spaces import ALL, DEFERRABLE, HINTS, OBJECTS
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.capacity import Capacity
@@ -55,8 +58,12 @@ class SimulatedCrash(Exception):
 class Disk(MemoryStore):
     """A durable disk. If `doomed`, the process crashes before the next commit with writes."""
 
-    def __init__(self, durability: str = "fsync", interval_ms: int = 0, sync_ms: int = 0) -> None:
+    def __init__(
+        self, durability: str = "fsync", interval_ms: int = 0, sync_ms: int = 0, size_bytes: int = 0
+    ) -> None:
         super().__init__()
+        self.size_bytes = size_bytes  # 0 for no limit
+        self.full_ms = -1  # when its node last found that size used up
         self.durability = durability
         self.sync_ms = sync_ms
         self.slow_syncs = bool(sync_ms) and durability == "fsync"
@@ -76,6 +83,26 @@ class Disk(MemoryStore):
         self._interval_ms = interval_ms
         self._synced_ms = 0
         self._unsynced: list[list[Change]] = []  # batches that no sync has covered
+
+    def bytes_in(self, space: int) -> int:
+        """Return the total size of a space's keys and values."""
+        rows = self._rows[space]
+        return sum(map(len, rows)) + sum(map(len, rows.values()))
+
+    @property
+    def used_bytes(self) -> int:
+        return sum(map(self.bytes_in, ALL))
+
+    @property
+    def is_filled(self) -> bool:
+        """Whether the stored bytes have reached the size of the disk."""
+        return bool(self.size_bytes) and self.used_bytes >= self.size_bytes
+
+    def has_free_space(self) -> bool:
+        if self.is_filled:
+            self.full_ms = self.now_ms
+            return False
+        return super().has_free_space()
 
     def write(self) -> bool:
         if self.compacts == "write":
@@ -317,6 +344,7 @@ class Host:
         "due_ms",
         "forsaken",
         "froze_ms",
+        "highest_wall_ms",
         "lives",
         "lost_ms",
         "name",
@@ -336,6 +364,7 @@ class Host:
         self.node: Node | None = None
         self.clock_ms = clock_ms
         self.wall_ms = wall_ms
+        self.highest_wall_ms = wall_ms  # of all values that `set_wall` has replaced
         # How fast its monotonic clock runs, in parts per million above true.
         self.drift_ppm = drift_ppm
         self.capacity: Capacity | None = None  # None: its steps take no time
@@ -381,6 +410,11 @@ class Host:
             while self.clock(at_ms) < clock_ms:
                 at_ms += 1
         return at_ms
+
+    def set_wall(self, wall_ms: int) -> None:
+        """Make the wall clock jump."""
+        self.highest_wall_ms = max(self.highest_wall_ms, self.wall_ms)
+        self.wall_ms = wall_ms
 
     def limit(self, message_us: int | None = None, sync_ms: int | None = None) -> None:
         """Set how long a message and a write take. None leaves a value as it is."""

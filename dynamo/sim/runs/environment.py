@@ -173,6 +173,16 @@ def broken_hosts(scenario: Draw, rng: random.Random) -> Draw:
     return replace(scenario, broken=hosts, core_ms=500, load_ms=scenario.load_ms + 500)
 
 
+def finite_disks(scenario: Draw, rng: random.Random) -> Draw:
+    """Limit the size of the disks, and add outages. Some last through the liveness phase."""
+    size = rng.choice((600_000, 900_000, 1_200_000))
+    scenario = replace(scenario, disk_bytes=size, kinds=(*scenario.kinds, "outage"))
+    if scenario.broken or rng.random() < 0.6:
+        return scenario
+    dead = ((rng.choice(scenario.names), "dead"),)
+    return replace(scenario, broken=dead, core_ms=2_000, load_ms=scenario.load_ms + 1_000)
+
+
 # --- shared with the profiles that are not presets ------------------------------------------------
 
 

@@ -177,7 +177,12 @@ FAULTS = {
         env.broken_hosts, seen=tuple(f"broken for ever: {how}" for how in env.BROKEN)
     ),
 }
-FEATURES = RING | ACTIONS | CALL_OPTIONS | SETTINGS | OPERATIONS | FAULTS
+SPACE = {
+    "finite disks": _feature(
+        env.finite_disks, dedicated_clients(150, cache=5, evict=1), seen="disk filled", chance=0.2
+    ),
+}
+FEATURES = RING | ACTIONS | CALL_OPTIONS | SETTINGS | OPERATIONS | FAULTS | SPACE
 
 # Pairs that no seed combines, in the order of `FEATURES`, each with the reason.
 ILLEGAL: dict[Pair, str] = {

@@ -3,7 +3,8 @@
 read      read each key from all replicas: frequently written keys through every node, and other
           keys through two
 compare   check the results, and each replica's own row, against the history (`oracle`)
-inspect   stored rows must be equal, intact, only on their replicas, and only for written keys
+inspect   stored rows must be equal, intact, only on their replicas, and only for written keys;
+          the Merkle trees and the expiry index must match them
 """
 
 from __future__ import annotations
@@ -88,6 +89,8 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     _drain(world)  # a purge may have started another sync
     for each in world.judges:
         each.at_rest()
+    for host in world.hosts.values():
+        world.check_rows(host)
     run_admin_checks(world, INSPECT_MS)
 
 

@@ -3,6 +3,7 @@
 conditions  conditional writes and `delete_all`, with crashes and network faults
 groups      range reads and watches of ordered groups, under all faults and ring changes
 expiry      keys expire, are purged and are rewritten, with `via=` and `delete_all`
+space       finite disks fill with values that expire or are deleted, during outages and moves
 clones      copies of disks are started while the original nodes are up or down
 available   clients with `always_available`, in network partitions and during ring changes
 hot         concurrent writes to a few keys
@@ -18,7 +19,7 @@ from dataclasses import dataclass
 
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.environment import lagging_replicas, option, quick_failure_detection
-from dynamo.sim.runs.features import ACTIONS, CALL_OPTIONS, FAULTS, FEATURES, OPERATIONS
+from dynamo.sim.runs.features import ACTIONS, CALL_OPTIONS, FAULTS, FEATURES, OPERATIONS, RING
 from dynamo.sim.runs.scenario import Change, Draw
 from dynamo.sim.runs.swarm import NODES, choose, generate
 from dynamo.sim.runs.workloads import dedicated_clients
@@ -65,6 +66,12 @@ expiry = Preset(
     ("ttl", "default ttl", "purges", "last write wins"),
     ("chosen nodes", "per-call levels", "forced branches"),
     _LOSSLESS_FAULTS,
+)
+space = Preset(
+    "space",
+    ("finite disks",),
+    (),
+    (*RING, *_CLIENTS, *_MEMBERSHIP, *_LOSSLESS_FAULTS, "site partitions", "clock jumps"),
 )
 clones = Preset("clones", ("clones",), (), (*_CLIENTS, *_LOSSLESS_FAULTS))
 available = Preset(

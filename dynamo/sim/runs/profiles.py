@@ -267,6 +267,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "available": presets.available,
     "hot": presets.hot,
     "replicas": presets.replicas,
+    "space": presets.space,
     "scatter": presets.scatter,
     "sites": presets.sites,
     "bad-node": partial.bad_node,

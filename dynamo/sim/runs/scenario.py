@@ -63,6 +63,7 @@ class Draw:
     drills: bool = False  # finally, check the claims of the admin tools (see `drill`)
     features: tuple[str, ...] = ()  # the features that were drawn; only for reports
     sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
+    disk_bytes: int = 0  # the size of each disk, or 0 for no limit; see `disk_space`
 
     @property
     def names(self) -> list[str]:
@@ -92,7 +93,7 @@ class Draw:
     def faultless(self) -> bool:
         """Whether no fault, network problem or ring change is injected into a single site."""
         faults = self.kinds or self.faults or self.forced or self.broken or self.steps
-        return not (faults or self.sites) and self.weather == NetworkConditions()
+        return not (faults or self.sites or self.disk_bytes) and self.weather == NetworkConditions()
 
     @property
     def rest_ms(self) -> int:
@@ -121,6 +122,8 @@ class Draw:
         ]
         if self.features:
             lines.append(f"  features {', '.join(self.features)}")
+        if self.disk_bytes:
+            lines.append(f"  disk size {self.disk_bytes} bytes")
         if any(self.drift):
             lines.append(f"  clock drift {self.drift} ppm")
         if self.sites:

@@ -5,6 +5,7 @@
     liveness  some hosts stay broken, and the others must make progress (`liveness`)
     healing   all faults end, all nodes run, and clients have stopped
     rest      hints drain and replicas converge, within a time derived from the settings
+    space     with finite disks, large puts succeed again (`disk_space`)
     reading   every key is read from all its replicas
     verdict   the oracle compares the results with the client history
     drill     further faults test what the admin tools report (`drill`)
@@ -36,7 +37,7 @@ from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
-from dynamo.sim.runs import final_checks
+from dynamo.sim.runs import disk_space, final_checks
 from dynamo.sim.runs.evidence import EvidenceRecorder
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.memoize import Memoized
@@ -104,6 +105,9 @@ def run(
         try:
             watches = _load(scenario, world, forced, clients)
             rested_ms = _await_convergence(scenario, world)
+            if scenario.disk_bytes and rested_ms >= 0:
+                disk_space.check_puts(world, scenario.rest_ms)
+                _await_convergence(scenario, world)
             watches.check()
             final_checks.check_all(
                 world, lambda: _await_convergence(scenario, world), scenario.rest_ms
@@ -158,6 +162,7 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
         durability=scenario.durability,
         interval_ms=scenario.interval_ms,
         sync_ms=scenario.sync_ms,
+        disk_bytes=scenario.disk_bytes,
         drift=scenario.drift,
         zones=scenario.zones,
     )
@@ -274,6 +279,7 @@ def _liveness_phase(scenario: Draw, world: World, until_ms: int) -> None:
     alone = phase.begin()
     _drain(world, until_ms)
     if alone:
+        disk_space.fit_live_data(world)
         phase.await_convergence(_convergence_limit_ms(scenario, world))
         phase.serve()
     phase.end()
@@ -308,6 +314,7 @@ def _await_convergence(scenario: Draw, world: World) -> int:
     began_ms = world.now_ms
     limit_ms = _convergence_limit_ms(scenario, world)
     scrubs = _hurry_scrubs(world)
+    disk_space.fit_live_data(world)
     if scenario.weather.straggle:
         # Frames from the fault phase are still in flight. Those from earlier boots can make peers
         # ignore a node that lost its disk and boot counter, for one suspicion timeout.

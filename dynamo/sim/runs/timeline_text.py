@@ -22,6 +22,7 @@ _FAULTS = {
     "after": "{host} crashes in its next writing step, before it sends anything, for {for_ms} ms",
     "sending": "{host} crashes in its next writing step, while it sends, for {for_ms} ms",
     "loop": "{host} crashes repeatedly, for {for_ms} ms",
+    "outage": "{host} is down for {for_ms} ms",
     "blackout": "all nodes crash, for {for_ms} ms",
     "pause": "{host} is paused for {for_ms} ms",
     "freeze": "{host} and its clock are paused for {for_ms} ms",

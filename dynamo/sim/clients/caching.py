@@ -1,0 +1,124 @@
+"""Writes large values that expire or are deleted, which fill a finite disk unless they are freed.
+
+cache  store a large value under a plain key, in a last-write-wins bucket, in a group or in a CRDT
+       set. Some keys are written again at about the time of the expiry, and that write must stay
+evict  store a large permanent value, and delete it a little later
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from msgspec.structs import replace
+
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import ring
+from dynamo.sim.checkers import crdts, lww
+from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.clients.groups import group_key
+from dynamo.sim.clients.updates import add_element
+from dynamo.sim.clients.workload import BLANK, KnownState, Lane, Levels, PutResult, SimClient
+from dynamo.sim.failures.faults import YEAR_MS
+
+VALUE_BYTES = 24_000
+TTLS_MS = (40, 300, 800)
+LONG_TTL_MS = 100 * YEAR_MS  # longer than any clock jumps
+DELETE_TRIES = 3
+LWW_KEYS = 16
+
+
+def put_large(
+    client: SimClient,
+    key: bytes,
+    ttl_ms: int,
+    known: KnownState = BLANK,
+    levels: Levels | None = None,
+) -> Generator[list[Op], None, PutResult]:
+    """Write a large value over `known`. It is permanent if `ttl_ms` is 0."""
+    mode = m.CAUSAL if known.context else m.BLIND
+    op, write, strict = client.prepare(key, known, mode, False, bytes(VALUE_BYTES), levels)
+    if ttl_ms:
+        op.params = replace(op.params, ttl_ms=ttl_ms)
+        client.oracle.of(key).note_mortal(write)
+    yield [op]
+    return client.on_written(op, write, strict)
+
+
+def new_key(client: SimClient) -> bytes:
+    return ring.full_key(b"cache", client.new_uid().encode())
+
+
+def cache(client: SimClient) -> Lane:
+    """Store a large value that expires."""
+    kinds = (_expiring, _expiring, _expiring, _last_write, _group_row, _set_element)
+    return client.rng.choice(kinds)(client, client.rng.choice(TTLS_MS))
+
+
+def _later(client: SimClient, lane: Lane, about_ms: int) -> None:
+    delay_ms = client.rng.randrange(2 * about_ms)
+    if client.world.now_ms + delay_ms < client.until_ms:
+        client.fork(lane, delay_ms)
+
+
+def _expiring(client: SimClient, ttl_ms: int) -> Lane:
+    key = new_key(client)
+    put = yield from put_large(client, key, ttl_ms)
+
+    def write_again() -> Lane:
+        if put.known is not None and client.rng.random() < 0.5:
+            yield from client.put(key, put.known)
+        else:
+            yield from client.put(key, BLANK, m.BLIND)
+
+    if client.rng.random() < 0.3:
+        _later(client, write_again(), ttl_ms)
+
+
+def evict(client: SimClient) -> Lane:
+    """Store a large value, and delete it."""
+    key = new_key(client)
+    put = yield from put_large(client, key, 0)
+
+    def delete() -> Lane:
+        for _ in range(DELETE_TRIES):
+            known = put.known or (yield from client.get(key))
+            if known and (yield from client.put(key, known, delete=True)).status == OK:
+                return
+
+    if put.status != FAIL:
+        left_ms = max(0, client.until_ms - client.world.now_ms)
+        client.fork(delete(), min(client.rng.randrange(max(TTLS_MS)), left_ms))
+
+
+def _last_write(client: SimClient, ttl_ms: int) -> Lane:
+    key = lww.PREFIX + b"cache%d" % client.rng.randrange(LWW_KEYS)
+    lww.lww_checker(client.world).look()
+    if client.rng.random() < 0.3:
+        yield from client.put(key, BLANK, m.BLIND)
+    else:
+        yield from put_large(client, key, ttl_ms)
+
+
+def _group_row(client: SimClient, ttl_ms: int) -> Lane:
+    key = group_key(client)
+    known = yield from client.get(key)
+    if known is not None:
+        yield from put_large(client, key, ttl_ms, known)
+
+
+def _set_element(client: SimClient, ttl_ms: int) -> Lane:
+    uid = client.new_uid()
+    key, element = crdts.SETS + uid.encode(), uid.ljust(VALUE_BYTES)
+    # The expiry counts as a removal whose outcome is unknown.
+    expiry = Write(key, uid, bit=0, past=0, opaque=True, delete=True, now_ms=client.world.now_ms)
+    crdts.crdt_checker(client.world).note(key, crdts.RecordedUpdate(expiry, -1, element))
+    write = yield from add_element(client, key, element, ttl_ms)
+
+    def renew() -> Lane:
+        yield from add_element(client, key, ttl_ms=LONG_TTL_MS)
+
+    if write.status != FAIL:
+        client.oracle.of(key).note_mortal(write)
+        if client.rng.random() < 0.3:
+            _later(client, renew(), 2 * ttl_ms)
