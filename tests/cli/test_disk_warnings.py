@@ -118,6 +118,13 @@ def test_full_disk_is_reported_with_its_contents() -> None:
     assert not health.warnings
 
 
+def test_full_disk_is_attributed_to_a_purge_that_hints_for_another_node_block() -> None:
+    replies = with_disk(used=disk_use(data_bytes=MIB, keys=9))
+    replies["status"]["n1"].update(writable=False, hints={"n3": 9})
+    delete(replies, 9, kept_by={"n1": "n1 has pending hints"})
+    assert "cannot be purged (n1 has pending hints)" in verdict(basic_input(replies)).sentence
+
+
 def fill_n2(replies: Replies) -> None:
     replies["status"]["n2"]["writable"] = False
 

@@ -64,8 +64,9 @@ class DiskDiagnosis:
         causes.sort(key=lambda cause: -cause.size)
         size_min = CAUSE_SHARE_MIN * sum(cause.size for cause in causes)
         main = [causes[0], *(cause for cause in causes[1:] if cause.size > size_min)]
-        if live in main and unpurged not in main and dead_rows and self._purge.is_stalled:
-            main.append(unpurged)  # its size is the least certain, and its fix the easiest
+        if self._purge.is_stalled and dead_rows and (live in main or unpurged in main):
+            # Its size is the least certain, and its fix the one to try first.
+            return [unpurged, *(cause for cause in main if cause != unpurged)]
         return main
 
     def will_level_off(self, name: str, disk: reports.Disk) -> bool:

@@ -39,13 +39,11 @@ class PurgeState:
         # A node whose join was aborted is not in the survey, but may still hold data.
         down = [x for x, about in membership.members.items() if about.get("state") == "down"]
         self._absent = [name for name in self.blockers if name in self.away or name in down]
+        # A busy ring always has brief blockers.
+        is_lasting = self.failures or self.overdue_s or survey.disk_full
+        self.is_stalled = bool(self.blockers and is_lasting)
         reasons = (x["deleted"].get("release_blocked") for x in replies if x.get("deleted"))
         self.release_blocked = next(filter(None, reasons), "")
-
-    @property
-    def is_stalled(self) -> bool:
-        """Whether the purge is blocked for longer than it is in any busy ring."""
-        return bool(self.failures or (self.blockers and self.overdue_s))
 
     @property
     def why(self) -> str:
