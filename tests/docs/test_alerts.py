@@ -46,7 +46,7 @@ WELL = {
     'dynamo_transfers{state="waiting"': "2x100",
     "dynamo_disk_free_bytes{": "5000000000x100",
     "dynamo_disk_size_bytes{": "9000000000x100",
-    "dynamo_disk_full_in_seconds{": "+Inf " * 101,
+    "dynamo_disk_full_in_seconds{": "600000x100",
     'process_start_time_seconds{job="dynamo"': "1700000000x100",
     'process_open_fds{job="dynamo"': "100x100",
     'process_max_fds{job="dynamo"': "1024x100",
@@ -74,7 +74,7 @@ ILL = {
         'dynamo_tombstones_kept_by{blocker="n4"': "1x100",
     },
     "DynamoRebalanceStalled": {'dynamo_transfers{state="moving"': "0x100"},
-    "DynamoDiskFillingUp": {"dynamo_disk_full_in_seconds{": "+Inf " * 90 + "3600-60x10"},
+    "DynamoDiskFillingUp": {"dynamo_disk_full_in_seconds{": "_x90 3600-60x10"},
     "DynamoDiskFull": {"dynamo_disk_free_bytes{": "800000000x100"},
     "DynamoFrequentRestarts": {
         'process_start_time_seconds{job="dynamo"': "1700000000x70 1700000100+100x30"
