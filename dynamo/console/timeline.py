@@ -192,6 +192,9 @@ class Timeline:
             finding = problem.finding
             if finding.level == CHANGING:  # `_tasks` reports these
                 continue
+            is_outage = not {*problem.nodes}.isdisjoint(survey.unavailable)
+            if problem.check == "tombstones" and (finding.transient or is_outage):
+                continue  # every outage and every backlog of hints pauses the purge
             is_shared = finding.transient and problem.check != "nodes"
             subject = (problem.check, *(() if is_shared else problem.nodes))
             self._open.setdefault(subject, []).append(problem)
