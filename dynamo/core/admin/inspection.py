@@ -60,6 +60,7 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import quorum
+from dynamo.core.rows.bucket_summary import candidate_rows
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
@@ -286,13 +287,14 @@ class Inspection:
         except ValueError:
             return checksums
         for partition in chosen:
-            if (
-                not 0 <= partition < self._config.partitions
-                or self._replica.trees.rows_of(partition) > left
-            ):
+            summary = self._replica.trees.buckets(partition)
+            rows = None if summary is None else summary.rows(head)
+            if rows is None:
+                rows = self._replica.trees.rows_of(partition)
+            if not 0 <= partition < self._config.partitions or rows > left:
                 continue
-            total = 0
-            for storage_key, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
+            total, start = 0, ring.partition_range(partition)[0]
+            for storage_key, record in candidate_rows(self._store, summary, start, head):
                 left -= 1
                 if groups.matches(full_key_of(storage_key), head):
                     total ^= tree_hash(record)

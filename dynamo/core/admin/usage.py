@@ -14,12 +14,12 @@ from heapq import nlargest
 from typing import NamedTuple
 
 from dynamo.core.base import groups, reports
-from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
-from dynamo.core.base.store import Row, Store
+from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.rows.bucket_summary import candidate_rows
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
@@ -91,7 +91,8 @@ class Usage:
             if not is_replica or not self._replica.identity.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue
-            for storage_key, record in self._rows(partition, start, match):
+            summary = self._replica.trees.buckets(partition)
+            for storage_key, record in candidate_rows(self._store, summary, start, match):
                 if rows >= PAGE_ROWS or size >= PAGE_BYTES:
                     page["cursors"][str(partition)] = storage_key.hex()
                     return
@@ -105,14 +106,3 @@ class Usage:
                     ):
                         yield LiveKey(full, len(storage_key) + len(record), len(live))
             page["cursors"][str(partition)] = ""
-
-    def _rows(self, partition: int, start: bytes, match: bytes) -> Iterator[Row]:
-        """Yield the rows that may match. Each seek adds an empty record, to count as work."""
-        summary = self._replica.trees.buckets(partition)
-        bucket_rows = None if summary is None else summary.rows(match)
-        if summary is None or bucket_rows is None or 2 * bucket_rows > summary.total_rows:
-            yield from self._store.scan(OBJECTS, start, ring.partition_range(partition)[1])
-            return
-        for low, high in summary.ranges(match, start):
-            yield low, b""
-            yield from self._store.scan(OBJECTS, low, high)

@@ -32,9 +32,16 @@ import mmh3
 import msgspec
 
 from dynamo.core.base import groups
-from dynamo.core.base.storage_keys import POSITION_BYTES, leaf_of, partition_prefix_of
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.storage_keys import (
+    POSITION_BYTES,
+    leaf_of,
+    partition_of_storage_key,
+    partition_prefix_of,
+)
+from dynamo.core.base.store import Row, Store
+from dynamo.core.cluster.ring import LEAVES, partition_range
 
-LEAVES = 4096
 TAG_MASK = 0xFFFF_F000
 ENTRY_BYTES = 4
 TABLE_ROWS = LEAVES // ENTRY_BYTES  # a tag with this many rows gets a table
@@ -211,3 +218,19 @@ class BucketSummary:
         summary._entries = array("I", struct.unpack(f"<{len(entries) // ENTRY_BYTES}I", entries))
         summary._tables = {tag: _LeafCounts(rows, counts) for tag, rows, counts in tables}
         return summary
+
+
+def candidate_rows(
+    store: Store, summary: BucketSummary | None, start: bytes, match: bytes
+) -> Iterator[Row]:
+    """Yield the object rows that may match, from `start` to the end of its partition.
+
+    Each seek also yields its position with an empty record, so that callers can count it as work.
+    """
+    rows = None if summary is None else summary.rows(match)
+    if summary is None or rows is None or 2 * rows > summary.total_rows:
+        yield from store.scan(OBJECTS, start, partition_range(partition_of_storage_key(start))[1])
+        return
+    for low, high in summary.ranges(match, start):
+        yield low, b""
+        yield from store.scan(OBJECTS, low, high)

@@ -142,7 +142,7 @@ class DynamoCache(checks.CheckedCache, BaseCache):
         return self.touch(key, seconds, version)
 
     def keys(self, search: str, version: Version = None, client: object = None) -> list[str]:
-        """Return the keys that match a Redis pattern. This scans the ring."""
+        """Return the keys that match a Redis pattern. This scans the bucket."""
         with self._ignored:
             return list(self._matching(search, version))
         return []

@@ -193,6 +193,14 @@ def test_top_keys_of_a_bucket_reads_only_that_bucket(one):
     assert page["cursors"] == {"0": ""}
 
 
+def test_bucket_checksum_reads_only_that_bucket(one):
+    one.rows_read = 0
+    checksums = one.node.inspection._bucket(SMALL.hex(), "0")
+    assert one.rows_read == 20
+    one.node.replica.trees.tree(0).buckets = None
+    assert one.node.inspection._bucket(SMALL.hex(), "0") == checksums != {}
+
+
 @pytest.mark.parametrize("limit", [1, 256])
 def test_scan_reads_only_the_hints_of_its_bucket(one, monkeypatch, limit):
     obj = dvv.encode([(b"a" * 12, 1, [(bytes(16), 0, 1, 0, b"v")])])
