@@ -39,7 +39,7 @@ USUAL = [name for name in bugs.BUGS if name not in RARE]
 FIRST_SEED = {
     "blank-owner-counts": 2,
     "changed-anew-though-it-may-be-stored": 2,
-    "collected-while-a-hint-lives": 6,
+    "collected-while-a-hint-lives": 8,
     "collected-while-an-owner-is-away": 10,
     "copy-from-one-owner-only": 6,
     "dropped-before-proof": 8,

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from dynamo.core.base.node_context import NodeContext
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
-from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_index import DELETED
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
@@ -109,8 +109,25 @@ def collected_while_an_owner_is_away(patcher: Patcher) -> None:
     patcher.set(TombstoneGC, "_advance_page", _advance_page)
     patcher.set(TombstoneGC, "_may_collect", _may_collect)
     # Either of these would prevent the failure.
-    patcher.set(Hints, "has_pending", lambda self, partition: False)
+    _hide_hints_from_collection(patcher)
     patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
+
+
+def _hide_hints_from_collection(patcher: Patcher) -> None:
+    real = TombstoneGC.__init__
+
+    def construct(self: TombstoneGC, context: NodeContext) -> None:
+        real(self, context)
+        self._hints = _NoHints()  # type: ignore[assignment]
+
+    patcher.set(TombstoneGC, "__init__", construct)
+
+
+class _NoHints:
+    """A hint store that reports no pending hints."""
+
+    def has_pending(self, partition: int) -> bool:
+        return False
 
 
 class _AlwaysUp:
@@ -131,7 +148,7 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
             send(self, hint_target, index, now_ms)
 
     patcher.set(HintDelivery, "_send", now_and_then)
-    patcher.set(Hints, "has_pending", lambda self, partition: False)
+    _hide_hints_from_collection(patcher)
 
 
 @bug("Y5, riak_kv#679", "I3", "I1", "I5", trigger=disk_rollbacks, rare=True)
