@@ -48,8 +48,13 @@ def costs(result: Json) -> dict[str, float | None]:
     return {
         "call_us": per_call(result["samples"], result["clears"]),
         "last_quarter_call_us": per_call(_last_quarter(result), last_clears),
-        "clear_ms": round(median(x["cpu_ms"] for x in last_clears), 2) if last_clears else None,
+        "clear_ms": _median_cpu_ms(last_clears),
+        "quiet_clear_ms": _median_cpu_ms(result["quiet_clears"]),
     }
+
+
+def _median_cpu_ms(clears: list[Json]) -> float | None:
+    return round(median(clear["cpu_ms"] for clear in clears), 2) if clears else None
 
 
 def verdicts(result: Json) -> list[Verdict]:
@@ -110,6 +115,8 @@ def report(result: Json) -> Report:
         f"At {each['at_s']:,.1f} s, {each['call']}: {each['error']}"
         for each in result["examples"][:EXAMPLES_SHOWN]
     ]
+    if (quiet_ms := costs(result)["quiet_clear_ms"]) is not None:
+        notes.append(f"After the run, without other calls, a clear took {quiet_ms:,.1f} ms of CPU.")
     notes.append(
         "CPU and bytes written are totals of all nodes. Memory and disk use are of the largest "
         f"node. The load generator used {result['client_cores']} cores. Building and starting the "

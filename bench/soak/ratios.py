@@ -16,6 +16,7 @@ COSTS = {
     "call_us": "CPU per call, whole run [µs]",
     "last_quarter_call_us": "CPU per call, last quarter [µs]",
     "clear_ms": "CPU per clear, last quarter [ms]",
+    "quiet_clear_ms": "CPU per clear, without other calls [ms]",
 }
 MAY_DIFFER = ("keys", "seconds", "build", "engine")  # the engine may be named "auto" in one
 

@@ -9,6 +9,7 @@ A small bucket is filled and cleared throughout. `checks` judges the result.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import tempfile
 import time
@@ -33,7 +34,7 @@ from dynamo.bench.results.summary import Json
 
 KILL_AT, RESTART_AT = 0.10, 0.25  # shares of the run
 SAMPLES_MAX, SAMPLE_S_MIN = 360, 1.0
-CLEARS = 32
+CLEARS, QUIET_CLEARS = 32, 7  # during the load, and after it
 SMALL_KEYS, SMALL_BYTES, SMALL_TTL_S = 100, 100, 3_600
 SMALL_IN_FLIGHT = 2  # a burst of puts would dominate the latency of the other calls
 BASELINE_S = 3.0  # how long the background's CPU time is measured before a clear
@@ -123,6 +124,7 @@ class Soak:
         self._last_totals: dict[int, machine.ProcessTotals] = {}
         self._samples: list[Json] = []
         self._clears: list[Json] = []
+        self._quiet_clears: list[Json] = []
         self._outage: Json = {}
 
     async def run(self, progress: Progress) -> Json:
@@ -132,6 +134,9 @@ class Soak:
             before = machine.Usage.now()
             await asyncio.gather(self._sample(progress), self._fail_node(), self._clear_often())
             used = machine.Usage.now().since(before)
+        progress("Clearing the small bucket without other calls", 1.0)
+        for _ in range(min(QUIET_CLEARS, math.ceil(seconds / 10))):
+            await self._record_clear(self._quiet_clears)
         return {
             "calls": load.between(0, seconds)[0],
             "last_quarter": load.between(0.75 * seconds, seconds)[0],
@@ -143,6 +148,7 @@ class Soak:
             "outage": self._outage,
             "marks": load.marks,
             "clears": self._clears,
+            "quiet_clears": self._quiet_clears,
             "samples": self._samples,
         }
 
@@ -204,10 +210,13 @@ class Soak:
                 for number in range(CLEARS):
                     if self._elapsed_s < (share := (number + 0.5) / CLEARS) * self._config.seconds:
                         await self._until(share)
-                        try:
-                            self._clears.append(await self._fill_and_clear())
-                        except Exception as error:  # as in `Mix.call`
-                            self._mix.failures.add("clear", error)
+                        await self._record_clear(self._clears)
+
+    async def _record_clear(self, clears: list[Json]) -> None:
+        try:
+            clears.append(await self._fill_and_clear())
+        except Exception as error:  # as in `Mix.call`
+            self._mix.failures.add("clear", error)
 
     async def _fill_and_clear(self) -> Json:
         """Return the CPU time of a clear in the nodes' main threads, net of the other calls."""

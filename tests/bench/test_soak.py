@@ -34,6 +34,7 @@ def result_of(keys: int = 1_000, **curves: Callable[[int], float]) -> Json:
         "expiries_per_s": 60,
         "outage": {"restarted_s": 450, "start_s": 1, "caught_up_s": 500},
         "clears": [{"at_s": 1_700, "cpu_ms": 100}],
+        "quiet_clears": [{"at_s": 1_810, "cpu_ms": 100}],
         "samples": [
             level | {"at_s": at_s} | {name: curve(at_s) for name, curve in curves.items()}
             for at_s in range(5, 1_801, 5)
