@@ -318,7 +318,7 @@ def _disk(path: Path) -> Iterable[Family]:
 def _disk_forecast(status: reports.Status) -> Family:
     disk = status["disk"]
     left_ms = disk["full_in_ms"] if disk else None
-    seconds = [] if left_ms is None else left_ms / 1000
+    seconds: float | list[Any] = [] if left_ms is None else left_ms / 1000
     text = "Estimated time until the disk is full; absent unless it is filling steadily"
     return _gauge("disk_full_in_seconds", text, seconds if status["writable"] else 0)
 
