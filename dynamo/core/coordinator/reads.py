@@ -635,6 +635,9 @@ class Reads:
             op.step = self._turn.step
             current = self._copy.obj(op.storage_key, op.is_owner)
             op.result = dvv.merge(op.result, dvv.decode(current))
+            if not op.is_owner and self._me in self._table.writers(op.partition):
+                # During a move, this node stores rows of a partition that it serves no reads of.
+                op.result = dvv.merge(op.result, dvv.decode(self._replica.obj(op.storage_key)))
         visible = self._visibility.visible_values(op.result, op.last_write_wins)
         degraded = len(op.acked) < op.r
         no_replica = set(op.acked).isdisjoint(op.owners)

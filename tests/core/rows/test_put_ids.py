@@ -6,6 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, OBJECTS
+from dynamo.core.cluster import ring
 from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
 from tests.support.manual_ring import ManualRing
 
@@ -73,6 +74,27 @@ def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
     hand.settle()
     hand.run(3_000)  # longer than ids are kept
     assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
+
+
+def test_a_future_replica_returns_the_successor_of_a_value_that_it_hides():
+    """I6: the successor arrived during the get, as a row that this node serves no reads of."""
+    hand = ManualRing(nodes=4)
+    a, b, c = hand.owners()
+    (future,) = set(hand.names) - {a, b, c}
+    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))  # stops the move
+    for node in hand.nodes.values():
+        moving = ring.proposal(1, ring.COPYING, (a, b, c), (a, b, future))
+        node.cluster.adopt(hand.partition(), moving)
+    hand.put(a, "old")
+    context = hand.context(a)
+    hand.hold = lambda src, dst, message: isinstance(message, m.Fetched)
+    get = m.Get(999, 1_000, hand.full(), 1, 0, 0, 0, 0)
+    hand.nodes[future].reads.start(b"client", get, hand.now + 1_000, forwarded=True)
+    hand.run(3)
+    hand.put(a, "new", mode=m.CAUSAL, context=context, ms=4)
+    hand.release()
+    hand.run(3)
+    assert [value[1] for value in hand.answer(999).values] == [b"new"]
 
 
 @pytest.fixture
