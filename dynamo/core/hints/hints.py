@@ -28,7 +28,12 @@ import msgspec
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS
-from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key, partitions_between
+from dynamo.core.base.storage_keys import (
+    full_key_of,
+    leaf_of,
+    partition_of_storage_key,
+    partitions_between,
+)
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
@@ -262,7 +267,7 @@ class Hints:
         if partition not in self._buckets:
             self._buckets[partition] = BucketSummary()
         for hint_target in row.hint_targets:
-            self._buckets[partition].add(storage_key)
+            self._buckets[partition].add(storage_key, leaf_of(storage_key))
             if hint_target not in self.pending:
                 self.pending[hint_target] = HintIndex(row.since_ms)
             index = self.pending[hint_target]
@@ -465,7 +470,8 @@ class Hints:
                 size = len(row.obj) + ROW_OVERHEAD_BYTES
                 partition = partition_of_storage_key(storage_key)
                 index.add(partition, 1, size)
-                buckets.setdefault(partition, BucketSummary()).add(storage_key)
+                summary = buckets.setdefault(partition, BucketSummary())
+                summary.add(storage_key, leaf_of(storage_key))
         assert stored.keys() == self.pending.keys(), "H4"
         for hint_target, index in stored.items():
             assert index.partitions == self.pending[hint_target].partitions, "H4"

@@ -5,7 +5,8 @@ leaf, however, its plain keys are one range, and its groups are another. With th
 scan seeks to these ranges and reads no other rows.
 
     tag      20 bits of the hash of a bucket's name; its groups have a tag of their own
-    entry    tag | leaf, one per row, in a sorted array
+    entry    tag | leaf, one per row
+    shard    the entries that share their first 6 bits; unsorted, which keeps puts cheap
     table    a row count per leaf, which replaces the entries of a tag once it is smaller
 
 A summary may name too many leaves, because tags collide, or because a count has reached COUNT_MAX
@@ -25,8 +26,9 @@ import re
 import struct
 from array import array
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterator
-from itertools import compress, groupby, repeat
+from itertools import chain, compress, repeat
 
 import mmh3
 import msgspec
@@ -43,11 +45,12 @@ from dynamo.core.base.store import Row, Store
 from dynamo.core.cluster.ring import LEAVES, partition_range
 
 TAG_MASK = 0xFFFF_F000
+SHARD_SHIFT = 26
 ENTRY_BYTES = 4
 TABLE_ROWS = LEAVES // ENTRY_BYTES  # a tag with this many rows gets a table
 COUNT_MAX = 255
 BYTES_MAX = 512 << 10
-COMPACT_EVERY = 64  # entries
+COMPACT_EVERY = 256  # entries of a shard
 
 KeyRange = tuple[bytes, bytes]
 
@@ -63,6 +66,15 @@ def _tag(key: bytes, at: int) -> int:
     except IndexError:
         return 0
     return _hash(key[at:end]) & TAG_MASK
+
+
+def _position(shard: array[int], entry: int) -> int:
+    """Like `shard.index`, which is far slower, but -1 if the entry is absent."""
+    raw, wanted = shard.tobytes(), array("I", [entry]).tobytes()
+    at = raw.find(wanted)
+    while at > 0 and at % ENTRY_BYTES:
+        at = raw.find(wanted, at + 1)
+    return at // ENTRY_BYTES
 
 
 def _after(prefix: bytes) -> bytes:
@@ -91,68 +103,72 @@ class _LeafCounts:
 class BucketSummary:
     """The leaves of each bucket in one partition."""
 
-    __slots__ = ("_entries", "_tables", "is_complete", "is_wrong")
+    __slots__ = ("_shards", "_tables", "is_complete", "is_wrong")
 
     def __init__(self) -> None:
-        self._entries = array("I")
+        self._shards: dict[int, array[int]] = {}
         self._tables: dict[int, _LeafCounts] = {}
         self.is_complete = True
         self.is_wrong = False  # a row was removed that had never been added
 
     # --- updates
 
-    def add(self, storage_key: bytes) -> None:
-        """Record a new row."""
-        tag, leaf = _tag(storage_key, POSITION_BYTES), storage_key[2] << 8 | storage_key[3]
-        table = self._tables.get(tag)
-        if table is not None:
+    def add(self, storage_key: bytes, leaf: int) -> None:
+        """Record a new row, given its `leaf_of`."""
+        try:  # `_tag`, inlined for speed
+            tag = _hash(storage_key[4 : 5 + (storage_key[4] or 1 + storage_key[5])]) & TAG_MASK
+        except IndexError:
+            tag = 0
+        if tag in self._tables:
+            table = self._tables[tag]
             table.rows += 1
-            if table.counts[leaf] < COUNT_MAX:
-                table.counts[leaf] += 1
-        elif self.is_complete:
-            entries = self._entries
-            entries.insert(bisect_left(entries, tag | leaf), tag | leaf)
-            if not len(entries) % COMPACT_EVERY:
+            if (count := table.counts[leaf]) < COUNT_MAX:
+                table.counts[leaf] = count + 1
+        elif (shard := self._shards.get(tag >> SHARD_SHIFT)) is not None:
+            shard.append(tag + leaf)
+            if not len(shard) % COMPACT_EVERY:
                 self._compact(tag)
+        elif self.is_complete:
+            self._shards[tag >> SHARD_SHIFT] = array("I", [tag + leaf])
 
     def remove(self, storage_key: bytes) -> None:
         """Record the removal of a row."""
         tag, leaf = _tag(storage_key, POSITION_BYTES), leaf_of(storage_key)
-        table, entries = self._tables.get(tag), self._entries
+        table, shard = self._tables.get(tag), self._shards.get(tag >> SHARD_SHIFT)
         if table is not None and table.counts[leaf]:
             table.rows -= 1
             if not table.rows:
                 del self._tables[tag]
             elif table.counts[leaf] < COUNT_MAX:
                 table.counts[leaf] -= 1
-        elif (at := bisect_left(entries, tag | leaf)) < len(entries) and entries[at] == tag | leaf:
-            del entries[at]
+        elif shard and (at := _position(shard, tag + leaf)) >= 0:
+            del shard[at]
         elif self.is_complete:
             self.is_wrong = True
             self._abandon()
 
     def _compact(self, tag: int) -> None:
         """Give a tag a table if that saves memory, and enforce BYTES_MAX."""
-        low, high = self._span(tag, 0)
-        if high - low >= TABLE_ROWS:
+        shard = self._shards[tag >> SHARD_SHIFT]
+        if len(shard) >= TABLE_ROWS and len(leaves := self._entry_leaves(tag)) >= TABLE_ROWS:
             counts = bytearray(LEAVES)
-            for entry in self._entries[low:high]:
-                if counts[entry - tag] < COUNT_MAX:
-                    counts[entry - tag] += 1
-            self._tables[tag] = _LeafCounts(high - low, counts)
-            self._entries = self._entries[:low] + self._entries[high:]
-        if ENTRY_BYTES * len(self._entries) + LEAVES * len(self._tables) > BYTES_MAX:
+            for leaf, count in Counter(leaves).items():
+                counts[leaf] = min(count, COUNT_MAX)
+            self._tables[tag] = _LeafCounts(len(leaves), counts)
+            others = [entry for entry in shard if entry & TAG_MASK != tag]
+            self._shards[tag >> SHARD_SHIFT] = array("I", others)
+        if ENTRY_BYTES * self._entry_count() + LEAVES * len(self._tables) > BYTES_MAX:
             self._abandon()
 
     def _abandon(self) -> None:
-        self._entries, self._tables, self.is_complete = array("I"), {}, False
+        self._shards, self._tables, self.is_complete = {}, {}, False
 
     # --- queries
 
     @property
     def total_rows(self) -> int:
         """The rows of all buckets, if the summary is complete."""
-        return len(self._entries) + sum(table.rows for table in self._tables.values())
+        return self._entry_count() + sum(table.rows for table in self._tables.values())
 
     def rows(self, match: bytes) -> int | None:
         """An upper bound on the rows of the bucket that `match` names, or None if it is unknown."""
@@ -161,8 +177,8 @@ class BucketSummary:
             return None
         rows = 0
         for prefix in prefixes:
-            low, high = self._span(tag := _tag(prefix, 0), 0)
-            rows += self._tables[tag].rows if tag in self._tables else high - low
+            table = self._tables.get(tag := _tag(prefix, 0))
+            rows += len(self._entry_leaves(tag)) if table is None else table.rows
         return rows
 
     def ranges(self, match: bytes, start: bytes) -> Iterator[KeyRange]:
@@ -180,15 +196,18 @@ class BucketSummary:
             if (high := _after(low)) > start:
                 yield max(low, start), high
 
-    def _span(self, tag: int, first_leaf: int) -> tuple[int, int]:
-        entries = self._entries
-        return bisect_left(entries, tag + first_leaf), bisect_left(entries, tag + LEAVES)
+    def _entry_count(self) -> int:
+        return sum(map(len, self._shards.values()))
+
+    def _entry_leaves(self, tag: int) -> list[int]:
+        """The leaf of each entry with this tag."""
+        shard, end = self._shards.get(tag >> SHARD_SHIFT, ()), tag + LEAVES
+        return [entry - tag for entry in shard if tag <= entry < end]
 
     def _leaves(self, tag: int, first: int) -> Iterator[int]:
         if tag in self._tables:
             return (count.start() for count in _NONZERO.finditer(self._tables[tag].counts, first))
-        low, high = self._span(tag, first)
-        return (entry - tag for entry, _ in groupby(self._entries[low:high]))
+        return iter(sorted({leaf for leaf in self._entry_leaves(tag) if leaf >= first}))
 
     # --- verification
 
@@ -199,7 +218,7 @@ class BucketSummary:
         return self._distinct_entries() >= rebuilt._distinct_entries()
 
     def _distinct_entries(self) -> set[int]:
-        entries = set(self._entries)
+        entries = set(chain(*self._shards.values()))
         for tag, table in self._tables.items():
             entries.update(compress(range(tag, tag + LEAVES), table.counts))
         return entries
@@ -207,15 +226,20 @@ class BucketSummary:
     # --- saving and loading
 
     def pack(self) -> bytes:
-        entries = struct.pack(f"<{len(self._entries)}I", *self._entries)
+        shards = [shard for _, shard in sorted(self._shards.items())]
+        entries = struct.pack(f"<{self._entry_count()}I", *chain(*shards))
         tables = [(tag, table.rows, table.counts) for tag, table in self._tables.items()]
         return msgspec.msgpack.encode((self.is_complete, entries, tables))
 
     @classmethod
     def unpack(cls, packed: bytes) -> BucketSummary:
         summary = cls()
-        summary.is_complete, entries, tables = _decode(packed)
-        summary._entries = array("I", struct.unpack(f"<{len(entries) // ENTRY_BYTES}I", entries))
+        summary.is_complete, raw, tables = _decode(packed)
+        entries, start = struct.unpack(f"<{len(raw) // ENTRY_BYTES}I", raw), 0
+        while start < len(entries):
+            number = entries[start] >> SHARD_SHIFT
+            end = bisect_left(entries, (number + 1) << SHARD_SHIFT, start)
+            summary._shards[number], start = array("I", entries[start:end]), end
         summary._tables = {tag: _LeafCounts(rows, counts) for tag, rows, counts in tables}
         return summary
 

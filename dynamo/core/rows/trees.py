@@ -103,7 +103,7 @@ class MerkleTree:
             self._count_grouped(leaf, rows)
         if self.buckets is not None:
             if rows > 0:
-                self.buckets.add(storage_key)
+                self.buckets.add(storage_key, leaf)
             else:
                 self.buckets.remove(storage_key)
 

@@ -11,6 +11,7 @@ from dynamo.core.admin.usage import Usage
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.storage_keys import leaf_of
 from dynamo.core.cluster import ring
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.rows import bucket_summary, tree_rebuild
@@ -39,7 +40,7 @@ def in_order(keys: Iterable[bytes]) -> list[bytes]:
 def summary_of(storage_keys: Iterable[bytes]) -> BucketSummary:
     summary = BucketSummary()
     for storage_key in storage_keys:
-        summary.add(storage_key)
+        summary.add(storage_key, leaf_of(storage_key))
     return summary
 
 
@@ -72,12 +73,23 @@ def test_leaf_of_a_large_group_is_named_until_its_last_row_is_removed():
     assert leaves(summary, SMALL) == set()
 
 
+def test_many_buckets_survive_saving_and_removal():
+    rows = in_order(key for number in range(300) for key in plain(b"%d" % number, 5))
+    summary = BucketSummary.unpack(summary_of(rows).pack())
+    for storage_key in rows[::2]:
+        summary.remove(storage_key)
+    remaining = summary_of(rows[1::2])
+    assert summary.covers(remaining)
+    assert remaining.covers(summary)
+
+
 def test_large_bucket_takes_a_byte_per_leaf():
     assert len(summary_of(in_order(plain(b"large", 10_000))).pack()) < 4_200
 
 
 def test_summary_above_the_memory_limit_is_abandoned(monkeypatch):
     monkeypatch.setattr(bucket_summary, "BYTES_MAX", 1_000)
+    monkeypatch.setattr(bucket_summary, "COMPACT_EVERY", 2)
     rows = in_order(ring.full_key(b"%d" % number, b"k") for number in range(500))
     summary = summary_of(rows)
     summary.remove(rows[0])
