@@ -185,3 +185,19 @@ def replicas_needed(config: Config, current: Sequence[str], is_force_removed: No
 
 def replicas_before(name: str, readers: tuple[str, ...]) -> tuple[str, ...]:
     return readers[: readers.index(name)] if name in readers else readers
+
+
+class Volume(NamedTuple):
+    """The amount of stored data. `size` is in bytes, relative to any fixed baseline."""
+
+    size: int
+    rows: int
+
+
+def pending_bytes(database: Any, path: Path, tables: int, unflushed: int) -> int:
+    """Return how much more the next flush and a running compaction may write as tables."""
+    from dynamo.storage.database import COMPACTION_BYTES_MAX, MEMTABLE_BYTES
+
+    is_compacting = database.property_int_value("rocksdb.num-running-compactions")
+    job_bytes = min(tables, COMPACTION_BYTES_MAX) if is_compacting else 0
+    return min(unflushed, MEMTABLE_BYTES) + job_bytes

@@ -10,7 +10,7 @@ from pathlib import Path
 from dynamo.core.base import reports
 from dynamo.core.node import Node
 from dynamo.server.disk_forecast import DiskHistory, Sample
-from dynamo.server.reclaim import Compactable
+from dynamo.server.reclaim import StoreFiles
 from dynamo.storage.disk_store import default_reserve
 from dynamo.storage.engines import SQLITE
 
@@ -34,7 +34,7 @@ class DiskMonitor:
         self, path: Path, store: object, node: Node, compaction_error: Callable[[], str]
     ) -> None:
         self._path = path
-        self._store = store if isinstance(store, Compactable) else None
+        self._store = store if isinstance(store, StoreFiles) else None
         self._flush_bytes = 0 if getattr(store, "engine", "") == SQLITE else FLUSH_BYTES
         self._node = node
         self._compaction_error = compaction_error
@@ -66,7 +66,7 @@ class DiskMonitor:
             self._was_full, self._history = False, DiskHistory()
         self._history.add(self._sample)
 
-    def _measure(self, store: Compactable, now_ms: int) -> Sample:
+    def _measure(self, store: StoreFiles, now_ms: int) -> Sample:
         self._size, used, self._free = shutil.disk_usage(self._path)
         other = self._other_bytes(store, used)
         files, replica = used - other, self._node.replica
@@ -79,7 +79,7 @@ class DiskMonitor:
         obsolete = files - data - hints - self._overhead
         return Sample(now_ms, files, other, data, hints, obsolete, replica.keys)
 
-    def _other_bytes(self, store: Compactable, used: int) -> int:
+    def _other_bytes(self, store: StoreFiles, used: int) -> int:
         """Return the size of the files outside the store.
 
         A file that the store is just deleting would count, so this is the lower of two listings.

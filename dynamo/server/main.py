@@ -65,7 +65,7 @@ from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError
 from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
-from dynamo.server.reclaim import Reclaimer, Volume
+from dynamo.server.reclaim import Reclaimer
 from dynamo.server.secret_rotation import SecretRotation, with_current_secret
 from dynamo.server.timing import RequestStats
 from dynamo.storage import (
@@ -306,9 +306,7 @@ def _loop(
 ) -> bool:
     """Serve until stopped. Return True if this process was a duplicate and must now restart."""
     replica = node.replica
-    reclaimer = Reclaimer(
-        store, lambda: Volume(replica.net_bytes + sum(node.hints.sizes().values()), replica.keys)
-    )
+    reclaimer = Reclaimer(store, lambda: replica.net_bytes)
     disk_monitor = DiskMonitor(settings.data_dir, store, node, reclaimer.error)
     node.inspection.disk = disk_monitor.report
     usage = Usage(node.cluster, store, replica, node.visibility)

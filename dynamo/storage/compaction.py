@@ -1,4 +1,4 @@
-"""A full compaction of a RocksDB database, in a background thread.
+"""A compaction of a RocksDB database or of a key range, in a background thread.
 
 RocksDB compacts in response to the volume of writes. Deletes are small, so without a manual
 compaction the values they replace can stay on disk indefinitely.
@@ -16,16 +16,12 @@ from threading import Thread
 
 from rocksdict import BottommostLevelCompaction, CompactOptions, Rdict, ReadOptions
 
-from dynamo.storage.database import (
-    COMPACTION_BYTES_MAX,
-    MEMTABLE_BYTES,
-    can_compact,
-    disk_bytes,
-    log_bytes,
-)
+from dynamo.storage.database import can_compact
+from dynamo.storage.levels import Levels
 
 SPARE_BYTES = 1 << 20  # for the manifest, the logs and concurrent deletes
 ROW_OVERHEAD_BYTES = 16
+SLICE_SHARE = 0.25  # of the free space
 _ROWS_PER_PAUSE = 256
 
 
@@ -37,29 +33,22 @@ def stored_bytes(database: Rdict) -> tuple[int, int]:
     )
 
 
-def pending_bytes(database: Rdict, path: Path, tables: int, unflushed: int) -> int:
-    """Return how much more the next flush and a running compaction may write as tables.
-
-    `tables` and `unflushed` are the result of `stored_bytes`.
-    """
-    pending = min(unflushed, MEMTABLE_BYTES)
-    if database.property_int_value("rocksdb.num-running-compactions"):
-        written = disk_bytes(path) - log_bytes(path) - tables
-        pending += max(0, min(tables, COMPACTION_BYTES_MAX) - written)
-    return pending
-
-
 class Compaction:
     """One compaction, started on construction. If it fails, `error` says why.
 
-    While it runs, the database can grow to `size_max` without taking the space for its output.
+    `job_bytes` is the input of its largest job. If that may not fit, but all live rows do, the
+    database can grow to `size_max` without taking the space for them.
     """
 
-    def __init__(self, database: Rdict, path: Path) -> None:
+    def __init__(
+        self, database: Rdict, path: Path, job_bytes: int, keys: tuple[bytes, bytes] | None = None
+    ) -> None:
         self.error = ""
         self.size_max: int | None = None
         self._database = database
         self._path = path
+        self._job_bytes = job_bytes
+        self._keys = keys or (b"", b"\xff")
         self._cancelled = False
         self._thread = Thread(target=self._run, name="compaction", daemon=True)
         self._thread.start()
@@ -81,7 +70,7 @@ class Compaction:
     def _run(self) -> None:
         try:
             size, free = sum(stored_bytes(self._database)), shutil.disk_usage(self._path).free
-            if not can_compact(disk_bytes(self._path), free):
+            if not can_compact(self._job_bytes, free):
                 if (left := self._space_left(free - SPARE_BYTES)) < 0:
                     self.error = (
                         f"the remaining data does not fit into the {free >> 20} MiB of free disk "
@@ -89,17 +78,31 @@ class Compaction:
                     )
                     return
                 self.size_max = size + left
-            options = CompactOptions()
-            options.set_exclusive_manual_compaction(False)
-            options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-            errors = self._errors()
-            self._database.compact_range(None, None, options)
-            if self._cancelled or self._errors() > errors:  # the call itself reports nothing
+            if not self._compact_slices():
                 self.error = f"RocksDB did not complete it; see {self._path / 'LOG'}"
         except Exception as error:
             self.error = str(error)
         finally:
             self.size_max = None
+
+    def _compact_slices(self) -> bool:
+        """Compact the range in slices that fit into the free space. Return whether all succeeded.
+
+        RocksDB's own limit on a job ignores the tables that lie between two of its input tables.
+        """
+        options = CompactOptions()
+        options.set_exclusive_manual_compaction(False)
+        # A table at the last level has obsolete rows only if a table above it overlaps.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.skip())
+        (start, end), errors = self._keys, self._errors()
+        while start < end:
+            size = int(shutil.disk_usage(self._path).free * SLICE_SHARE)
+            slice_end = Levels(self._database).slice_end(start, end, size)
+            self._database.compact_range(start, slice_end, options)
+            if self._cancelled or self._errors() > errors:  # the call itself reports nothing
+                return False
+            start = slice_end
+        return True
 
     def _errors(self) -> int:
         return self._database.property_int_value("rocksdb.background-errors") or 0

@@ -1,4 +1,9 @@
-"""Tuning, opening and inspecting a RocksDB database."""
+"""Tuning, opening and inspecting a RocksDB database.
+
+A compaction job writes its output before it deletes its input, so a full disk can recover only if
+each job fits into the reserve. Tables and jobs are therefore sized by the reserve. The job that
+merges level 0 cannot be divided, so the memtables and the base level shrink with the free space.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ from rocksdict import (
     Rdict,
 )
 
+from dynamo.storage.disk_store import RESERVE_BYTES, default_reserve
 from dynamo.storage.repair.bit_flips import repair_log
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
@@ -34,15 +40,28 @@ BLOCK_CACHE_BYTES = 32 << 20
 OPEN_FILES_SHARE = 0.45
 OPEN_FILES_MAX = 1 << 19  # if there is no limit
 LEVELS = 7
-# The input of one compaction job. Its output must fit into the store's free-space reserve.
-COMPACTION_BYTES_MAX = 512 << 20
+# The size of a table, and the input of one compaction job, with the largest reserve.
+TABLE_BYTES_MAX = 64 << 20
+COMPACTION_BYTES_MAX = 256 << 20
+BASE_LEVEL_BYTES = 256 << 20
+TABLE_BYTES_MIN = 64 << 10
+MANIFEST_BYTES_MIN = 256 << 10
+INFO_LOG_BYTES_MAX = 1 << 20
+# With this much free space, the memtables and the base level have their full size.
+WORKSPACE_BYTES_MAX = 2 << 30
 # Below this size, preallocating a log or table could use up the reserve of the disk.
 SMALL_DISK_BYTES = 4 << 30
 
 # The number of level-0 tables at which RocksDB starts to slow down writes.
 _NEW_TABLES_MAX = 20
+NO_WRITE_STALLS = {
+    "level0_slowdown_writes_trigger": str(1 << 30),
+    "level0_stop_writes_trigger": str(1 << 30),
+}
 
 _CONFIG = "rocksdict-config.json"  # written on every open, even a read-only one
+# The partitioner gives each space its own tables. The delete markers of queues, such as hints and
+# put ids, are then compacted without the values beside them, and earlier, because that is cheap.
 _OPTIONS_FILE = """
 [Version]
   rocksdb_version=9.8.4
@@ -51,6 +70,7 @@ _OPTIONS_FILE = """
   compaction_verify_record_count=false
   allow_fallocate={preallocate}
 [CFOptions "default"]
+  sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length=1;}}
 [TableOptions/BlockBasedTable "default"]
 """
 
@@ -63,20 +83,47 @@ SKIP_CORRUPT = DBRecoveryMode.skip_any_corrupted_record()
 def open_rocksdb(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
     total, free = disk_space(path)
-    options = database_options(preallocate=total >= SMALL_DISK_BYTES)
-    options.set_disable_auto_compactions(not can_compact(disk_bytes(path), free - log_bytes(path)))
+    options, family = map(_tune, _base_options(preallocate=total >= SMALL_DISK_BYTES))
     options.set_wal_recovery_mode(log)
+    table_bytes = _scaled(TABLE_BYTES_MAX, total)
+    options.set_max_manifest_file_size(max(MANIFEST_BYTES_MIN, table_bytes))
+    options.set_max_log_file_size(min(INFO_LOG_BYTES_MAX, table_bytes))
+    family.set_target_file_size_base(table_bytes)
+    family.set_max_compaction_bytes(job_bytes_max(total))
+    # On a disk that is short of space, the store resumes them once it knows the size of the jobs.
+    family.set_disable_auto_compactions(free < WORKSPACE_BYTES_MAX)
     # Pass the column family's options explicitly. Otherwise rocksdict uses those stored in the
     # directory, and a changed setting would never reach an existing store.
-    database = Rdict(str(path), options, {"default": options}, access or AccessType.read_write())
+    database = Rdict(str(path), options, {"default": family}, access or AccessType.read_write())
     if tables_at(database, 0) >= _NEW_TABLES_MAX:
         # After a repair, all tables are at level 0, and writes would be blocked until most of them
         # had been compacted.
-        never = str(1 << 30)
-        database.set_options(
-            {"level0_slowdown_writes_trigger": never, "level0_stop_writes_trigger": never}
-        )
+        database.set_options(NO_WRITE_STALLS)
     return database
+
+
+def _scaled(size: int, disk_size: int) -> int:
+    return max(TABLE_BYTES_MIN, size * default_reserve(disk_size) // RESERVE_BYTES)
+
+
+def job_bytes_max(disk_size: int) -> int:
+    """Return the input at which RocksDB divides a compaction into jobs."""
+    return _scaled(COMPACTION_BYTES_MAX, disk_size)
+
+
+def memtable_bytes(workspace: int) -> int:
+    """Return the size of a memtable, given the free space that flushes and jobs can rely on."""
+    return min(MEMTABLE_BYTES, max(TABLE_BYTES_MIN, workspace // 24))
+
+
+def workspace_options(workspace: int) -> dict[str, str]:
+    """Return the options with which level 0 and the base level take a third of `workspace`."""
+    memtable = memtable_bytes(workspace)
+    return {
+        "write_buffer_size": str(memtable),
+        "arena_block_size": str(min(1 << 20, memtable // 8)),
+        "max_bytes_for_level_base": str(max(4 * memtable, min(BASE_LEVEL_BYTES, workspace // 6))),
+    }
 
 
 def open_tables_max() -> int:
@@ -90,9 +137,9 @@ def tables_at(database: Rdict, level: int) -> int:
     return int(database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
 
 
-def can_compact(size: int, free: int) -> bool:
-    """Whether any compaction job of a database of this size fits, along with concurrent writes."""
-    return free >= min(size, COMPACTION_BYTES_MAX) * 3 // 2 + MEMTABLE_BYTES
+def can_compact(job_bytes: int, free: int) -> bool:
+    """Whether a compaction job with this input fits, along with concurrent writes."""
+    return free >= job_bytes * 5 // 4 + memtable_bytes(free)
 
 
 def disk_space(path: Path) -> tuple[int, int]:
@@ -166,7 +213,10 @@ def open_read_only(path: Path, substitutes: Mapping[str, Path] | None = None) ->
 
 def database_options(preallocate: bool = True) -> Options:
     """The options of every database."""
-    options = _base_options(preallocate)
+    return _tune(_base_options(preallocate)[0])
+
+
+def _tune(options: Options) -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_write_buffer_number(3)
@@ -176,33 +226,30 @@ def database_options(preallocate: bool = True) -> Options:
     options.set_max_background_jobs(2)
     options.set_max_open_files(open_tables_max())
     options.set_table_cache_num_shard_bits(0)  # a full shard would close tables below the limit
-    options.set_max_compaction_bytes(COMPACTION_BYTES_MAX)
     options.set_level_compaction_dynamic_level_bytes(True)
     # Halves half-compressible data. It runs during the flush, so it slows neither gets nor commits.
     options.set_compression_type(DBCompressionType.lz4())
-    # Spaces that are queues (hints, ids) are mostly tombstones; such tables are compacted early.
-    options.add_compact_on_deletion_collector_factory(1000, 500, 0.5)
     options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(1 << 20)
+    options.set_max_log_file_size(INFO_LOG_BYTES_MAX)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
     options.set_block_based_table_factory(_table_options())
     return options
 
 
-def _base_options(preallocate: bool) -> Options:
-    """Return options with which a compaction does not verify a table's entry count.
+def _base_options(preallocate: bool) -> tuple[Options, Options]:
+    """Return the options of the database and its column family for which rocksdict has no setter.
 
-    A repaired table (`blocks`) still declares its original count. rocksdict has no setter for this
-    option, but it can load it from a RocksDB options file.
+    A compaction must not verify a table's entry count, because a repaired table (`blocks`) still
+    declares its original one.
     """
     with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
         Path(folder, "OPTIONS-000001").write_text(
             _OPTIONS_FILE.format(preallocate=str(preallocate).lower())
         )
         Path(folder, _CONFIG).write_text('{"raw_mode": true, "prefix_extractors": {}}')
-        options, _ = Options.load_latest(folder)
-    return options
+        options, families = Options.load_latest(folder)
+    return options, families["default"]
 
 
 def _table_options() -> BlockBasedOptions:

@@ -39,6 +39,7 @@ from dynamo.storage.contract import (
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.log_sync import LogSyncer
 from dynamo.storage.losses import Gap, Losses, ranges
+from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.runs import StoreRun
 
 Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
@@ -53,6 +54,7 @@ PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
 # RocksDB compaction writes more than 64 MiB before it deletes its input.
 RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
+RESERVE_LOW_SHARE = 0.75
 
 _PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
@@ -61,6 +63,9 @@ _RUN = _PREFIX[spaces.META] + b"store.run"
 
 # The spaces with store and ring metadata. A running node would not notice a loss in them.
 _METADATA_SPACES = (spaces.META, spaces.RING)
+# The spaces whose growth the store measures itself, with a read before each write. That is too slow
+# for OBJECTS, whose growth the core knows (see `record_object_growth`).
+_MEASURED_SPACES = frozenset((spaces.HINTS, spaces.ASIDE))
 
 # Directories in which a commit or read failed. A second store there, in the same process, would
 # trust pages that are in the kernel's cache but not on disk (S3).
@@ -110,6 +115,7 @@ class DiskStore(ABC):
         self._log_truncated = False  # recovery may have dropped acknowledged writes
         self._repaired = False  # recovery may have restored deleted rows
         self._open_database()
+        self.obsolete = ObsoleteBytes(path)
         self._open = True
         try:
             self._losses = Losses(path)
@@ -171,6 +177,10 @@ class DiskStore(ABC):
         """Whether `free` bytes cover the reserve and the writes that the engine has deferred."""
 
     @abstractmethod
+    def disk_bytes(self) -> int:
+        """Return the size of the database's files."""
+
+    @abstractmethod
     def _detach(self) -> None:
         """Close the database and unlock the directory. Safe to repeat."""
 
@@ -228,11 +238,15 @@ class DiskStore(ABC):
             self._raise_closed()
         assert type(key) is bytes, "keys are bytes"
         assert type(value) is bytes, "values are bytes"
+        if space in _MEASURED_SPACES:
+            self._measure(space, key, len(key) + len(value))
         self._dirty[space][key] = value
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:
             self._raise_closed()
+        if space in _MEASURED_SPACES:
+            self._measure(space, key, 0)
         self._dirty[space][key] = None
 
     def delete_range(self, space: int, start: bytes, end: bytes | None) -> None:
@@ -240,6 +254,8 @@ class DiskStore(ABC):
             self._raise_closed()
         if not check_range(start, end):
             return
+        if space in self.obsolete.by_space:
+            self.obsolete.record_growth(space, -self._range_bytes(space, start, end))
         dirty = self._dirty[space]
         for key in [key for key in dirty if start <= key and (end is None or key < end)]:
             del dirty[key]
@@ -453,6 +469,35 @@ class DiskStore(ABC):
             self._free = self._has_space()
         return self._free
 
+    def is_reserve_low(self) -> bool:
+        """Whether the writes that a full disk accepts have used up much of the reserve."""
+        try:
+            disk = shutil.disk_usage(self._path)
+        except OSError:
+            return False
+        return self._spare_bytes(disk.free) < self._reserve(disk.total) * RESERVE_LOW_SHARE
+
+    def _spare_bytes(self, free: int) -> int:
+        """Return the free space less what the engine needs for the work that it has deferred."""
+        return free
+
+    def record_object_growth(self, size: int) -> None:
+        """Record the growth of OBJECTS apart from range deletes, and save `obsolete`."""
+        self.obsolete.record_growth(spaces.OBJECTS, size)
+        if self._open and self.obsolete.is_unsaved():
+            self._check_displacement(thoroughly=True)
+            self.obsolete.save()
+
+    def _measure(self, space: int, key: bytes, size: int) -> None:
+        old = self.get(space, key)
+        self.obsolete.record_growth(space, size if old is None else size - len(key) - len(old))
+
+    def _range_bytes(self, space: int, start: bytes, end: bytes | None) -> int:
+        """Estimate the size of one partition of a space, or else of the whole space."""
+        if len(start) == PARTITION_BYTES and end is not None:
+            return partition_bytes(partial(self.scan, space), start)
+        return self.disk_bytes() if any(self.scan(space, start, end, 1)) else 0
+
     def table_descriptors(self) -> int:
         """How many descriptors the store needs to keep its tables open."""
         return 0
@@ -468,10 +513,10 @@ class DiskStore(ABC):
             self._directory_error = f"its data directory is {state} ({error.strerror or error})"
             return False
         self._directory_error = ""
-        reserve = self._reserve_bytes
-        if reserve is None:
-            reserve = default_reserve(disk.total)
-        return self._has_room(disk.free, reserve)
+        return self._has_room(disk.free, self._reserve(disk.total))
+
+    def _reserve(self, disk_size: int) -> int:
+        return default_reserve(disk_size) if self._reserve_bytes is None else self._reserve_bytes
 
     # --- Changes by other programs ---------------------------------------------------------------
 

@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from itertools import count
 from types import SimpleNamespace
 
@@ -12,9 +12,11 @@ import pytest
 
 import dynamo
 from dynamo.cli.common import exits
-from dynamo.core.base.spaces import OBJECTS
-from dynamo.server.reclaim import Reclaimer, Volume
+from dynamo.core.base.spaces import ASIDE, HINTS, IDS, OBJECTS
+from dynamo.core.cluster import ring as partitioning
+from dynamo.server.reclaim import Reclaimer
 from dynamo.storage import open_store
+from dynamo.storage.obsolete import OBSOLETE_FILE, ObsoleteBytes
 from tests.support.commands import run_json, run_text
 from tests.support.engines import on_each_engine
 
@@ -29,13 +31,20 @@ def wait_until(condition, pause=0.05):
 
 
 class FakeStore:
-    def __init__(self):
-        self.volume, self.has_space, self.jobs = Volume(0, 1000), True, []
-        self.size, self.cramped = 100 * MIB, False
-        self.reclaimer = Reclaimer(self, lambda: self.volume)
+    def __init__(self, path):
+        self.obsolete, self.object_bytes = ObsoleteBytes(path), 0
+        self.has_space, self.jobs, self.waits = True, [], 0
+        self.size, self.cramped, self.low = 100 * MIB, False, False
+        self.reclaimer = Reclaimer(self, lambda: self.object_bytes)
+
+    def record_object_growth(self, size):
+        self.obsolete.record_growth(OBJECTS, size)
 
     def disk_bytes(self):
         return self.size
+
+    def compaction_bytes(self, space):
+        return self.size if space is None else 20 * MIB
 
     def compactions_paused(self):
         return self.cramped
@@ -43,8 +52,14 @@ class FakeStore:
     def has_free_space(self):
         return self.has_space
 
-    def compact(self):
-        self.jobs.append(SimpleNamespace(running=True, error="", advance=lambda: None))
+    def is_reserve_low(self):
+        return self.low
+
+    def catch_up(self, timeout_s):
+        self.waits += 1
+
+    def compact(self, space=None):
+        self.jobs.append(SimpleNamespace(running=True, error="", advance=lambda: None, space=space))
         return self.jobs[-1]
 
     def started_by(self, second):
@@ -52,45 +67,49 @@ class FakeStore:
         return len(self.jobs)
 
 
-@pytest.mark.parametrize(
-    ("volume", "started"),
-    [
-        (Volume(500 * MIB, 9000), 0),
-        (Volume(-24 * MIB, 1000), 0),
-        (Volume(-25 * MIB, 1000), 1),
-        (Volume(0, 751), 0),
-        (Volume(0, 750), 1),
-    ],
-)
-def test_a_store_is_compacted_when_it_has_shrunk_by_a_quarter(volume, started):
-    store = FakeStore()
-    store.volume = volume
+@pytest.fixture
+def store(tmp_path):
+    return FakeStore(tmp_path)
+
+
+@pytest.mark.parametrize(("growth", "started"), [(500, 0), (-24, 0), (-25, 1)])
+def test_a_store_is_compacted_when_it_has_shrunk_by_a_quarter(store, growth, started):
+    store.object_bytes = growth * MIB
     assert store.started_by(0) == started
 
 
-def test_a_burst_between_two_checks_is_noticed():
-    store = FakeStore()
+def test_drained_hints_are_compacted_without_the_objects(store):
+    store.obsolete.record_growth(HINTS, -5 * MIB)
+    store.started_by(0)
+    assert [job.space for job in store.jobs] == [HINTS]
+
+
+def test_a_steady_flow_of_puts_and_purges_starts_no_compaction(store):
+    for second in range(100):
+        store.object_bytes = second % 2 * 10 * MIB
+        assert store.started_by(second) == 0
+
+
+def test_a_burst_between_two_checks_is_noticed(store):
     for second, size in ((0, 0), (0.2, 50 * MIB), (0.4, 0)):
-        store.volume = Volume(size, 1000)
+        store.object_bytes = size
         store.started_by(second)
     assert store.started_by(1) == 1
 
 
-def test_deletes_during_a_compaction_cause_another_after_a_pause():
-    store = FakeStore()
-    store.volume = Volume(-30 * MIB, 1000)
+def test_deletes_during_a_compaction_cause_another_after_a_pause(store):
+    store.object_bytes = -30 * MIB
     assert store.started_by(0) == 1
-    store.volume = Volume(-60 * MIB, 1000)
+    store.object_bytes = -60 * MIB
     assert store.started_by(5) == 1
     store.jobs[0].running = False
     assert [store.started_by(second) for second in (10, 49, 50)] == [1, 1, 2]
 
 
-def test_the_wait_is_limited_only_while_a_compaction_runs():
-    store = FakeStore()
+def test_the_wait_is_limited_only_while_a_compaction_runs(store):
     store.started_by(0)
     assert store.reclaimer.wait_ms(10) is None
-    store.volume = Volume(-30 * MIB, 1000)
+    store.object_bytes = -30 * MIB
     store.started_by(1)
     assert [store.reclaimer.wait_ms(now_ms) for now_ms in (1_010, 1_200)] == [40, 0]
     store.jobs[0].running = False
@@ -98,33 +117,133 @@ def test_the_wait_is_limited_only_while_a_compaction_runs():
     assert store.reclaimer.wait_ms(2_010) is None
 
 
-def test_a_full_disk_is_compacted_once_and_then_after_any_delete():
-    store = FakeStore()
+def test_a_full_disk_is_compacted_once_and_then_after_any_delete(store):
     store.has_space = False
     assert store.started_by(0) == 1
     store.jobs[0].running = False
     assert [store.started_by(second) for second in (1, 100)] == [1, 1]
-    store.volume = Volume(-10, 1000)
+    store.object_bytes = -10
     assert store.started_by(101) == 2
+
+
+@pytest.mark.parametrize(
+    ("deleted", "low", "started"), [(10, False, 1), (10, True, 2), (MIB, False, 2)]
+)
+def test_a_full_disk_ends_the_pause_if_the_need_or_the_gain_is_large(store, deleted, low, started):
+    store.has_space = False
+    store.started_by(0)
+    store.jobs[0].running = False
+    store.started_by(10)
+    store.object_bytes, store.low = -deleted, low
+    assert store.started_by(11) == started
+
+
+def test_only_writes_wait_for_compactions(store):
+    store.started_by(0)
+    store.object_bytes = -10
+    store.started_by(1)
+    store.started_by(2)
+    assert store.waits == 1
 
 
 @pytest.mark.parametrize(
     ("cramped", "added", "started"), [(True, 0, 1), (True, 40 * MIB, 0), (False, 0, 0)]
 )
-def test_a_cramped_store_is_compacted_after_overwrites(cramped, added, started):
-    store = FakeStore()
-    store.cramped, store.size, store.volume = cramped, 140 * MIB, Volume(added, 1000)
+def test_a_cramped_store_is_compacted_after_overwrites(store, cramped, added, started):
+    store.cramped, store.size, store.object_bytes = cramped, 140 * MIB, added
     assert store.started_by(0) == started
 
 
-def test_a_failed_compaction_is_retried_after_more_deletes():
-    store = FakeStore()
-    store.volume = Volume(-30 * MIB, 1000)
+def test_a_failed_compaction_is_retried_after_more_deletes(store):
+    store.object_bytes = -30 * MIB
     store.started_by(0)
     store.jobs[0].running, store.jobs[0].error = False, "does not fit"
     assert [store.started_by(second) for second in (1, 100)] == [1, 1]
-    store.volume = Volume(-34 * MIB, 1000)
+    store.object_bytes = -34 * MIB
     assert store.started_by(101) == 2
+
+
+def put_rows(store, space, count, size):
+    """Write rows to four partitions, and return their storage keys."""
+    keys = [partitioning.storage_key(b"k%d" % number, 4) for number in range(count)]
+    for key in keys:
+        store.put(space, key, os.urandom(size))
+    store.commit()
+    return keys
+
+
+def finish(job):
+    wait_until(lambda: job.advance() or not job.running, pause=0.005)
+    assert not job.error
+
+
+def drop_partitions(store, space, keys):
+    for partition in range(4):
+        store.delete_range(space, *partitioning.partition_range(partition))
+
+
+def delete_rows(store, space, keys):
+    for key in keys:
+        store.delete(space, key)
+
+
+@pytest.mark.parametrize(
+    ("space", "remove"),
+    [
+        (OBJECTS, drop_partitions),
+        (OBJECTS, lambda store, space, keys: store.delete_range(space, b"", None)),
+        (HINTS, delete_rows),
+        (HINTS, lambda store, space, keys: put_rows(store, space, len(keys), 10)),
+        (ASIDE, delete_rows),
+    ],
+    ids=["moved partitions", "discarded store", "drained hints", "shrunk hints", "quarantine"],
+)
+@on_each_engine
+def test_obsolete_bytes_from_before_a_crash_are_reclaimed(tmp_path, space, remove):
+    with closing(open_store(tmp_path, "fsync", "ring", "n1")) as store:
+        keys = put_rows(store, space, 400, 20_000)
+    store = open_store(tmp_path, "fsync", "ring", "n1")
+    remove(store, space, keys)
+    store.commit()
+    store.record_object_growth(0)
+    store.close(clean=False)
+    with closing(open_store(tmp_path, "fsync", "ring", "n1")) as store:
+        assert 4 * MIB < store.obsolete.total < 16 * MIB
+        reclaimer, clock = Reclaimer(store, lambda: 0), count(step=1000)
+        wait_until(lambda: reclaimer.poll(next(clock)) or reclaimer.report()["finished"], 0.005)
+        assert (store.disk_bytes() < MIB, store.obsolete.total) == (True, 0)
+
+
+def test_an_interrupted_compaction_is_still_due_and_a_corrupt_count_is_ignored(tmp_path):
+    obsolete = ObsoleteBytes(tmp_path)
+    obsolete.record_growth(HINTS, -MIB)
+    obsolete.begin_compaction(None)
+    obsolete.save()
+    assert ObsoleteBytes(tmp_path).by_space[HINTS] == MIB
+    file = tmp_path / OBSOLETE_FILE
+    for content in (b"\1" + file.read_bytes()[1:], b""):
+        file.write_bytes(content)
+        assert ObsoleteBytes(tmp_path).total == 0
+
+
+@pytest.mark.rocksdb
+def test_delete_markers_are_compacted_without_the_values_beside_them(tmp_path):
+    def tables():
+        return {x["name"]: x["start_key"][0] for x in store._db.live_files()}
+
+    with closing(open_store(tmp_path, "fsync", "ring", "n1")) as store:
+        store._db.set_options({"max_bytes_for_level_base": str(MIB)})
+        put_rows(store, OBJECTS, 200, 20_000)
+        store._db.flush()
+        ids = put_rows(store, IDS, 2_000, 10)
+        put_rows(store, OBJECTS, 1, 10)
+        finish(store.compact())
+        values = {name for name, space in tables().items() if space == OBJECTS}
+        delete_rows(store, IDS, ids)
+        store.commit()
+        finish(store.compact(IDS))
+        assert values <= tables().keys()
+        assert IDS not in tables().values()
 
 
 def filled(path, deleted):
@@ -144,7 +263,9 @@ def filled(path, deleted):
 @pytest.mark.rocksdb
 def test_a_compaction_starts_only_if_its_output_fits(tmp_path, monkeypatch, deleted, fits):
     store, rows = filled(tmp_path, deleted)
-    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=4 * MIB))
+    monkeypatch.setattr(
+        "shutil.disk_usage", lambda path: SimpleNamespace(total=400 * MIB, free=4 * MIB)
+    )
     job = store.compact()
     wait_until(lambda: not job.running)
     assert (not job.error, store.disk_bytes() < 9 * MIB) == (fits, fits)
@@ -207,8 +328,9 @@ def is_settled(disk):
 
 
 @pytest.fixture
-def small_disk(tmp_path):
-    command = ["mount", "-t", "tmpfs", "-o", "size=400m", "none", tmp_path]
+def small_disk(tmp_path, request):
+    size_mib = getattr(request, "param", 400)
+    command = ["mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", tmp_path]
     if subprocess.run(command, capture_output=True).returncode:
         pytest.skip("cannot mount a file system")
     yield tmp_path
@@ -230,8 +352,10 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
         for i in range(90):
             kv[f"k{i}"] = os.urandom(MIB)
         wait_until(lambda: is_settled(small_disk))  # let the last flush finish
+        ring.pause("n1")  # it would react to the shrinking space with compactions
         disk = os.statvfs(small_disk)
         (small_disk / "other").write_bytes(bytes(disk.f_bavail * disk.f_frsize - 10 * MIB))
+        ring.resume("n1")
         wait_until(lambda: not writable())
         pid = (ring.path / "n1/node.pid").read_text()
         kv.delete_all()
@@ -288,19 +412,52 @@ def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
         assert number > 15
 
 
-@pytest.mark.parametrize(
-    ("running", "tables", "written", "pending"),
-    [(0, 100, 0, 32), (1, 100, 30, 32 + 70), (1, 100, 120, 32), (1, 2_000, 12, 32 + 500)],
-)
-@pytest.mark.rocksdb
-def test_the_reserve_covers_the_rest_of_a_running_compaction(
-    tmp_path, running, tables, written, pending
-):
-    from dynamo.storage.compaction import pending_bytes
+@pytest.mark.thorough
+@pytest.mark.parametrize("small_disk", [64], indirect=True)
+@on_each_engine
+def test_a_full_store_recovers_although_its_live_data_exceeds_the_free_space(small_disk):
+    def poll():
+        reclaimer.poll(int(time.monotonic() * 1000))
 
-    for name, size in {"1.sst": tables, "2.sst": written, "3.log": 50}.items():
-        with (tmp_path / name).open("wb") as file:
-            file.truncate(size * MIB)
-    properties = {"rocksdb.num-running-compactions": running}
-    database = SimpleNamespace(property_int_value=properties.__getitem__)
-    assert pending_bytes(database, tmp_path, tables * MIB, 50 * MIB) == pending * MIB
+    def is_full():
+        poll()
+        if store.has_free_space():
+            keys.append(partitioning.storage_key(b"k%d" % len(keys), 4))
+            store.put(OBJECTS, keys[-1], os.urandom(50_000))
+            store.commit()
+            return False
+        return shutil.disk_usage(small_disk).free < 10 * MIB
+
+    keys, growth = [], 0
+    store = open_store(small_disk / "n1", "fsync", "ring", "n1")
+    reclaimer = Reclaimer(store, lambda: growth)
+    wait_until(is_full, pause=0)
+    for key in keys[::2]:
+        store.put(OBJECTS, key, b"tombstone")
+        store.commit()
+        growth -= 50_000
+    poll()
+    store.close(clean=False)
+    with closing(open_store(small_disk / "n1", "fsync", "ring", "n1")) as store:
+        reclaimer = Reclaimer(store, lambda: 0)
+        wait_until(lambda: poll() or shutil.disk_usage(small_disk).free > 25 * MIB, pause=0.01)
+        assert store.has_free_space()
+        assert sum(len(value) == 50_000 for _, value in store.scan(OBJECTS)) == len(keys[1::2])
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_sqlite_returns_the_space_of_small_rows_that_have_shrunk(tmp_path, is_full):
+    reserve = 1 << 62 if is_full else 0
+    store = open_store(tmp_path, "fsync", "ring", "n1", reserve_bytes=reserve, engine="sqlite")
+    with closing(store):
+        keys = put_rows(store, OBJECTS, 4_000, 300)
+        finish(store.compact())
+        pages = store._db.execute("PRAGMA page_count").fetchone()[0]
+        for key in keys[::2]:
+            store.put(OBJECTS, key, bytes(60))
+        store.commit()
+        assert (store._db.execute("PRAGMA page_count").fetchone()[0] == pages) == is_full
+        store.obsolete.record_growth(OBJECTS, -2_000 * 500)
+        store.obsolete.begin_compaction(None)
+        finish(store.compact())
+        assert store.disk_bytes() < 0.8 * pages * 4096

@@ -169,6 +169,7 @@ class Replica:
         if old:
             self.trees.change(storage_key, tree_delta(old, checksum), 0)
         else:
+            self.net_bytes += len(storage_key)
             self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
 
@@ -194,7 +195,7 @@ class Replica:
 
     def _remove(self, storage_key: bytes, record: bytes) -> None:
         self._store.delete(OBJECTS, storage_key)
-        self.net_bytes -= len(record)
+        self.net_bytes -= len(storage_key) + len(record)
         self.trees.change(storage_key, tree_hash(record), -1)
 
     def quarantine_partition(self, partition: int) -> int:

@@ -9,7 +9,8 @@ rows of a padding table, and deletes those rows again as the list drains. The ti
 proportional to the amount that is returned. New data reuses the space as the steps release it.
 
 Scattered deletes leave pages partly filled, and new rows go only to the end of the table. On a full
-disk, a compaction therefore first moves the remaining rows there, which frees their pages.
+disk, or if that would return much space, a compaction therefore first moves the remaining rows
+there, which frees their pages.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from __future__ import annotations
 import sqlite3
 import time
 from collections.abc import Callable
+from functools import partial
 
 from dynamo.storage.sqlite import database
 
@@ -28,6 +30,7 @@ FREE_PAGES_MAX = 2_048
 ROWS_PER_TRANSACTION = 64
 # Rows are moved if less than this share of the ids in their range is still in use.
 DENSITY_MIN = 0.9
+ANY_DENSITY = float("inf")  # a row that has shrunk in place leaves no gap in the ids
 MOVED_BYTES_MAX = 16 << 10  # a larger value is mostly in full pages of its own
 
 _ADD_PADDING = f"""
@@ -43,26 +46,32 @@ class Vacuum:
     """One compaction, which `advance` performs. If it fails, `error` says why."""
 
     def __init__(
-        self, run: Callable[[Step], str], is_log_full: Callable[[], bool], repacks: bool = False
+        self, run: Callable[[Step], str], is_log_full: Callable[[], bool], density_min: float = 0
     ) -> None:
-        """`run` calls a step with the store's connection, and returns an error text or ""."""
+        """`run` calls a step with the store's connection, and returns an error text or "".
+
+        Rows are moved where the density of their ids is below `density_min`.
+        """
         self.error = ""
         self.running = True
         self._run = run
         self._is_log_full = is_log_full
-        self._unpacked = range(1 << 62 if repacks else 0)  # the row ids that remain to be examined
+        self._density_min = density_min
+        self._unpacked = range(
+            1 << 62 if density_min else 0
+        )  # the row ids that remain to be examined
 
-    def advance(self) -> None:
-        """Free pages for about `STEP_S`."""
+    def advance(self, extra_s: float = 0) -> None:
+        """Free pages for about `STEP_S` and `extra_s`."""
         if self.running:
-            self.error = self._run(self._step)
+            self.error = self._run(partial(self._step, extra_s))
             self.running = self.running and not self.error
 
-    def _step(self, connection: sqlite3.Connection) -> None:
-        until_s = time.monotonic() + STEP_S
+    def _step(self, extra_s: float, connection: sqlite3.Connection) -> None:
+        until_s = time.monotonic() + STEP_S + extra_s
         while not self._is_log_full() or _truncate_files(connection):
             if self._unpacked:
-                self._unpacked = _repack(connection, self._unpacked)
+                self._unpacked = _repack(connection, self._unpacked, self._density_min)
             elif not _free_pages(connection):
                 self.running = not _truncate_files(connection)
                 return
@@ -70,14 +79,14 @@ class Vacuum:
                 return
 
 
-def _repack(connection: sqlite3.Connection, ids: range) -> range:
+def _repack(connection: sqlite3.Connection, ids: range, density_min: float) -> range:
     """Move the first rows in `ids` to the end of the table if they are sparse. Return the rest."""
     connection.execute("BEGIN IMMEDIATE")
     last = connection.execute("SELECT max(id) FROM rows").fetchone()[0] or 0
     stop = min(ids.stop, last + 1)
     query = f"SELECT id FROM rows WHERE id >= ? AND id < ? ORDER BY id LIMIT {ROWS_PER_TRANSACTION}"
     rows = [number for (number,) in connection.execute(query, (ids.start, stop))]
-    if rows and len(rows) < DENSITY_MIN * (rows[-1] - rows[0] + 1):
+    if rows and len(rows) < density_min * (rows[-1] - rows[0] + 1):
         move = f"UPDATE rows SET id = ? WHERE id = ? AND length(value) <= {MOVED_BYTES_MAX}"
         connection.executemany(move, enumerate(rows, last + 1))
     connection.execute("COMMIT")

@@ -45,6 +45,12 @@ SCHEMA = (
 # The index is named, because after an ANALYZE of a small table, SQLite could scan a large one.
 _BY_KEY = "rows INDEXED BY keys"
 _PUT = "INSERT OR REPLACE INTO rows (key, key_sum, value_sum, value) VALUES (?, ?, ?, ?)"
+# This keeps the row's id, and so its page. `_PUT` appends the row to the table.
+_PUT_IN_PLACE = (
+    "INSERT INTO rows (key, key_sum, value_sum, value) VALUES (?, ?, ?, ?) "
+    "ON CONFLICT (key, key_sum) "
+    "DO UPDATE SET value_sum = excluded.value_sum, value = excluded.value"
+)
 # The conditions leave the table unread for a row that is selected only to verify its key.
 _SELECT = (
     "SELECT key, key_sum, CASE WHEN {0} THEN value_sum END, CASE WHEN {0} THEN value END "
@@ -213,7 +219,10 @@ def read_keys(connection: sqlite3.Connection, start: bytes, end: bytes, limit: i
 
 
 def write_rows(
-    connection: sqlite3.Connection, deleted: Sequence[KeyRange], changes: Changes
+    connection: sqlite3.Connection,
+    deleted: Sequence[KeyRange],
+    changes: Changes,
+    in_place: bool = False,
 ) -> None:
     """Delete the ranges and then make the changes, in the open transaction."""
     puts, deletes = [], []
@@ -227,7 +236,7 @@ def write_rows(
         connection.executemany(f"DELETE FROM {_BY_KEY} WHERE key >= ? AND key < ?", deleted)
     if deletes:
         connection.executemany(f"DELETE FROM {_BY_KEY} WHERE key = ?", deletes)
-    connection.executemany(_PUT, puts)
+    connection.executemany(_PUT_IN_PLACE if in_place else _PUT, puts)
 
 
 # --- Verification ---------------------------------------------------------------------------------

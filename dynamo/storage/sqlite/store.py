@@ -36,7 +36,7 @@ from dynamo.storage.disk_store import _PREFIX, Changes, DiskStore, KeyRange, _bo
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked, prepare_directory
 from dynamo.storage.sqlite import corruption, database
-from dynamo.storage.sqlite.compaction import Vacuum, drop_padding
+from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
 from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
 from dynamo.storage.sqlite.snapshot import Snapshot
 
@@ -44,6 +44,8 @@ from dynamo.storage.sqlite.snapshot import Snapshot
 # the database that it causes, within the reserve of a small disk.
 LOG_BYTES = 16 << 20
 LOG_SHARE = 0.01
+# A compaction moves all rows if this share of the database is unused space in partly filled pages.
+SCATTERED_SHARE, SCATTERED_SHARE_IF_FULL = 0.2, 0.01
 BUSY_MS_MAX = 60_000  # how long a write waits for another program's transaction
 
 _ERRORS = (*database.ERRORS, OSError)
@@ -62,6 +64,8 @@ class SqliteStore(DiskStore):
     def _open_database(self) -> None:
         prepare_directory(self._path)
         self._compaction: Vacuum | None = None
+        self._scattered_bytes = 0  # obsolete bytes that compactions left in partly filled pages
+        self._is_full = False  # if so, a tombstone must not take new space beside its value
         self._checkpoint_error = ""  # set while the log cannot be copied into the database
         try:
             with ExitStack() as resources:
@@ -156,7 +160,7 @@ class SqliteStore(DiskStore):
 
     def _apply(self, deleted: Sequence[KeyRange], changes: Changes, sync: bool) -> None:
         counter = database.encode_counter(self._commits + 1)
-        database.write_rows(self._db, deleted, {**changes, COUNTER_KEY: counter})
+        database.write_rows(self._db, deleted, {**changes, COUNTER_KEY: counter}, self._is_full)
         self._db.execute("COMMIT")
         self._commits += 1
         if sync:
@@ -260,14 +264,37 @@ class SqliteStore(DiskStore):
         with closing(self.snapshot()) as snapshot:
             snapshot.save(path)
 
-    def compact(self) -> Vacuum:
-        """Start to return free pages to the file system, or return the job that is doing so."""
+    def compact(self, space: int | None = None) -> Vacuum:
+        """Start to return the free pages of all spaces, or return the job that is doing so."""
         if not self._open:
             self._raise_closed()
         if self._compaction is None or not self._compaction.running:
-            self._compaction = Vacuum(self._maintain, self._is_log_full, not self._has_space())
+            self._compaction = Vacuum(self._maintain, self._is_log_full, self._density_min())
             self._compaction.advance()
         return self._compaction
+
+    def _density_min(self) -> float:
+        """Choose the rows that a compaction moves, from the obsolete bytes outside free pages."""
+        try:
+            free_pages = self._db.execute("PRAGMA freelist_count").fetchone()[0]
+        except _ERRORS as error:
+            raise self._stop("a compaction", error) from error
+        self._scattered_bytes += max(0, self.obsolete.compacting - free_pages * database.PAGE_BYTES)
+        is_full = not self._has_space()
+        share = SCATTERED_SHARE_IF_FULL if is_full else SCATTERED_SHARE
+        if self._scattered_bytes >= self.disk_bytes() * share:
+            self._scattered_bytes = 0
+            return ANY_DENSITY
+        return DENSITY_MIN if is_full else 0
+
+    def catch_up(self, timeout_s: float) -> None:
+        """Give this time to the running compaction if the reserve is low."""
+        if self._compaction is not None and self._compaction.running and self.is_reserve_low():
+            self._compaction.advance(timeout_s)
+
+    def compaction_bytes(self, space: int | None) -> int:
+        """Return the size of the database, whose pages all spaces share."""
+        return self.disk_bytes()
 
     def _maintain(self, step: Callable[[sqlite3.Connection], None]) -> str:
         """Run `step` outside a transaction. Returns an error text if the disk is full."""
@@ -303,7 +330,8 @@ class SqliteStore(DiskStore):
         return total
 
     def _has_room(self, free: int, reserve: int) -> bool:
-        return free >= reserve and not self._checkpoint_error
+        self._is_full = free < reserve or bool(self._checkpoint_error)
+        return not self._is_full
 
     def _end_run(self) -> None:
         super()._end_run()
