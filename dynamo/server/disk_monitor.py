@@ -17,9 +17,8 @@ from dynamo.storage.engines import SQLITE
 SAMPLE_MS = 500
 ROOMS_KEPT = 20
 ROW_OVERHEAD_BYTES = 64  # a row's key and index entries
-# RocksDB also rejects puts if it could not flush its memtables. They take up to this much, but
-# cannot grow beyond a third of the disk, because they count three times.
-FLUSH_BYTES = 64 << 20
+# RocksDB also rejects puts if its next flush and compaction job would not fit beside the reserve.
+JOB_SHARE = 0.6  # of the reserve
 # Listing the files of a large store is slow, so that is repeated only after the used space has
 # changed by this share of the room.
 RELIST_SHARE, RELIST_BYTES_MIN = 0.01, 256 << 10
@@ -35,7 +34,7 @@ class DiskMonitor:
     ) -> None:
         self._path = path
         self._store = store if isinstance(store, StoreFiles) else None
-        self._flush_bytes = 0 if getattr(store, "engine", "") == SQLITE else FLUSH_BYTES
+        self._job_share = 0 if getattr(store, "engine", "") == SQLITE else JOB_SHARE
         self._node = node
         self._compaction_error = compaction_error
         self._history = DiskHistory()
@@ -93,7 +92,7 @@ class DiskMonitor:
 
     def _lasting_room(self, sample: Sample) -> int:
         """Return the room that is left, apart from what a compaction has taken for a moment."""
-        reserve = default_reserve(self._size) + min(self._flush_bytes, self._size // 3)
+        reserve = int(default_reserve(self._size) * (1 + self._job_share))
         self._rooms.append((self._free - reserve, sample.level))
         return max(0, *(room - max(0, sample.level - level) for room, level in self._rooms))
 
