@@ -376,9 +376,13 @@ def test_store_survives_a_disk_filling_up_during_compaction(
     disk: Disk, small_memtable: None
 ) -> None:
     store = reopen(disk.data)
+    # One job for all rows, as in the store of an earlier release.
+    store._db.set_options(
+        {"max_compaction_bytes": str(1 << 30), "disable_auto_compactions": "true"}
+    )
     put_rows(store, range(600))
     store._db.flush()
-    rest = fill_up(disk, leave=2 << 20)
+    rest = fill_up(disk, leave=failures.SPARE_BYTES + (256 << 10))  # enough to reopen
     store._db.compact_range(None, None)
     assert store._db.property_int_value("rocksdb.background-errors")
     assert not store.has_free_space()
