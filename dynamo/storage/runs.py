@@ -52,7 +52,7 @@ class StoreRun:
         }
         self.fresh = created or bool(last.get("fresh"))
         self.unclean = not created and (
-            _may_have_lost_acknowledged(last) or _is_copy(last, legacy, identity)
+            _may_have_lost_acknowledged(path, last) or _is_copy(last, legacy, identity)
         )
         self.outrun = not created and may_have_lost_unsynced(path, last)
         self.undeleted = bool(last.get("undeleted"))
@@ -110,14 +110,20 @@ def _may_have_lost_cache(path: Path, last_boot: str, last: dict[str, Any]) -> bo
     return failures.may_have_lost_marker(last) or failures.may_have_lost_writes(last, path)
 
 
-def _may_have_lost_acknowledged(last: dict[str, Any]) -> bool:
+def _may_have_lost_acknowledged(path: Path, last: dict[str, Any]) -> bool:
     """Whether the run that left this row may have lost acknowledged writes.
+
+    At "interval", they were passed to the operating system, which keeps them if only the process
+    crashed. Treating that as a loss would keep a large store from serving reads for minutes.
 
     A flag that was never acted on carries over. After a crash at "interval", a start at "fsync" and
     another crash before the first commit, the next start must still learn of the first crash.
     """
-    lost = not last.get("clean") and last.get("durability") != "fsync"
-    return bool(lost or last.get("unclean"))
+    if last.get("unclean"):
+        return True
+    if last.get("clean") or last.get("durability") == "fsync":
+        return False
+    return "system" not in last or may_have_lost_unsynced(path, last)
 
 
 def _is_copy(last: dict[str, Any], legacy: list[int], identity: list[list[int]]) -> bool:

@@ -18,6 +18,7 @@ from dynamo.cli.main import main
 from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.net.addresses import Address
+from dynamo.storage.runs import FAILURE_MARKER
 from tests.support.gateway import until
 
 
@@ -206,9 +207,11 @@ def test_serve_unsynced_on_real_processes(capsys):
             kv.put_many(values, durable=True)
         ring.wait_converged()
         ring.cut_off("us")
-        for action in (ring.kill, ring.start):
-            for name in ring.sites["us"]:
-                action(name)
+        for name in ring.sites["us"]:
+            ring.kill(name)
+            (ring.path / name / "data" / FAILURE_MARKER).touch()  # as after a power failure
+        for name in ring.sites["us"]:
+            ring.start(name)
         url = ring.url_of(ring.sites["us"][0])
         with dynamo.admin.connect(url) as admin:
             until(lambda: any("serve-unsynced" in x.fix for x in admin.health().findings), 60)

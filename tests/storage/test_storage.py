@@ -605,33 +605,37 @@ def test_fsync_store_syncs_every_non_empty_batch(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("durability", "clean", "unclean"),
+    ("durability", "clean", "rebooted", "unclean"),
     [
-        ("interval", True, False),
-        ("interval", False, True),
-        ("fsync", True, False),
-        ("fsync", False, False),
+        ("interval", True, True, False),
+        ("interval", False, False, False),
+        ("interval", False, True, True),
+        ("fsync", True, True, False),
+        ("fsync", False, True, False),
     ],
 )
 @on_each_engine
-def test_only_a_crash_with_interval_durability_is_unclean(
-    tmp_path: Path, durability: str, clean: bool, unclean: bool
+def test_only_a_machine_crash_with_interval_durability_is_unclean(
+    tmp_path: Path, durability: str, clean: bool, rebooted: bool, unclean: bool, monkeypatch
 ) -> None:
     store = open_store(tmp_path / "n1", durability, "ring", "n1", monotonic=Clock())
     fill(store, b"a")
     store.commit()
     store.close(clean=clean)
+    if rebooted:
+        monkeypatch.setattr(runs, "boot_id", lambda: "another start of the machine")
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     assert (store.unclean, store.fresh) == (unclean, False)
     store.close()
 
 
 @on_each_engine
-def test_unclean_flag_persists_until_the_next_write(tmp_path: Path) -> None:
+def test_unclean_flag_persists_until_the_next_write(tmp_path: Path, monkeypatch) -> None:
     store = open_interval(tmp_path / "n1", Clock())
     fill(store, b"a")
     store.commit()
     store.close(clean=False)
+    monkeypatch.setattr(runs, "boot_id", lambda: "another start of the machine")
     for clean in (False, True):
         store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
         store.commit()  # an empty commit does not clear the flag

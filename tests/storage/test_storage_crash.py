@@ -99,7 +99,7 @@ def test_kill_before_commit_loses_the_batch(tmp_path: Path, durability: str) -> 
     assert kill(process) == []
     store = open_store(tmp_path / "n1", "fsync", "ring", "n1")
     assert check_rows(store, confirmed) == set(range(5))
-    assert (store.fresh, store.unclean) == (False, durability == "interval")
+    assert (store.fresh, store.unclean) == (False, False)
     store.close()
 
 

@@ -130,9 +130,9 @@ def repair(
     accept` acknowledges that keys lost from every replica are unrecoverable, which clears that
     finding.
 
-    `repair serve-unsynced` resumes reads in a site whose nodes crashed with `durability =
+    `repair serve-unsynced` resumes reads in a site whose nodes lost power with `durability =
     "interval"` and cannot reach another site to sync. Reads can then miss the writes of the last
-    interval before the crash. It lasts until a node has synced or restarts, and nodes that started
+    interval before that. It lasts until a node has synced or restarts, and nodes that started
     with an empty disk refuse it. Exits with 5 if some keys remain unreadable.
 
     `repair status` lists corrupt and lost keys, and each node's progress. IN SYNC is the age of its

@@ -20,8 +20,8 @@ class Store(Protocol):
     # commit with rows, both are reported again, because that commit persists the node's response to
     # them. Otherwise, a crash during creation would leave an empty store that is not fresh and
     # counts toward quorums.
-    # `unclean`: acknowledged writes may be missing, because the last run neither closed cleanly nor
-    # used "fsync", or because this is a copy of its directory.
+    # `unclean`: acknowledged writes may be missing, because the machine or disk may have failed
+    # during a run without "fsync", or because this is a copy of its directory.
     # `fresh`: this store has nothing from any earlier store in this place.
     unclean: bool
     fresh: bool
