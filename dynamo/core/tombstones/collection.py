@@ -61,6 +61,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -79,7 +80,7 @@ from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.tombstones.release import ValueRelease
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 SWEEP_PARTITIONS_MAX = 8_192  # maximum partitions per sweep, at about 15 bytes each
 TRIES = 4  # attempts per page; rows left unpurged replicate back and are purged in the next round
@@ -173,6 +174,7 @@ class TombstoneGC:
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
+        self._store = context.store
         self._turn = context.turn
         self._outbox = context.outbox
         self.stats = context.stats
@@ -603,7 +605,8 @@ class TombstoneGC:
 
     def key(self, storage_key: bytes) -> reports.KeyTombstone | None:
         """Report a deleted or expired key's age and what blocks its purge; None if it is live."""
-        clock = dvv.decode(self._replica.obj(storage_key))
+        record = self._store.get(OBJECTS, storage_key) or b""  # a query quarantines nothing
+        clock = dvv.decode(record[CHECKSUM_BYTES:]) if intact(storage_key, record) else []
         times = dvv.expiry_times(clock, self._replica.superseded_ids)
         if times is None or times[0] > self._turn.wall_ms:
             return None

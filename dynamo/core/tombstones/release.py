@@ -10,9 +10,9 @@ concurrent put or `touch` has another dot, and survives. The timestamp still hid
 under last write wins, and a hint still delivers its clock. All replicas compute the same bytes, and
 a merge prefers them, so a node that returns with the value adopts the tombstone.
 
-Values are released as they expire while a member is down or this disk is full. Otherwise the purge
-comes first and saves the extra write, unless it is `OVERDUE_SWEEPS` late for any other reason,
-such as a live sibling. Passes start at multiples of ring time, so replicas differ only briefly.
+The purge comes first, because it saves the extra write. Values are released once it is late, for
+example because of a live sibling, and as they expire if this disk is full. Passes start at
+multiples of ring time, so replicas differ only briefly.
 
 Invariant
   Y8  A value is released only after it has expired by ring time and by the clocks of two nodes.
@@ -35,7 +35,8 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.values import dvv
 
-OVERDUE_SWEEPS = 6  # a purge that nothing blocks takes up to four
+# When a purge counts as late: while a member is down, and otherwise. It normally takes three sweeps.
+BLOCKED_SWEEPS, OVERDUE_SWEEPS = 4, 6
 PASSES_PER_SWEEP = 4
 MARGIN_MS = 2 * SLACK_MS  # ring time differs this much between nodes
 PAUSE_MS = 2  # between the steps of a pass
@@ -97,8 +98,9 @@ class ValueRelease:
     def _begin_pass(self, now_ms: int, interval_ms: int) -> None:
         until_ms = self._confirmed_wall_ms() - MARGIN_MS  # Y8
         others = self._cluster.member_names - {self._cluster.name}
-        if self._store.has_free_space() and DOWN not in map(self._detector.state, sorted(others)):
-            until_ms -= OVERDUE_SWEEPS * self._config.quiet_ms
+        if self._store.has_free_space():
+            is_blocked = DOWN in map(self._detector.state, sorted(others))
+            until_ms -= (BLOCKED_SWEEPS if is_blocked else OVERDUE_SWEEPS) * self._config.quiet_ms
         self._until_wall_ms = until_ms = until_ms - until_ms % interval_ms
         queues = self._index.queues.values()
         self._queues = [x for x in queues if x.kind != DELETED and x.has_due(until_ms)]

@@ -64,7 +64,7 @@ def test_rows_and_hints_lose_expired_values_while_a_member_is_down():
     context = hand.context(first)
     hand.run(450)
     assert len(hand.payload_holders()) == 3, "two replicas and the fallback node"
-    hand.run(QUIET_MS + 100)
+    hand.run(5 * QUIET_MS + 100)
     assert hand.payload_holders() == []
     assert hand.row(first) == hand.row(second)
     assert hand.context(first) == context
@@ -102,7 +102,7 @@ def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
     first, _, away = hand.owners()
     hand.put_large(first, ttl_ms=300)
     hand.stop(away)
-    hand.run(QUIET_MS)
+    hand.run(5 * QUIET_MS)
     assert hand.payload_holders() == []
     hand.ahead_ms[away] = -HOUR_MS
     hand.start(away)
@@ -191,7 +191,7 @@ def test_a_touch_or_put_beyond_a_network_partition_survives(conflicts):
         ring.advance(5)
         assert right.touch("touched", 1_000)
         right["replaced"] = "new"
-        ring.advance(20)
+        ring.advance(60)
         assert large_holders(ring, "n1", "n2") == []
         ring.heal()
         ring.wait_converged()
@@ -207,7 +207,7 @@ def test_a_released_value_still_hides_an_older_write_under_last_write_wins():
         alone["k"] = "older"
         ring.advance(1)
         kv.put("k", LARGE, ttl=1)
-        ring.advance(10)
+        ring.advance(50)
         assert large_holders(ring, "n1", "n2") == []
         ring.heal()
         ring.wait_converged()
@@ -221,7 +221,7 @@ def test_released_crdts_and_groups_start_again_empty():
         kv.group("g").put(1, LARGE, ttl=2)
         ring.wait_converged()
         ring.kill("n3")
-        ring.advance(10)
+        ring.advance(50)
         assert large_holders(ring, "n1", "n2") == []
         kv.set("tags").add("new")
         kv.group("g").put(2, "new")
