@@ -199,6 +199,7 @@ def old_tree_believed(patcher: Patcher) -> None:
         self._trees.unpack(
             {int.from_bytes(name, "big"): row[CHECKSUM_BYTES:] for name, row in rows}
         )
+        self._load_summaries()  # a tree without one would be rebuilt
         return self._store.get(TREES, BOOT_KEY) is not None
 
     patcher.set(TreeRebuilder, "__init__", init)
