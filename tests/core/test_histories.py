@@ -587,8 +587,10 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     answer = Reads.respond
 
     def answer_from_what_was_read(self, op):
-        op.is_owner = False
-        answer(self, op)
+        with monkeypatch.context() as patch:
+            patch.setattr(self._replica, "obj", lambda storage_key: b"")
+            op.is_owner = False
+            answer(self, op)
 
     monkeypatch.setattr(dvv, "live", hide_all)
     monkeypatch.setattr(Reads, "respond", answer_from_what_was_read)

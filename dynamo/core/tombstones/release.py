@@ -35,7 +35,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.values import dvv
 
-# When a purge counts as late: while a member is down, and otherwise. It normally takes three sweeps.
+# When a purge counts as late: while a member is down, and otherwise. It normally takes three.
 BLOCKED_SWEEPS, OVERDUE_SWEEPS = 4, 6
 PASSES_PER_SWEEP = 4
 MARGIN_MS = 2 * SLACK_MS  # ring time differs this much between nodes
