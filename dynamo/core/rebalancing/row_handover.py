@@ -420,7 +420,8 @@ class RowHandover:
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
-        if not all(self._replica.has_room(obj, storage_key) for storage_key, obj in objs):
+        is_full = bool(objs) and not self._store.has_free_space()
+        if is_full and any(self._replica.adds_value(obj, storage_key) for storage_key, obj in objs):
             self._outbox.append((sender, m.Offered(req, 0, [])))
             return
         for storage_key, obj in objs:

@@ -145,13 +145,17 @@ class Replica:
         """
         if len(obj) <= SMALL_BYTES or self._store.has_free_space():
             return True
-        mine = dvv.decode(self.obj(storage_key)) if storage_key else []
-        stored = dvv.values_of(mine)
-        merged = dvv.values_of(dvv.merge(mine, dvv.decode(obj)))
-        if all(value[dvv.FLAGS] & dvv.TOMBSTONE or value in stored for value in merged):
+        if not self.adds_value(obj, storage_key):
             return True
         self.refused_ms = self.turn.now_ms
         return False
+
+    def adds_value(self, obj: bytes, storage_key: bytes) -> bool:
+        """Whether merging an object would add anything but tombstones to a row, or to none."""
+        mine = dvv.decode(self.obj(storage_key)) if storage_key else []
+        stored = dvv.values_of(mine)
+        merged = dvv.values_of(dvv.merge(mine, dvv.decode(obj)))
+        return any(not value[dvv.FLAGS] & dvv.TOMBSTONE and value not in stored for value in merged)
 
     def _write(self, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
         checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
