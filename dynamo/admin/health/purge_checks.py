@@ -79,10 +79,12 @@ def tombstones(inputs: CheckInput) -> Iterator[Finding]:
     oldest = f"the oldest for {duration_text(purge.oldest_s)}"
     if purge.blockers:
         what = f"{count} cannot be purged, {oldest}" if purge.keys else "purging is paused"
-        unreleased = purge.release_blocked
+        unreleased, fix = purge.release_blocked, purge.fix
+        if purge.away and not purge.keys:  # the finding about the outage has the command
+            fix = f"it resumes once the outage of {join_words(purge.away)} is over"
         yield Finding(
             f"{what}: {purge.why}",
-            purge.fix,
+            fix,
             f"expired values keep their space: {unreleased}" if unreleased else "",
             transient=not purge.keys or (not purge.failures and purge.oldest_s <= TOMBSTONE_S),
             nodes=tuple(purge.blockers),
