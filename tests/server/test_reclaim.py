@@ -14,7 +14,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import ASIDE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster import ring as partitioning
-from dynamo.server.reclaim import Reclaimer
+from dynamo.server.reclaim import SAMPLE_MS, Reclaimer
 from dynamo.storage import open_store
 from dynamo.storage.obsolete import OBSOLETE_FILE, ObsoleteBytes
 from tests.support.commands import run_json, run_text
@@ -436,7 +436,7 @@ def test_a_full_store_recovers_although_its_live_data_exceeds_the_free_space(sma
         store.put(OBJECTS, key, b"tombstone")
         store.commit()
         growth -= 50_000
-    poll()
+    reclaimer.poll(int(time.monotonic() * 1000) + SAMPLE_MS)  # so that a sample is due
     store.close(clean=False)
     with closing(open_store(small_disk / "n1", "fsync", "ring", "n1")) as store:
         reclaimer = Reclaimer(store, lambda: 0)
