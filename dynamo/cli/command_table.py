@@ -39,7 +39,7 @@ COMMANDS = {
     "metrics": "dynamo.cli.nodes.metrics:metrics",
     "backup": "dynamo.cli.nodes.backup:backup",
     "verify": "dynamo.cli.nodes.backup:verify",
-    "restore": "dynamo.cli.nodes.backup:restore",
+    "restore": "dynamo.cli.nodes.restore:restore",
     "salvage": "dynamo.cli.nodes.salvage:salvage",
     "quarantine": "dynamo.cli.nodes.aside:quarantine",
     "aside": "dynamo.cli.nodes.aside:aside",

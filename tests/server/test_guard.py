@@ -24,7 +24,7 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.transport import AdminTransport, Denied
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
-from dynamo.cli.nodes import backup, stopping
+from dynamo.cli.nodes import restore, stopping
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.access import change_key
@@ -336,8 +336,8 @@ def test_restore_and_stop_detect_a_running_node_without_an_access_key(
         assert holder.stdout is not None
         holder.stdout.readline()
         with pytest.raises(Refused, match=rf"n1 is running \(process {holder.pid}\)"):
-            backup._check_stopped(rig.settings, config)
-    backup._check_stopped(rig.settings, config)  # another process is listening on its port
+            restore._check_stopped(rig.settings, config)
+    restore._check_stopped(rig.settings, config)  # another process is listening on its port
     with Shell(False, None, 0.1) as shell, pytest.raises(Refused, match="an access key"):
         stopping._check(shell, rig.settings)
 

@@ -17,7 +17,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import META, RING
-from dynamo.server import backup as backups
+from dynamo.server import restore as backups
 from dynamo.server import separate_ring
 from dynamo.server.config import load
 from dynamo.server.keyring import RingSecret, replace_ring_secret
