@@ -54,6 +54,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.deletions import DeletionLog
 
 KEY = b"gaps"
+LATEST_KEY = b"latest loss"
 NAMES = {
     OBJECTS: "keys",
     HINTS: "hints",
@@ -103,6 +104,8 @@ class LostRows:
         self.partition_ids: dict[int, PartitionLoss] = _decode(
             context.store.get(META, KEY) or b"\x80"
         )
+        self._turn = context.turn
+        self.latest_ms = int.from_bytes(context.store.get(META, LATEST_KEY) or b"", "big")
         # Partition being recounted -> number of keys lost earlier, or UNCOUNTED.
         self._counting: dict[int, int] = {}
         self._replica.handle_lost_rows = self.persist
@@ -244,7 +247,11 @@ class LostRows:
         permanent = {
             partition: loss for partition, loss in self.partition_ids.items() if loss.permanent
         }
-        if any(before[partition] != loss for partition, loss in permanent.items()):
+        is_new = any(before[partition] != loss for partition, loss in permanent.items())
+        if is_new or (permanent and not self.latest_ms):
+            self.latest_ms = max(self._turn.wall_ms, self.latest_ms + 1)
+            self._store.put(META, LATEST_KEY, self.latest_ms.to_bytes(8, "big"))
+        if is_new:
             replica.events.append(("rows gone", _count(permanent) + _listed(permanent, " of")))
         if self.partition_ids != before:
             self._save()
