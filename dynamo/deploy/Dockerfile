@@ -14,7 +14,7 @@ RUN python -m venv /opt/dynamo \
 FROM python:3.14-slim
 RUN groupadd --gid 10001 dynamo \
     && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/dynamo dynamo \
-    && install -d -o 10001 -g 10001 -m 700 /var/lib/dynamo /etc/dynamo
+    && install -d -o 10001 -g 10001 -m 700 /var/lib/dynamo /var/lib/dynamo-backups /etc/dynamo
 COPY --from=build /opt/dynamo /opt/dynamo
 ENV PATH=/opt/dynamo/bin:$PATH
 # Fail the build unless the compiled modules load.

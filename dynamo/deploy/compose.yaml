@@ -15,6 +15,9 @@ x-container: &container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
+# For `dynamo backup /var/lib/dynamo-backups/NAME`. Each node writes its own subdirectory.
+x-backups: &backups backups:/var/lib/dynamo-backups
+
 # The image's health check reports readiness.
 x-node: &node
   <<: *container
@@ -48,28 +51,29 @@ services:
   dynamo-0:
     <<: *node
     hostname: dynamo-0
-    volumes: ["data-0:/var/lib/dynamo", "secrets:/etc/dynamo:ro"]
+    volumes: ["data-0:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
   dynamo-1:
     <<: *node
     hostname: dynamo-1
-    volumes: ["data-1:/var/lib/dynamo", "secrets:/etc/dynamo:ro"]
+    volumes: ["data-1:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
   dynamo-2:
     <<: *node
     hostname: dynamo-2
-    volumes: ["data-2:/var/lib/dynamo", "secrets:/etc/dynamo:ro"]
+    volumes: ["data-2:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
   dynamo-3:
     <<: *node
     hostname: dynamo-3
-    volumes: ["data-3:/var/lib/dynamo", "secrets:/etc/dynamo:ro"]
+    volumes: ["data-3:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
     profiles: [five]
   dynamo-4:
     <<: *node
     hostname: dynamo-4
-    volumes: ["data-4:/var/lib/dynamo", "secrets:/etc/dynamo:ro"]
+    volumes: ["data-4:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
     profiles: [five]
 
 volumes:
   secrets:
+  backups:
   data-0:
   data-1:
   data-2:

@@ -4,6 +4,8 @@
 #     kubectl create secret generic dynamo --from-file=secrets
 #     kubectl apply -f dynamo/deploy/statefulset.yaml
 #     sh dynamo/deploy/rollout.sh    # after each later change
+#
+# A pod has no volume for backups: use `dynamo backup --fetch` from a machine or pod that has one.
 
 # The seed name. It lists all pods, because they must find each other to become ready.
 apiVersion: v1

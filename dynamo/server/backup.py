@@ -33,6 +33,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.fsync import make_directory, sync, write_synced
+from dynamo.server.backup_destination import BackupError as BackupError
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
 from dynamo.textfile import read_text
@@ -42,10 +43,6 @@ log = logging.getLogger("dynamo.server")
 MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
 PART = ".part"  # suffix of an incomplete directory
-
-
-class BackupError(Exception):
-    """A backup or restore failed. The message says why and what to do."""
 
 
 def secret_path(file: Path) -> Path:
