@@ -1,17 +1,50 @@
-"""Asks running nodes to back themselves up, each on its own machine."""
+"""Takes the snapshots of one backup run, so that together they have every earlier write.
+
+Data moves between nodes all the time, as a hint that is delivered or a partition that is handed
+over. If the receiver took its snapshot before the move and the sender after it, both would lack the
+data. A run therefore has two steps:
+
+    prepare    every node stops removing such data, and stops purging tombstones
+    snapshot   once all have confirmed, all take their snapshots at once, and each then resumes
+
+Between the steps, every acknowledged write is on some node, which keeps it until its snapshot. The
+run is complete if every node was still prepared at its snapshot, and knew of no other member.
+
+Nodes before 0.7.0 cannot prepare. With those, the ring must not change between the snapshots.
+"""
 
 from __future__ import annotations
 
+import json
+import os
+from collections.abc import Mapping
 from pathlib import Path
+from time import monotonic, sleep
+from typing import Any, NamedTuple
 
 from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.survey import Survey, collect_survey
+from dynamo.admin.transport import REQ, Denied
+from dynamo.core.base import messages as m
 from dynamo.core.base import reports
+from dynamo.net.addresses import Address
 
 # The default timeout per node.
 BACKUP_S = 600.0
+PREPARE_S = 10.0  # half of the time for which a node stays prepared
+BUSY_S, BUSY_POLL_S = 25.0, 0.5  # outlasts what an interrupted command leaves on the nodes
+NO_RESPONSE = "no response"
+
+
+class BackupRun(NamedTuple):
+    """The snapshots of one run."""
+
+    id: str  # "" for the backup of a single node
+    notes: dict[str, Any]  # each node's `Backup`, or its `HeldBackup` if it is to be fetched
+    errors: dict[str, str]  # by node
+    is_disturbed: bool = False  # the snapshots may lack writes, which another run may have
 
 
 def choose_nodes(connection: AdminConnection, node: str | None) -> tuple[Survey, list[str]]:
@@ -22,6 +55,114 @@ def choose_nodes(connection: AdminConnection, node: str | None) -> tuple[Survey,
     return survey, list(survey.ring.nodes) if node is None else [node]
 
 
+def ask_nodes(
+    connection: AdminConnection,
+    requests: Mapping[str, Mapping[str, Any]],
+    addresses: Mapping[str, Address],
+    timeout: float,
+) -> tuple[dict[str, bytes], dict[str, str]]:
+    """Send nodes a BACKUP with the given fields, and return the responses and the errors.
+
+    Raises Denied if the access key may not fetch.
+    """
+    if not requests:
+        return {}, {}
+    messages = {
+        name: m.Backup(REQ, int(timeout * 1000), **{"path": "", **fields})
+        for name, fields in requests.items()
+    }
+    replies = connection.transport.request_each(
+        {name: addresses[name] for name in requests}, messages, timeout
+    )
+    bodies, errors = {}, {}
+    for name, message in messages.items():
+        reply = replies.get(name)
+        if isinstance(reply, m.StatusIs):
+            bodies[name] = reply.body
+        elif not isinstance(reply, m.Failed):
+            late = "; the backup may still complete" if message.path else ""
+            errors[name] = f"{NO_RESPONSE} within {timeout:g} s{late}"
+        elif reply.code == m.DENIED and message.action in (reports.TAKE, reports.READ):
+            raise Denied(reply.text)
+        elif reply.text.startswith("'' is not an absolute path"):
+            errors[name] = "--fetch needs 0.6.0 or later on this node"
+        else:
+            errors[name] = reply.text
+    return bodies, errors
+
+
+def take_snapshots(
+    connection: AdminConnection, survey: Survey, node: str | None, into: str, timeout: float
+) -> BackupRun:
+    """Back up one node or all, to `into` on their machines. With "", they hold the backups."""
+    addresses = survey.ring.nodes
+    names = list(addresses) if node is None else [node]
+    errors = {name: NO_RESPONSE for name in names if name not in survey.replies}
+    run = os.urandom(8).hex() if node is None else ""
+    if run:
+        silent, conflicts = _prepare(connection, [*survey.replies], addresses, run, into, timeout)
+        if conflicts:
+            name, why = next(iter(conflicts.items()))
+            skipped = dict.fromkeys(names, f"skipped because of {name} ({why})")
+            return BackupRun(run, {}, skipped | conflicts)
+        errors |= silent
+    request = {"path": into, "id": run} if into else {"action": reports.TAKE, "id": run}
+    requests = {name: request for name in names if name not in errors}
+    bodies, failed = ask_nodes(connection, requests, addresses, timeout)
+    notes = {name: json.loads(body) for name, body in bodies.items()}
+    disturbed = _find_disturbances(notes, names) if run else {}
+    return BackupRun(run, notes, disturbed | errors | failed, bool(disturbed))
+
+
+def _prepare(
+    connection: AdminConnection,
+    names: list[str],
+    addresses: Mapping[str, Address],
+    run: str,
+    into: str,
+    timeout: float,
+) -> tuple[dict[str, str], dict[str, str]]:
+    """Prepare the nodes. Return those that did not respond, and those with another backup."""
+    from dynamo.server.backup import BUSY, EXISTS
+
+    prepare = {name: {"action": reports.PREPARE, "id": run, "file": into} for name in names}
+    cancel = {name: {"action": reports.CANCEL, "id": run} for name in names}
+    deadline = monotonic() + min(BUSY_S, timeout)
+    while True:
+        _, errors = ask_nodes(connection, prepare, addresses, min(PREPARE_S, timeout))
+        existing = {name: why for name, why in errors.items() if EXISTS in why}
+        busy = {name: why for name, why in errors.items() if why.startswith(BUSY)}
+        if not existing and not busy:  # any other error is that of an earlier release
+            return {name: why for name, why in errors.items() if why.startswith(NO_RESPONSE)}, {}
+        ask_nodes(connection, cancel, addresses, connection.query_timeout)
+        if existing or monotonic() >= deadline:
+            return {}, existing or busy
+        sleep(BUSY_POLL_S * (1 + int(run[:2], 16) / 256))  # two callers retry at different times
+
+
+def _find_disturbances(notes: Mapping[str, reports.Backup], names: list[str]) -> dict[str, str]:
+    """Explain, by node, why the snapshots may not have every write."""
+    errors = {}
+    versions = {note["ring_version"] for note in notes.values()}
+    for name, note in notes.items():
+        for member in set(note.get("members", ())) - set(names):
+            errors[member] = "it joined the ring during the backup"
+        if note.get("prepared") is False:
+            errors[name] = "it restarted or stalled before its snapshot"
+        elif "prepared" not in note and len(versions) > 1:
+            errors[name] = "the ring changed during the backup, which needs 0.7.0 on this node"
+    return errors
+
+
+def describe_backup(note: reports.BackupNote, folder: Path | str) -> reports.Backup:
+    """Describe a node's backup for the caller, without the lists in its note."""
+    backup: reports.Backup = {**note, "path": str(folder)}
+    backup.pop("files", None)
+    backup.pop("checksums", None)
+    backup.pop("members", None)
+    return backup
+
+
 def back_up_nodes(
     connection: AdminConnection,
     directory: Path,
@@ -29,18 +170,10 @@ def back_up_nodes(
     timeout: float,
     progress: ProgressCallback,
 ) -> tuple[list[reports.Backup], dict[str, str]]:
-    """Back up one node, or all in turn. Return the backups, and the error of each other node."""
+    """Back up one node or all. Return the backups, and the error of each node that has one."""
     survey, names = choose_nodes(connection, node)
-    members = survey.ring.nodes
-    backups: list[reports.Backup] = []
-    errors: dict[str, str] = {}
     progress(ProgressReport("nodes", 0, len(names)))
-    for done, name in enumerate(names, 1):
-        error = "no response"
-        if name in survey.replies:
-            backup, error = connection.transport.backup(members[name], str(directory), timeout)
-            backups += [backup] if backup else []
-        if error:
-            errors[name] = error
+    run = take_snapshots(connection, survey, node, str(directory), timeout)
+    for done in range(1, len(names) + 1):
         progress(ProgressReport("nodes", done, len(names)))
-    return backups, errors
+    return [describe_backup(note, note["path"]) for note in run.notes.values()], run.errors

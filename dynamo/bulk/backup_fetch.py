@@ -1,75 +1,85 @@
-"""Takes a backup of each node and copies it to this machine (see `server/backup_download`).
+"""Takes a backup of each node, copies it to this machine and verifies the copy.
 
-A node's files are collected in DIR/NODE.part, next to the id of their backup. A repeated command
-continues each file where it ends. The directory gets its final name once all checksums match.
+A repeated command continues each file where it ends, if the nodes still hold the snapshots of that
+run. Otherwise it takes a new run, which displaces the earlier one once all of it has been verified.
+See `backup_directory` for the files, and `server/backup_download` for the requests.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import re
-import shutil
-from collections.abc import Collection
-from contextlib import suppress
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from time import monotonic, sleep
-from typing import Any, cast
+from typing import Any, NamedTuple
 
-from dynamo.admin.backup import choose_nodes
+from dynamo.admin.backup import (
+    NO_RESPONSE,
+    ask_nodes,
+    choose_nodes,
+    describe_backup,
+    take_snapshots,
+)
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.progress import ProgressCallback
-from dynamo.admin.transport import REQ, Denied
+from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.survey import Survey
+from dynamo.admin.transport import Denied
+from dynamo.bulk import backup_directory as parts
+from dynamo.bulk.backup_check import check_node
+from dynamo.bulk.backup_coverage import absent_members, find_gaps
+from dynamo.bulk.backup_sets import read_states
 from dynamo.bulk.progress import Advance, start_step
-from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.net.addresses import Address
-from dynamo.server.backup import DATA, MANIFEST, PART, BackupError, read_manifest
-from dynamo.server.backup_download import READ_BYTES_MAX, describe_file
+from dynamo.server.backup import (
+    CONFIG_FILE,
+    DAMAGED,
+    DATA,
+    EXISTS,
+    MANIFEST,
+    BackupError,
+    describe_file,
+    read_manifest,
+    snapshot_ms,
+)
+from dynamo.server.backup_download import READ_BYTES_MAX
 
-ID_FILE = "id"
 FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")
 READ_BYTES_MIN, READ_TRIES = 16 << 10, 3
 READ_S, READ_TIMEOUT_S = 0.5, 20.0  # the size of a read is adjusted so that it takes about READ_S
+RUNS_MAX = 5  # attempts while restarts or ring changes disturb the snapshots
+RENEW_S, RENEW_TIMEOUT_S = 4.0, 1.0  # tells the waiting nodes that their snapshots are still wanted
+
+
+class DamagedBackup(BackupError):
+    """The copy is exact, but the backup that the node holds is unusable."""
 
 
 class NodeFetch:
-    """The fetch of one node's backup into `target`. Its methods raise BackupError."""
+    """The fetch of one node's backup into the draft of `target`. Its methods raise BackupError."""
 
     def __init__(self, connection: AdminConnection, address: Address, target: Path) -> None:
         self._connection, self._address, self._target = connection, address, target
-        self._draft = target.with_name(target.name + PART)
+        self._draft = parts.draft_of(target)
         self._size = 4 * READ_BYTES_MIN
 
-    def run(
-        self, members: Collection[str], timeout: float, progress: ProgressCallback
-    ) -> reports.Backup:
-        """Fetch the backup, or the rest of it. Raises OSError if it cannot be written here."""
-        draft, earlier = self._draft, ""
-        with suppress(OSError, ValueError):
-            earlier = (draft / ID_FILE).read_text()
-        held: reports.HeldBackup = json.loads(self._ask(timeout, reports.TAKE, id=earlier))
+    def run(self, held: reports.HeldBackup, progress: ProgressCallback) -> None:
+        """Fetch the rest of the backup and verify it. Raises OSError if it cannot be written."""
         if not all(map(FILE_NAME.fullmatch, held["files"])):
             raise BackupError("the node lists a file outside its backup")
-        if held["id"] != earlier:
-            shutil.rmtree(draft, ignore_errors=True)
-            make_directory(draft.parent)
-            make_directory(draft)
-            make_directory(draft / DATA)
-            write_synced(draft / ID_FILE, held["id"])
         total = sum(file["bytes"] for file in held["files"].values())
         advance = start_step(progress, f"bytes of {self._target.name}", total)
         for name in held["files"]:
             self._fetch_file(held, name, advance)
         note = {key: x for key, x in held.items() if key not in ("path", "id", "bytes_per_s")}
-        write_synced(draft / MANIFEST, json.dumps(note | {"members": [*members]}, indent=1) + "\n")
-        sync(draft / DATA)
-        draft.rename(self._target)
-        (self._target / ID_FILE).unlink()
-        sync(self._target.parent)
-        with suppress(BackupError):  # the node also releases it by itself
-            self._ask(self._connection.query_timeout, reports.RELEASE, id=held["id"])
-        return fetched(self._target)
+        write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n")
+        sync(self._draft / DATA)
+        if problems := check_node(self._draft, progress).problems:
+            raise DamagedBackup(f"the backup failed verification: {'; '.join(problems)}. {DAMAGED}")
 
     def _fetch_file(self, held: reports.HeldBackup, name: str, advance: Advance) -> None:
         path, expected = self._draft / name, held["files"][name]
@@ -101,22 +111,162 @@ class NodeFetch:
         return self._ask(READ_TIMEOUT_S, reports.READ, **fields, size=self._size)
 
     def _ask(self, timeout: float, action: str, **fields: Any) -> bytes:
-        request = m.Backup(REQ, int(timeout * 1000), "", action, **fields)
-        reply = self._connection.transport.request({"": self._address}, request, timeout).get("")
-        if isinstance(reply, m.StatusIs):
-            return reply.body
-        if not isinstance(reply, m.Failed):
-            raise BackupError(f"no response within {timeout:g} s")
-        if reply.code == m.DENIED:
-            raise Denied(reply.text)
-        is_old = reply.text.startswith("'' is not an absolute path")
-        raise BackupError("--fetch needs 0.6.0 or later on this node" if is_old else reply.text)
+        request = {"": {"action": action, **fields}}
+        bodies, errors = ask_nodes(self._connection, request, {"": self._address}, timeout)
+        if errors:
+            raise BackupError(errors[""])
+        return bodies[""]
+
+
+class FetchResult(NamedTuple):
+    """What a command has fetched."""
+
+    backups: list[reports.Backup]
+    errors: dict[str, str]  # by node
+    is_resumed: bool = False
+    displaced: Path | None = None  # where the parts of an incomplete earlier run are now
+
+
+class RunFetch:
+    """The fetch of one run, of one node or of all, into a locked directory."""
+
+    def __init__(
+        self,
+        connection: AdminConnection,
+        survey: Survey,
+        directory: Path,
+        node: str | None,
+        progress: ProgressCallback,
+    ) -> None:
+        self._connection, self._survey = connection, survey
+        self._directory, self._node, self._on_progress = directory, node, progress
+        self._held: dict[str, reports.HeldBackup] = {}  # the backups that are not published yet
+        self._renewed_s = monotonic()
+        self._backups: list[reports.Backup] = []
+        self._errors: dict[str, str] = {}
+
+    @property
+    def _names(self) -> list[str]:
+        return [self._node] if self._node else list(self._survey.ring.nodes)
+
+    def run(self, timeout: float) -> FetchResult:
+        """Resume or take the run, and fetch it."""
+        directory, displaced = self._directory, None
+        existing = {} if self._node else parts.read_parts(directory)
+        is_finished = existing and not absent_members([*existing.values()])
+        others = [x for x in self._names if x not in existing and os.path.lexists(directory / x)]
+        if is_finished or others:
+            found = directory if is_finished else directory / others[0]
+            raise BackupError(f"{found} {EXISTS}: choose another directory")
+        own = self._resume(existing)
+        if own is None:
+            if existing and self._survey.silent:  # this run would be incomplete too
+                return FetchResult([], dict.fromkeys(self._survey.silent, NO_RESPONSE))
+            self._take(timeout)
+        self._backups += [fetched(directory / name) for name in own or ()]
+        earlier = [name for name in existing if name not in (own or ())]
+        for name in [*self._held]:
+            if self._fetch(name) and not earlier:
+                self._publish(name)
+        if earlier and not self._errors:
+            displaced = parts.move_incomplete(directory, earlier)
+            for name in [*self._held]:
+                self._publish(name)
+        if not self._errors and not self._node:
+            self._check_coverage()
+        return FetchResult(self._backups, self._errors, own is not None, displaced)
+
+    def _resume(self, existing: Mapping[str, reports.BackupNote]) -> list[str] | None:
+        """Continue the drafts' run if it can be completed, and return its finished parts."""
+        drafts = {x: y for x, y in parts.read_drafts(self._directory).items() if x in self._names}
+        runs = {held.get("run") for held in drafts.values()}
+        own = [name for name, note in existing.items() if note.get("run") in runs]
+        is_whole = sorted([*own, *drafts]) == sorted(self._names)
+        is_resumable = len(runs) == 1 and (None in runs) == bool(self._node) and is_whole
+        if is_resumable and self._renew(drafts, self._connection.query_timeout):
+            self._held = drafts
+            return own
+        self._release(drafts)
+        return None
+
+    def _take(self, timeout: float) -> None:
+        for _ in range(RUNS_MAX):
+            self._on_progress(ProgressReport("snapshots", 0, len(self._names)))
+            run = take_snapshots(self._connection, self._survey, self._node, "", timeout)
+            self._errors = run.errors
+            if not run.is_disturbed:
+                break
+            self._release(run.notes)
+            self._survey, _ = choose_nodes(self._connection, self._node)
+        else:
+            return
+        for name, held in run.notes.items():
+            if "lost_ms" not in held:  # 0.6.0 does not describe its run or its losses
+                losses = self._survey.replies[name].get("gaps")
+                held["lost_ms"] = snapshot_ms(held) if losses and losses["gone"]["arcs"] else 0
+                held["members"] = [*self._survey.ring.nodes]
+                if run.id:
+                    held["run"] = run.id
+            parts.begin_draft(self._directory / name, held)
+            self._held[name] = held
+
+    def _fetch(self, name: str) -> bool:
+        target, held = self._directory / name, self._held[name]
+        try:
+            fetch = NodeFetch(self._connection, self._survey.ring.nodes[name], target)
+            fetch.run(held, self._progress)
+        except Denied:  # an OSError, which every node would raise
+            raise
+        except BackupError as error:
+            self._errors[name] = str(error)
+            if isinstance(error, DamagedBackup):  # so that the next command takes a new one
+                self._release({name: self._held.pop(name)})
+        except OSError as error:
+            self._errors[name] = _cannot_write(error, target)
+        return name not in self._errors
+
+    def _publish(self, name: str) -> None:
+        parts.publish(self._directory / name)
+        self._backups.append(fetched(self._directory / name))
+        self._release({name: self._held.pop(name)})
+
+    def _check_coverage(self) -> None:
+        """Check the partitions of a run that some nodes could not prepare."""
+        notes = [*parts.read_parts(self._directory).values()]
+        unprepared = [note["node"] for note in notes if not note.get("prepared")]
+        if unprepared and (gaps := find_gaps(notes, read_states(self._directory))):
+            self._errors = dict.fromkeys(unprepared, gaps[0])
+
+    def _progress(self, report: ProgressReport) -> None:
+        self._on_progress(report)
+        if monotonic() - self._renewed_s >= RENEW_S:
+            self._renew(self._held, RENEW_TIMEOUT_S)
+
+    def _renew(self, backups: Mapping[str, reports.HeldBackup], timeout: float) -> bool:
+        """Keep the nodes from deleting their backups. Return whether they all have them."""
+        errors = self._ask_holders(backups, timeout, action=reports.READ, file=CONFIG_FILE)
+        self._renewed_s = monotonic()
+        return not errors
+
+    def _release(self, backups: Mapping[str, reports.HeldBackup]) -> None:
+        """Delete backups on their nodes. A node that misses this does so by itself later."""
+        self._ask_holders(backups, self._connection.query_timeout, action=reports.RELEASE)
+
+    def _ask_holders(
+        self, backups: Mapping[str, reports.HeldBackup], timeout: float, **fields: str
+    ) -> dict[str, str]:
+        """Send a request about each backup to its node, and return the errors."""
+        requests = {name: {"id": held["id"], **fields} for name, held in backups.items()}
+        return ask_nodes(self._connection, requests, self._survey.ring.nodes, timeout)[1]
+
+
+def _cannot_write(error: OSError, path: Path) -> str:
+    return f"cannot write {error.filename or path}: {error.strerror}"
 
 
 def fetched(folder: Path) -> reports.Backup:
     """Describe a node's backup on this machine, as `dynamo backup` does. Raises BackupError."""
-    note = {key: x for key, x in read_manifest(folder).items() if key not in ("files", "members")}
-    return cast(reports.Backup, note | {"path": str(folder)})
+    return describe_backup(read_manifest(folder), folder)
 
 
 def fetch_backups(
@@ -125,26 +275,21 @@ def fetch_backups(
     node: str | None,
     timeout: float,
     progress: ProgressCallback,
-) -> tuple[list[reports.Backup], dict[str, str]]:
-    """Like `back_up_nodes`, but into a directory on this machine."""
+) -> FetchResult:
+    """Back up one node or all into a directory on this machine."""
     survey, names = choose_nodes(connection, node)
-    if all((directory / name).exists() for name in names):  # there is nothing to resume
-        return [], {x: f"{directory / x} already exists: choose another directory" for x in names}
-    backups, errors = [], {}
-    for name in names:
-        target, members = directory / name, survey.ring.nodes
-        try:
-            if target.exists():
-                backups.append(fetched(target))
-            elif name in survey.replies:
-                fetch = NodeFetch(connection, members[name], target)
-                backups.append(fetch.run(members, timeout, progress))
-            else:
-                errors[name] = "no response"
-        except Denied:  # an OSError, which every node would raise
-            raise
-        except BackupError as error:
-            errors[name] = str(error)
-        except OSError as error:
-            errors[name] = f"cannot write {error.filename or target}: {error.strerror}"
-    return backups, errors
+    try:
+        with ExitStack() as locks:
+            make_directory(directory)
+            # Commands for different nodes may share the directory.
+            locks.enter_context(parts.locked(directory, shared=node is not None))
+            if node is not None and not os.path.lexists(directory / node):
+                make_directory(draft := parts.draft_of(directory / node))
+                locks.enter_context(parts.locked(draft))
+            return RunFetch(connection, survey, directory, node, progress).run(timeout)
+    except Denied:
+        raise
+    except BackupError as error:
+        return FetchResult([], dict.fromkeys(names, str(error)))
+    except OSError as error:
+        return FetchResult([], dict.fromkeys(names, _cannot_write(error, directory)))

@@ -1,19 +1,27 @@
-"""Verifies the backups of a ring's nodes in one directory, and deletes old directories."""
+"""Reads and verifies the backups of a ring's nodes in one directory."""
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
+from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback
-from dynamo.bulk.progress import start_step
-from dynamo.bulk.rollback_source import BackupReader
+from dynamo.bulk import salvage
+from dynamo.bulk.backup_check import check_files, check_rows
+from dynamo.bulk.backup_coverage import NodeState, absent_members, find_gaps
+from dynamo.bulk.progress import Advance, start_step
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
-from dynamo.server.backup import PART, BackupError, read_manifest
-from dynamo.server.backup_download import describe_file
+from dynamo.core.values import dvv
+from dynamo.server.backup import BackupError, read_manifest
+from dynamo.storage import StoreError
+
+if TYPE_CHECKING:
+    from dynamo.storage.salvage import SalvageReader
 
 
 class Coverage(NamedTuple):
@@ -24,65 +32,70 @@ class Coverage(NamedTuple):
     problems: list[str]
 
 
+class BackupReader:
+    """The backups of a ring's nodes in one directory. `check_files` and `read` fill `gaps`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self.stores = salvage.find_stores(directory)
+        self.gaps: list[str] = []
+        self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
+        for path in self.stores.values():
+            with suppress(BackupError):  # a stopped node's directory has no note
+                self.notes[path.parent] = read_manifest(path.parent)
+        self.taken_ms: int | None = None
+        if len(self.notes) == len(self.stores):
+            self.taken_ms = max(note["wall_ms"] for note in self.notes.values())
+
+    def check_files(self, progress: ProgressCallback) -> None:
+        """Compare the files with their checksums."""
+        for folder, note in self.notes.items():
+            self.gaps += check_files(folder, note, progress)
+
+    def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
+        """Yield each key with the values that were live when the backup was taken."""
+        with salvage.open_stores(self.stores, None, False) as readers:
+            if len({store.identity.get("cluster") for store in readers.values()} - {None}) > 1:
+                raise Refused(
+                    f"{self._directory} holds the data of more than one ring: specify one"
+                )
+            for store in readers.values():
+                self.gaps += check_rows(store, 0, advance)[1]
+            self.gaps += find_gaps([*self.notes.values()], _states(readers))
+            for full, values, _ in salvage.merged_keys(
+                readers, salvage.SalvageTotals(), False, advance, self.taken_ms
+            ):
+                yield full, values
+
+
+def _states(readers: Mapping[str, SalvageReader]) -> dict[str, NodeState]:
+    return {store.identity.get("node", ""): NodeState.of(store) for store in readers.values()}
+
+
+def read_states(directory: Path) -> dict[str, NodeState]:
+    """Read the state of each node in a backup. Raises StoreError or a client error."""
+    with salvage.open_stores(salvage.find_stores(directory), None, False) as readers:
+        return _states(readers)
+
+
 def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
-    """Compare each file with its checksum, if it has one, and read every key."""
-    backup, notes, problems = BackupReader(directory), [], []
+    """Check the checksums, read every key, and check that every partition is covered."""
+    backup, problems = BackupReader(directory), []
     for store in backup.stores.values():
         try:
-            notes.append(note := read_manifest(store.parent))
+            read_manifest(store.parent)
         except BackupError as error:
             problems.append(str(error))
-            continue
-        files = note.get("files", {})
-        advance = start_step(progress, f"files of {note['node']}", len(files))
-        for name, expected in files.items():
-            if not (path := store.parent / name).is_file():
-                problems.append(f"{path} is missing")
-            elif describe_file(path) != expected:
-                problems.append(f"{path} has a wrong checksum")
-            advance(1)
-    if absent := _absent_members(notes):
-        problems.append(f"there is no backup of {join_words(absent)}")
-    keys = backup.read(start_step(progress, "rows read", None))
-    counts = Counter(groups.split(full).bucket for full, _ in keys)
-    return Coverage(notes, counts, problems + backup.gaps)
-
-
-def _absent_members(notes: list[reports.BackupNote]) -> list[str]:
-    members = dict.fromkeys(name for note in notes for name in note.get("members", ()))
-    return [name for name in members if all(note["node"] != name for note in notes)]
-
-
-def _taken_ms(notes: list[reports.BackupNote]) -> int:
-    return min(note["wall_ms"] for note in notes)
-
-
-def _fetched_notes(directory: Path) -> list[reports.BackupNote]:
-    """Return the notes in a directory, or [] if it has anything but fetched backups."""
+    backup.check_files(progress)
+    notes = [*backup.notes.values()]
+    # On a node's machine, its own directory is all that there is to verify.
+    is_on_node = directory in backup.notes and "files" not in notes[0]
+    if (absent := absent_members(notes)) and not is_on_node:
+        backup.gaps.append(f"there is no backup of {join_words(absent)}")
+    counts: Counter[bytes] = Counter()
     try:
-        folders = [path for path in directory.iterdir() if not path.name.endswith(PART)]
-        notes = [read_manifest(folder) for folder in folders]
-    except (OSError, BackupError):
-        return []
-    return notes if not directory.is_symlink() and all("files" in x for x in notes) else []
-
-
-def delete_old_backups(newest: Path, keep: int) -> list[Path]:
-    """Delete the ring's fetched backups next to `newest` that are older than `keep` complete ones.
-
-    `newest` is one of those, so nothing is deleted unless it is complete. Raises OSError.
-    """
-    own = _fetched_notes(newest)
-    if not own or _absent_members(own):
-        return []
-    others = {path: _fetched_notes(path) for path in newest.parent.iterdir() if path != newest}
-    ring = {own[0]["cluster"]}
-    of_ring = [path for path, notes in others.items() if {x["cluster"] for x in notes} == ring]
-    deleted, kept = [], 1
-    for path in sorted(of_ring, key=lambda path: -_taken_ms(others[path])):
-        if kept >= keep and _taken_ms(others[path]) < _taken_ms(own):
-            shutil.rmtree(path)
-            deleted.append(path)
-        elif not _absent_members(others[path]):
-            kept += 1
-    return deleted
+        for full, _ in backup.read(start_step(progress, "rows read", None)):
+            counts[groups.split(full).bucket] += 1
+    except StoreError as error:
+        backup.gaps.append(str(error))
+    return Coverage(notes, counts, problems + backup.gaps)

@@ -2,30 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
-
-import msgspec
 
 from dynamo.admin.errors import Refused
-from dynamo.bulk import records, salvage
+from dynamo.bulk import records
+from dynamo.bulk.backup_sets import BackupReader
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
-from dynamo.client.formatting import join_words, natural_order
-from dynamo.core.base import groups, spaces
+from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
-from dynamo.core.cluster.items import KINDS
-from dynamo.core.cluster.ring import Ownership
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.backup import BackupError, read_manifest
-
-if TYPE_CHECKING:
-    from dynamo.storage.salvage import SalvageReader
 
 BUCKETS_LISTED = 1_000
 
@@ -89,61 +79,8 @@ class RollbackSource:
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         backup = BackupReader(Path(self._name))
         self.taken_ms, self.gaps = backup.taken_ms, backup.gaps
+        backup.check_files(lambda _: advance(0))
         for full, values in backup.read(advance):
             if self._selects(full):
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
                 yield full, SavedKey(stored, dvv.are_identical(values))
-
-
-class BackupReader:
-    """The backups of a ring's nodes in one directory. `read` fills `gaps`."""
-
-    def __init__(self, directory: Path) -> None:
-        self._directory = directory
-        self.stores = stores = salvage.find_stores(directory)
-        self.gaps: list[str] = []
-        self.taken_ms: int | None = None
-        with suppress(BackupError):  # a stopped node's directory has no note
-            self.taken_ms = max(read_manifest(path.parent)["wall_ms"] for path in stores.values())
-
-    def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
-        """Yield each key with the values that were live when the backup was taken."""
-        totals = salvage.SalvageTotals()
-        with salvage.open_stores(self.stores, None, False) as readers:
-            if len({store.identity.get("cluster") for store in readers.values()}) > 1:
-                raise Refused(
-                    f"{self._directory} holds the data of more than one ring: specify one"
-                )
-            names = {store.identity.get("node", "") for store in readers.values()}
-            self._check_replicas(readers, names)
-            for full, values, _ in salvage.merged_keys(
-                readers, totals, False, advance, self.taken_ms
-            ):
-                yield full, values
-            if totals.corrupt_keys or any(
-                store.gaps or store.is_partial for store in readers.values()
-            ):
-                self.gaps.append("part of the backup is unreadable")
-
-    def _check_replicas(self, readers: Mapping[str, SalvageReader], present: set[str]) -> None:
-        """Note partitions whose absent replicas could have formed a site's write quorum alone."""
-        owners: dict[bytes, Ownership] = {}
-        sites: dict[str, str] = {}
-        for store in readers.values():
-            for key, row in store.rows(spaces.RING):
-                if key.startswith(b"r/"):
-                    ownership = KINDS["r"].parse(msgspec.msgpack.decode(row))
-                    owners[key] = max(ownership, owners.get(key, ownership))
-                elif key.startswith(b"w/"):
-                    sites[key[2:].decode()] = KINDS["w"].parse(msgspec.msgpack.decode(row)).site
-        lacking: set[str] = set()
-        for ownership in owners.values():
-            for site in {sites.get(name, "") for name in ownership.readers}:
-                replicas = {name for name in ownership.readers if sites.get(name, "") == site}
-                if len(replicas - present) > len(replicas) // 2:
-                    lacking |= replicas - present
-        if lacking:
-            self.gaps.append(
-                f"the backup lacks {join_words(sorted(lacking, key=natural_order))}, so keys may "
-                "be missing or stale (copy the backups of all nodes into one directory)"
-            )

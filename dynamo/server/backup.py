@@ -1,11 +1,13 @@
 """Writes and reads the backup of one node. `restore` makes a data directory from it.
 
     INTO/                     chosen by the caller, on the node's machine
-      n1/ backup.json         node, time and size; written last, so it marks a complete backup
+      n1/ backup.json         node, run, time, size and checksums
           data/               a checkpoint of the store
           node.toml           the node's configuration file
           cluster.secret      the secret that authenticates client contexts
       n2/ ...
+
+A node's directory is named n1.part until it is complete and verified.
 
 A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
 hints. On the same file system RocksDB's tables are hard links, which take no extra space until the
@@ -19,13 +21,17 @@ import json
 import logging
 import os
 import shutil
+import subprocess
+import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from hashlib import file_digest
 from pathlib import Path
 from threading import Thread
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 import msgspec
 
@@ -34,6 +40,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.server.backup_destination import BackupError as BackupError
+from dynamo.server.backup_destination import check_destination
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.storage import Store, StoreError
 from dynamo.textfile import read_text
@@ -42,7 +49,10 @@ log = logging.getLogger("dynamo.server")
 
 MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
+RESTORED = "restored"  # in a restored data directory: the time of the restore, in Unix ms
 PART = ".part"  # suffix of an incomplete directory
+EXISTS, BUSY = "already exists", "another backup of this node"  # callers recognise these errors
+DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
 def secret_path(file: Path) -> Path:
@@ -56,6 +66,15 @@ def secret_path(file: Path) -> Path:
 
 
 Finish = Callable[[], reports.Backup]
+
+
+class BackupOrder(NamedTuple):
+    """What a caller has asked a node to back up."""
+
+    into: str
+    run: str = ""  # the id of the run, if the backup is part of one
+    is_prepared: bool = False  # the node has removed no data since the run began
+    is_fetched: bool = False  # the caller copies the backup, and verifies its copy
 
 
 class Snapshot(Protocol):
@@ -88,9 +107,13 @@ class _Staged:
 
 
 def begin(
-    store: Store, settings: Settings, file: Path, into: str, contents: reports.BackupContents
+    store: Store,
+    settings: Settings,
+    file: Path,
+    order: BackupOrder,
+    contents: reports.BackupContents,
 ) -> Finish:
-    """Checkpoint the node for `into`/NAME, and return a function that finishes the backup.
+    """Checkpoint the node for `order.into`/NAME, and return a function that finishes the backup.
 
     That function can run in any thread, and returns the contents of `backup.json`, including the
     extra fields in `contents`. Both steps raise BackupError.
@@ -98,9 +121,8 @@ def begin(
     The node is blocked during this call, so it only hard-links the tables next to the store, or
     starts a read transaction. Copying can take minutes, and happens in the second step.
     """
-    folder = Path(into)
-    if not folder.is_absolute():
-        raise BackupError(f"{into!r} is not an absolute path")
+    if not Path(order.into).is_absolute():
+        raise BackupError(f"{order.into!r} is not an absolute path")
     began = time.monotonic()
     checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store, so never copied
     try:
@@ -110,7 +132,7 @@ def begin(
         raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
         raise BackupError(str(error)) from None
-    return partial(_finish, snapshot, folder, settings, file, contents, began)
+    return partial(_finish, snapshot, order, settings, file, contents, began)
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
@@ -120,7 +142,7 @@ def _cannot_write(path: Path, error: Exception) -> BackupError:
 
 def _finish(
     snapshot: Snapshot,
-    folder: Path,
+    order: BackupOrder,
     settings: Settings,
     file: Path,
     contents: reports.BackupContents,
@@ -130,10 +152,12 @@ def _finish(
 
     The node accesses the destination only here, because that disk may be unresponsive.
     """
+    folder = Path(order.into)
     target, draft = folder / settings.name, folder / (settings.name + PART)
     try:
-        if target.exists():
-            raise BackupError(f"{target} already exists: choose another directory, or remove it")
+        check_unused(target)
+        if not order.is_fetched:
+            check_destination(folder, settings)
         make_directory(folder)
         shutil.rmtree(draft, ignore_errors=True)
         draft.mkdir(mode=0o700)
@@ -141,16 +165,10 @@ def _finish(
         configuration, secret = _read_settings(file)
         write_synced(draft / CONFIG_FILE, configuration)
         write_synced(draft / SECRET, secret, 0o600)
-        manifest: reports.BackupNote = {
-            "node": settings.name,
-            "cluster": settings.label,
-            "wall_ms": time.time_ns() // 1_000_000,
-            "bytes": size_of(draft),
-            "keys": contents["keys"],
-            "ring_version": contents["ring_version"],
-            "took_ms": round((time.monotonic() - began) * 1000),
-        }
+        manifest = _describe(draft, order, settings, contents, began)
         write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
+        if not order.is_fetched and (problems := verify_draft(draft)):
+            raise BackupError(f"the backup failed verification: {problems}. {DAMAGED}")
         draft.rename(target)
         sync(target.parent)
     except (OSError, ValueError) as error:
@@ -161,6 +179,55 @@ def _finish(
     finally:
         snapshot.close()
     return {**manifest, "path": str(target)}
+
+
+def check_unused(target: Path) -> None:
+    """Raise BackupError if there is something where a node's backup would go."""
+    if os.path.lexists(target):
+        raise BackupError(f"{target} {EXISTS}: choose another directory, or remove it")
+
+
+def _describe(
+    draft: Path,
+    order: BackupOrder,
+    settings: Settings,
+    contents: reports.BackupContents,
+    began: float,
+) -> reports.BackupNote:
+    paths = sorted(path for path in draft.rglob("*") if path.is_file())
+    files = {path.relative_to(draft).as_posix(): describe_file(path) for path in paths}
+    note: reports.BackupNote = {
+        "node": settings.name,
+        "cluster": settings.label,
+        "wall_ms": time.time_ns() // 1_000_000,
+        "bytes": sum(file["bytes"] for file in files.values()),
+        "took_ms": round((time.monotonic() - began) * 1000),
+        **contents,
+    }
+    with suppress(OSError, ValueError):
+        note["restored_ms"] = int((settings.data_dir / RESTORED).read_text())
+    if order.run:
+        note["prepared"] = order.is_prepared
+    if order.is_prepared:
+        note["run"] = order.run
+    if order.is_fetched:
+        note["files"] = files
+    else:
+        note["checksums"] = files
+    return note
+
+
+def verify_draft(draft: Path) -> str:
+    """Read a backup in a child process (see `bulk/backup_check`). Return its problems, or ""."""
+    command = [sys.executable, "-P", "-m", "dynamo.bulk.backup_check", str(draft)]
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+    child = subprocess.run(
+        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
+    )
+    if not child.returncode:
+        return ""
+    crash = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
+    return child.stdout.strip() or f"the check did not finish ({crash})"
 
 
 def _move_checkpoint(checkpoint: Path, target: Path) -> None:
@@ -179,7 +246,7 @@ def _move_checkpoint(checkpoint: Path, target: Path) -> None:
     shutil.rmtree(checkpoint)
 
 
-def no_backup(into: str) -> Finish:
+def no_backup(order: BackupOrder) -> Finish:
     """The backup handler of a node that has no store to back up."""
     raise BackupError("this node cannot write a backup")
 
@@ -187,36 +254,50 @@ def no_backup(into: str) -> Finish:
 class BackupRunner:
     """Runs requested backups. Each starts between two steps and finishes in a thread."""
 
-    __slots__ = ("_begin", "_thread", "responses")
+    __slots__ = ("_begin", "_is_busy", "responses")
 
-    def __init__(self, begin: Callable[[str], Finish]) -> None:
+    def __init__(self, begin: Callable[[BackupOrder], Finish]) -> None:
         self._begin = begin
-        self._thread: Thread | None = None
+        self._is_busy = False
         self.responses: deque[tuple[Any, Message]] = deque()  # (client, message), to be sent
 
+    def check_idle(self) -> None:
+        """Raise BackupError while a backup is being written."""
+        if self._is_busy:
+            raise BackupError(f"{BUSY} is being written")
+
     def start(
-        self, client: Any, req: int, into: str, then: Callable[[reports.Backup], object] = dict
+        self,
+        client: Any,
+        req: int,
+        order: BackupOrder,
+        then: Callable[[reports.Backup], object] = dict,
     ) -> None:
-        """Back up the store, unless a backup is in progress. `then` builds the response."""
-        if self._thread is not None and self._thread.is_alive():
-            self.respond(client, req, BackupError("another backup of this node is being written"))
-            return
-        try:
-            finish = self._begin(into)
-        except BackupError as error:
-            self.respond(client, req, error)
-            return
+        """Begin to back up the store. `then` builds the response. Raises BackupError."""
+        self.check_idle()
+        finish = self._begin(order)
 
-        def run() -> None:
+        def work() -> object:
+            manifest = finish()
+            log.info("backup written", extra={"data": {"into": order.into}})
+            return then(manifest)
+
+        self.run(client, req, work)
+
+    def run(self, client: Any, req: int, work: Callable[[], object]) -> None:
+        """Call `work` in a thread, and respond with its result or error."""
+
+        def respond_when_done() -> None:
             try:
-                manifest = finish()
-                log.info("backup written", extra={"data": {"into": into}})
-                self.respond(client, req, then(manifest))
+                outcome = work()
             except (BackupError, OSError) as error:
-                self.respond(client, req, error)
+                outcome = error
+            finally:
+                self._is_busy = False
+            self.respond(client, req, outcome)
 
-        self._thread = Thread(target=run, daemon=True)
-        self._thread.start()
+        self._is_busy = True
+        Thread(target=respond_when_done, daemon=True).start()
 
     def respond(self, client: Any, req: int, outcome: object) -> None:
         """Queue an error, bytes or a report for the client."""
@@ -225,6 +306,12 @@ class BackupRunner:
         else:
             body = outcome if isinstance(outcome, bytes) else msgspec.json.encode(outcome)
             self.responses.append((client, m.StatusIs(req, body)))
+
+
+def describe_file(path: Path) -> reports.BackupFile:
+    """Return the size and checksum of a file."""
+    with path.open("rb") as file:
+        return {"sha256": file_digest(file, "sha256").hexdigest(), "bytes": file.tell()}
 
 
 def size_of(folder: Path) -> int:
@@ -258,3 +345,18 @@ def read_manifest(backup: Path) -> reports.BackupNote:
             f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
         )
     raise BackupError(f"{backup} is not a complete backup: it has no {MANIFEST}")
+
+
+def checksums_of(note: reports.BackupNote) -> dict[str, reports.BackupFile]:
+    """The files of a backup by path, or {} if it was written without checksums."""
+    return note.get("files") or note.get("checksums", {})
+
+
+def snapshot_ms(note: reports.BackupNote) -> int:
+    """When the node took its snapshot, in Unix milliseconds."""
+    return note["wall_ms"] - note["took_ms"]
+
+
+def period_of(notes: Sequence[reports.BackupNote]) -> tuple[int, int]:
+    """The times of the first and the last snapshot."""
+    return min(map(snapshot_ms, notes)), max(map(snapshot_ms, notes))

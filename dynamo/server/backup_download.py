@@ -1,63 +1,74 @@
-"""Serves a backup of this node to the caller of `dynamo backup --fetch`.
+"""Handles BACKUP requests (see `admin/backup`), and serves a backup to `dynamo backup --fetch`.
 
+    PREPARE   until its snapshot for the run `id`, the node removes no data that other nodes have.
+              `file` is the destination, if it is on the node
+    CANCEL    ends that without a snapshot. So does a restart, or `PREPARED_MS`
+    (none)    writes a backup to `path`
     TAKE      writes a backup into the data directory, and responds with its id, and the size and
               checksum of each file. Given the id of the backup that is held, it only responds
     READ      responds with part of a file
     RELEASE   deletes the backup. So does a restart, or `HOLD_MS` without a request
 
-A node holds one such backup. READ looks a file up in its list, so it can reach no other.
+A node prepares one run and holds one backup. READ looks a file up in its list, so it can reach no
+other.
 """
 
 from __future__ import annotations
 
 import os
 import shutil
-from hashlib import file_digest
+from functools import partial
 from pathlib import Path
 from threading import Thread
 from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from dynamo.server.backup import MANIFEST, BackupError, BackupRunner
+from dynamo.core.base.turn import NEVER_MS, Turn
+from dynamo.server.backup import (
+    BUSY,
+    BackupError,
+    BackupOrder,
+    BackupRunner,
+    check_unused,
+    read_manifest,
+)
 from dynamo.server.config import Settings
 
 DIRECTORY = "backup.fetch"  # in the data directory
+PREPARED_MS = 20_000
 HOLD_MS = 3_600_000
 BUSY_MS = 10_000  # after a READ, no other caller can replace the backup for this long
 READ_BYTES_MAX = 2 << 20
 
 
-def describe_file(path: Path) -> reports.BackupFile:
-    """Return the size and checksum of a file."""
-    with path.open("rb") as file:
-        return {"sha256": file_digest(file, "sha256").hexdigest(), "bytes": file.tell()}
-
-
 class BackupDownload:
-    """Handles the BACKUP requests that have an action. Responses go through `runner`."""
+    """Handles the BACKUP requests. Responses go through `runner`."""
 
-    def __init__(self, settings: Settings, runner: BackupRunner) -> None:
-        self._settings, self._runner = settings, runner
+    def __init__(self, settings: Settings, runner: BackupRunner, turn: Turn) -> None:
+        self._settings, self._runner, self._turn = settings, runner, turn
+        self._run = ""  # the id of the run that was prepared last
         self._held: reports.HeldBackup | None = None
         self._used_ms, self._read_ms = 0, -BUSY_MS
 
     def handle(self, client: Any, request: m.Backup, now_ms: int) -> None:
         """Respond to a request, or start the backup that it asks for."""
-        held = self._held if self._held and self._held["id"] == request.id else None
-        self._used_ms = now_ms
         try:
-            if request.action == reports.TAKE and held is None:
-                self._take(client, request.req, now_ms)
-            elif held is None:
-                raise BackupError("the node no longer holds this backup")
-            elif request.action == reports.READ:
-                self._read_ms = now_ms
-                self._runner.respond(client, request.req, _read(held, request))
+            if request.action == reports.PREPARE:
+                self._prepare(client, request, now_ms)
+            elif request.action == reports.CANCEL:
+                self._end_preparation(request.id, now_ms)
+                self._runner.respond(client, request.req, {})
+            elif not request.action:
+                is_prepared = self._end_preparation(request.id, now_ms)
+                order = BackupOrder(request.path, request.id, is_prepared)
+                self._runner.start(client, request.req, order)
+            elif self._held is not None and self._held["id"] == request.id:
+                self._runner.respond(client, request.req, self._serve(self._held, request, now_ms))
+            elif request.action == reports.TAKE:
+                self._take(client, request, now_ms)
             else:
-                if request.action == reports.RELEASE:
-                    self._release()
-                self._runner.respond(client, request.req, held)
+                raise BackupError("the node no longer holds this backup")
         except BackupError as error:
             self._runner.respond(client, request.req, error)
 
@@ -66,29 +77,70 @@ class BackupDownload:
         if self._held is not None and now_ms - self._used_ms > HOLD_MS:
             self._release()
 
-    def _take(self, client: Any, req: int, now_ms: int) -> None:
+    def _prepare(self, client: Any, request: m.Backup, now_ms: int) -> None:
+        if now_ms < self._turn.backup_until_ms and request.id != self._run:
+            raise BackupError(f"{BUSY} is starting")
+        self._runner.check_idle()
+        if not request.file:
+            self._check_not_fetched(now_ms)
+        self._run, self._turn.backup_until_ms = request.id, now_ms + PREPARED_MS
+        if request.file:  # in a thread, because that disk may be unresponsive
+            target = Path(request.file, self._settings.name)
+            self._runner.run(client, request.req, partial(_check_no_run, target))
+        else:
+            self._runner.respond(client, request.req, None)
+
+    def _end_preparation(self, run: str, now_ms: int) -> bool:
+        """Let the node remove data again, and return whether it was still prepared for `run`."""
+        is_prepared = run == self._run and now_ms < self._turn.backup_until_ms
+        if is_prepared:
+            self._turn.backup_until_ms = -NEVER_MS
+        return is_prepared
+
+    def _check_not_fetched(self, now_ms: int) -> None:
         if self._held is not None and now_ms - self._read_ms < BUSY_MS:
-            raise BackupError("another backup of this node is being fetched")
+            raise BackupError(f"{BUSY} is being fetched")
+
+    def _take(self, client: Any, request: m.Backup, now_ms: int) -> None:
+        is_prepared = self._end_preparation(request.id, now_ms)
+        self._runner.check_idle()
+        self._check_not_fetched(now_ms)
         self._release()
+        self._used_ms, self._read_ms = now_ms, now_ms if is_prepared else -BUSY_MS
         ident = os.urandom(8).hex()
 
         def hold(backup: reports.Backup) -> reports.HeldBackup:
-            folder = Path(backup["path"])
-            paths = sorted(x for x in folder.rglob("*") if x.is_file() and x.name != MANIFEST)
-            self._held = {
-                **backup,
-                "files": {x.relative_to(folder).as_posix(): describe_file(x) for x in paths},
-                "id": ident,
-                "bytes_per_s": self._settings.config.transfer_bytes_per_s,
-            }
+            limit = self._settings.config.transfer_bytes_per_s
+            self._held = {**backup, "id": ident, "bytes_per_s": limit}
             return self._held
 
-        self._runner.start(client, req, str(self._settings.data_dir / DIRECTORY / ident), hold)
+        into = str(self._settings.data_dir / DIRECTORY / ident)
+        order = BackupOrder(into, request.id, is_prepared, is_fetched=True)
+        self._runner.start(client, request.req, order, hold)
+
+    def _serve(self, held: reports.HeldBackup, request: m.Backup, now_ms: int) -> object:
+        self._used_ms = now_ms
+        if request.action == reports.READ:
+            self._read_ms = now_ms
+            return _read(held, request)
+        if request.action == reports.RELEASE:
+            self._release()
+        return held
 
     def _release(self) -> None:
         if self._held is not None:
             folder, self._held = Path(self._held["path"]).parent, None
             Thread(target=shutil.rmtree, args=(folder, True), daemon=True).start()
+
+
+def _check_no_run(target: Path) -> None:
+    """Raise BackupError if a part of another run is at `target`. Nothing may be added to that."""
+    try:
+        note = read_manifest(target)
+    except BackupError:
+        return
+    if "run" in note:
+        check_unused(target)
 
 
 def _read(held: reports.HeldBackup, request: m.Backup) -> bytes:

@@ -287,13 +287,15 @@ def _watch_syncs(store: Store, finish: Callable[[], None]) -> dict[int, Callable
 
 
 def _begin_backup(
-    store: Store, settings: Settings, path: Path, node: Node, into: str
+    store: Store, settings: Settings, path: Path, node: Node, order: backup.BackupOrder
 ) -> backup.Finish:
     contents: reports.BackupContents = {
         "keys": node.replica.keys,
         "ring_version": node.table.version,
+        "members": [name for name in node.table.members if node.cluster.is_member(name)],
+        "lost_ms": node.latest_loss_ms,
     }
-    return backup.begin(store, settings, path, into, contents)
+    return backup.begin(store, settings, path, order, contents)
 
 
 def _loop(

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backup import CONFIG_FILE, DATA, MANIFEST, PART, SECRET, BackupError
+from dynamo.server.backup import CONFIG_FILE, DATA, MANIFEST, PART, RESTORED, SECRET, BackupError
 from dynamo.server.config import ConfigError, Settings, is_fileless
 from dynamo.storage import StoreError
 from dynamo.storage.engines import choose_engine
@@ -105,6 +106,7 @@ def restore(
             convert(draft)
         elif not secret.exists():
             write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
+        write_synced(draft / RESTORED, str(time.time_ns() // 1_000_000))
         sync(draft)
         if data_dir.exists():
             previous = _free_name(data_dir)

@@ -43,7 +43,8 @@ def test_a_changed_setting_is_not_a_reason_to_empty_the_directory(tmp_path):
 def test_a_backup_without_its_configuration_file_reports_a_read_error(tmp_path):
     store = SimpleNamespace(checkpoint=os.mkdir)
     settings = SimpleNamespace(name="n1", data_dir=tmp_path)
-    finish = backup.begin(store, settings, tmp_path / "gone.toml", str(tmp_path / "into"), {})
+    order = backup.BackupOrder(str(tmp_path / "into"))
+    finish = backup.begin(store, settings, tmp_path / "gone.toml", order, {})
     with pytest.raises(backup.BackupError, match=r"cannot read .*gone\.toml"):
         finish()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
@@ -10,7 +11,15 @@ from dynamo.admin import suggest
 from dynamo.admin.backup import BACKUP_S, back_up_nodes
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import duration_text, key_json, key_text, plural, size_text, time_text
+from dynamo.client.formatting import (
+    duration_text,
+    join_words,
+    key_json,
+    key_text,
+    plural,
+    size_text,
+    time_text,
+)
 from dynamo.core.base import reports
 
 
@@ -35,74 +44,117 @@ from dynamo.core.base import reports
     type=click.IntRange(1),
     metavar="N",
     help="After a complete --fetch, delete this ring's fetched backups next to DIR, except for the "
-    "N newest complete ones.",
+    "N newest verified ones, and the last one from before any loss of data.",
 )
 def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: int | None) -> int:
     """Back up every node to DIR/NODE on that node's own machine, or with --fetch on this one.
 
-    Nodes are backed up one at a time while the ring stays online. Each backup is a consistent
-    snapshot of one node, including siblings, tombstones, hints and ring state. Together they
-    contain every write acknowledged before the command started. Exits with 5 if a node could not be
-    backed up, or if DIR/NODE already exists.
+    All nodes take a snapshot at once, while the ring stays online. Each snapshot includes siblings,
+    tombstones, hints and ring state, and is verified. Together they contain every write
+    acknowledged before the run began, even if the ring is changing. Exits with 5 if a node could
+    not be backed up, or if DIR already has a backup.
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
     if keep and not fetch:
         raise click.UsageError("--keep requires --fetch")
-    into, timeout, back_up = directory.absolute(), shell.timeout or BACKUP_S, back_up_nodes
-    if fetch:
-        from dynamo.bulk.backup_fetch import fetch_backups as back_up
+    into, timeout = directory.absolute(), shell.timeout or BACKUP_S
+    is_resumed, displaced = False, None
+    deleted: list[Path] = []
+    kept: dict[Path, str] = {}
     with shell.progress_callback() as progress:
-        notes, missing = back_up(shell.connection, into, node, timeout, progress)
-    deleted = []
-    if keep and not missing:
-        from dynamo.bulk.backup_sets import delete_old_backups
+        if fetch:
+            from dynamo.bulk.backup_fetch import fetch_backups
 
-        deleted = [str(path) for path in delete_old_backups(into.resolve(), keep)]
-    if shell.json:
-        shell.emit({"directory": str(into), "nodes": notes, "missing": missing, "deleted": deleted})
-    else:
-        _print_backups(shell, into, notes, missing, fetch)
-        for path in deleted:
-            shell.print(f"Deleted {path}.")
-    return exits.UNHEALTHY if missing else exits.OK
-
-
-def _print_backups(
-    shell: Shell, into: Path, notes: list[reports.Backup], missing: dict[str, str], fetch: bool
-) -> None:
-    if notes:
-        rows = [
-            (
-                note["node"],
-                f"{note['keys']:,}",
-                size_text(note["bytes"]),
-                duration_text(note["took_ms"] / 1000),
-                note["path"],
+            notes, missing, is_resumed, displaced = fetch_backups(
+                shell.connection, into, node, timeout, progress
             )
-            for note in notes
-        ]
+        else:
+            notes, missing = back_up_nodes(shell.connection, into, node, timeout, progress)
+        if keep and not missing:
+            from dynamo.bulk.backup_retention import apply_retention
+
+            deleted, kept = apply_retention(into.resolve(), keep, progress)
+    if shell.json:
+        report = {"directory": str(into), "nodes": notes, "missing": missing}
+        report |= {"period": _period_json(notes), "resumed": is_resumed}
+        report |= {"displaced": displaced and str(displaced), "deleted": [*map(str, deleted)]}
+        shell.emit(report | {"kept": {str(path): why for path, why in kept.items()}})
+        return exits.UNHEALTHY if missing else exits.OK
+    _print_backups(shell, notes)
+    if missing:
+        _print_errors(shell, missing, fetch, keep)
+        return exits.UNHEALTHY
+    _print_success(shell, notes, fetch, is_resumed)
+    if displaced:
+        shell.print(f"The parts of an earlier, incomplete run were moved to {displaced}.")
+    for path in deleted:
+        shell.print(f"Deleted {path}.")
+    for path, why in kept.items():
+        shell.print(f"Kept {path}: {why}.")
+    shell.notify(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
+    return exits.OK
+
+
+def _print_backups(shell: Shell, notes: list[reports.Backup]) -> None:
+    rows = [
+        (
+            note["node"],
+            f"{note['keys']:,}",
+            size_text(note["bytes"]),
+            duration_text(note["took_ms"] / 1000),
+            note["path"],
+        )
+        for note in notes
+    ]
+    if rows:
         shell.print(show.table(("NODE", ">KEYS", ">SIZE", ">TOOK", "WRITTEN TO"), rows))
         shell.print()
-    if missing:
-        errors = [((name, "yellow"), why) for name, why in missing.items()]
-        shell.print(show.notes(errors))
-        rest = (
-            ": data stored only on these nodes is missing from the backup. Fix the errors above, "
-            f"then rerun the command{'' if fetch else ' with --node'}."
-        )
-        label = "INCOMPLETE"
-        if all("already exists" in why for why in missing.values()):
-            label, rest = "SKIPPED", ": the existing backups of these nodes were left unchanged."
-        shell.print(show.text((label, "bold yellow"), rest))
-        return
+
+
+def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool, keep: int | None) -> None:
+    shell.print(show.notes([((name, "yellow"), why) for name, why in missing.items()]))
+    label = "INCOMPLETE"
+    rest = (
+        ": the backup may lack data. Fix the errors above, then rerun the command"
+        f"{'' if fetch else ' with another directory'}."
+    )
+    if all("already exists" in why for why in missing.values()):
+        label, rest = "SKIPPED", ": the existing backups of these nodes were left unchanged."
+    shell.print(show.text((label, "bold yellow"), rest))
+    if keep:
+        shell.print("No backup was deleted.")
+
+
+def _print_success(
+    shell: Shell, notes: list[reports.Backup], fetch: bool, is_resumed: bool
+) -> None:
     count = plural(len(notes), "node")
     if fetch:
-        shell.print(f"{count} backed up to this machine.")
-        shell.notify(f"\nNext: {suggest.command('verify', into)}")
-        return
-    shell.print(f"{count} backed up. Each backup is on its node's machine.")
-    shell.notify(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
+        shell.print(f"{count} backed up to this machine, and verified.")
+    else:
+        shell.print(f"{count} backed up. Each backup is on its node's machine.")
+        # Only releases that verify their backups describe their losses.
+        if unverified := [note["node"] for note in notes if "lost_ms" not in note]:
+            shell.print(f"Verify the backups of {join_words(unverified)} there: that needs 0.7.0.")
+    if is_resumed:
+        shell.print("An interrupted run was resumed, so later writes are not included.")
+    shell.print(_period_text(notes))
+
+
+def _period_json(notes: Sequence[reports.BackupNote]) -> dict[str, int] | None:
+    from dynamo.server.backup import period_of
+
+    return dict(zip(("from_ms", "to_ms"), period_of(notes), strict=True)) if notes else None
+
+
+def _period_text(notes: Sequence[reports.BackupNote]) -> str:
+    from dynamo.server.backup import period_of
+
+    first, last = (time_text(at_ms / 1000) for at_ms in period_of(notes))
+    if first == last:
+        return f"It has the state at {first}."
+    return f"It has states from {first} to {last}; writes in between may be missing."
 
 
 @command(ring=False, examples="dynamo verify /backup/monday")
@@ -110,8 +162,9 @@ def _print_backups(
 def verify(shell: Shell, directory: Path) -> int:
     """Read every key of a backup, and show the nodes and buckets that it covers.
 
-    DIR is a directory from `dynamo backup`, which is not modified. The files of a fetched backup
-    are also compared with their checksums. Exits with 5 if the backup is corrupt or incomplete.
+    DIR is a directory from `dynamo backup`, which is not modified. Files are also compared with
+    their checksums. Exits with 5 if the backup is corrupt, does not cover every partition, or mixes
+    different runs.
     """
     from dynamo.bulk.backup_sets import verify_backup
 
@@ -120,7 +173,8 @@ def verify(shell: Shell, directory: Path) -> int:
     if shell.json:
         nodes = {note["node"]: note["wall_ms"] for note in notes}
         buckets = [{"bucket": key_json(name), "keys": keys[name]} for name in sorted(keys)]
-        shell.emit({"nodes": nodes, "buckets": buckets, "problems": problems})
+        period = _period_json(notes)
+        shell.emit({"nodes": nodes, "buckets": buckets, "problems": problems, "period": period})
     else:
         taken = [(x["node"], time_text(x["wall_ms"] / 1000), size_text(x["bytes"])) for x in notes]
         shell.print(show.table(("NODE", "TAKEN", ">SIZE"), taken))
@@ -132,4 +186,5 @@ def verify(shell: Shell, directory: Path) -> int:
             shell.print(show.notes([(("PROBLEM", "yellow"), problem) for problem in problems]))
         else:
             shell.print(f"The backup is intact, and has {plural(keys.total(), 'key')}.")
+            shell.print(_period_text(notes))
     return exits.UNHEALTHY if problems else exits.OK

@@ -631,10 +631,15 @@ class BackupContents(TypedDict):
 
     keys: int
     ring_version: int
+    members: NotRequired[list[str]]
+    lost_ms: NotRequired[int]
+    restored_ms: NotRequired[int]
+    run: NotRequired[str]
+    prepared: NotRequired[bool]
 
 
 class BackupFile(TypedDict):
-    """One file of a fetched backup."""
+    """One file of a backup."""
 
     sha256: str
     bytes: int
@@ -648,8 +653,9 @@ class BackupNote(BackupContents):
     wall_ms: int
     bytes: int
     took_ms: int
-    files: NotRequired[dict[str, BackupFile]]  # this and the next only in a fetched backup
-    members: NotRequired[list[str]]
+    files: NotRequired[dict[str, BackupFile]]  # in a fetched backup
+    # In other backups, because the retention of 0.6.0 deletes those that have "files".
+    checksums: NotRequired[dict[str, BackupFile]]
 
 
 class Backup(BackupNote):
@@ -665,7 +671,8 @@ class HeldBackup(Backup):
     bytes_per_s: int
 
 
-TAKE, READ, RELEASE = "take", "read", "release"  # the actions of a BACKUP request
+# The actions of a BACKUP request.
+PREPARE, CANCEL, TAKE, READ, RELEASE = "prepare", "cancel", "take", "read", "release"
 
 
 # --- one key --------------------------------------------------------------------------------------

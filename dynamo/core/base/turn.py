@@ -17,8 +17,15 @@ class Turn:
         self.sync = False
         # Background work is pending regardless of timers. Run it in this step or the next.
         self.awake = True
+        # A backup is waiting for this node's snapshot until then (see `admin/backup`).
+        self.backup_until_ms = -NEVER_MS
         self.wrote = False  # a row was written in this step
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
         self.has_sites = (
             False  # the ring uses sites or has changed N (see `ClusterState.use_sites`)
         )
+
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether data must stay here although other nodes have it: their snapshots may not."""
+        return self.now_ms < self.backup_until_ms

@@ -57,6 +57,7 @@ ANY_NODE: Grant = (NODE, "*", "")
 
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
 _ADMIN_QUERIES = ("keys", "exchange", "compact", "secret")
+_BACKUP_ON_NODE = ("", reports.PREPARE, reports.CANCEL)  # the actions that fetch nothing
 
 
 class Rights:
@@ -115,7 +116,7 @@ class Rights:
             role, full = READ, _from_hex(asked[4:])
         elif asked.partition(" ")[0] in ("top", "hot"):
             role, full = READ, _from_hex(asked[4:].partition(" ")[0])
-        elif isinstance(message, m.Backup) and message.action:
+        elif isinstance(message, m.Backup) and message.action not in _BACKUP_ON_NODE:
             if not self.may(ADMIN):
                 return ADMIN
             role, full = READ, b""

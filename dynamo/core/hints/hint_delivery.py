@@ -62,6 +62,7 @@ BUSY_DIVISOR = 4  # steps are this much smaller while there are client requests
 LISTED_ROWS = 128  # hints read from disk per step and target, to find its keys
 BACKLOG_HINTS, BACKLOG_BYTES = 256, 256 << 10  # either makes a backlog
 TREND_MS = 5_000
+SNAPSHOT_POLL_MS = 100  # while deliveries wait for a backup's snapshot
 COUNT_PAUSE_MS = 10  # between slices of the count; `BUSY_DIVISOR` times longer while busy
 # Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
 # client writes.
@@ -229,6 +230,9 @@ class HintDelivery:
                     self._send(hint_target, index, now_ms)
 
     def _send(self, hint_target: str, index: HintIndex, now_ms: int) -> None:
+        if self._replica.turn.awaits_snapshot:
+            self._send_ms = min(self._send_ms, now_ms + SNAPSHOT_POLL_MS)
+            return
         if hint_target not in self._progress:
             self._progress[hint_target] = Progress(now_ms, index.count)
         config, progress = self._config, self._progress[hint_target]
@@ -374,7 +378,9 @@ class HintDelivery:
         row = hints.row(storage_key)
         if row is None or hint_target not in row.hint_targets:
             return
-        if unchanged or obj == (row.obj or self._replica.obj(storage_key)):  # H1
+        if self._replica.turn.awaits_snapshot:
+            self._requeue(sent)
+        elif unchanged or obj == (row.obj or self._replica.obj(storage_key)):  # H1
             hints.mark_delivered(hint_target, storage_key, self._for_other_sites(sent, row))
         else:
             self._requeue(sent)

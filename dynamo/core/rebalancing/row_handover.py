@@ -274,6 +274,8 @@ class RowHandover:
             handover.why = "an operation on the partition is in flight"
         elif self._hints.has_pending(partition):
             handover.why = "the partition's hints must be delivered first"
+        elif self._replica.turn.awaits_snapshot:
+            handover.why = "a backup is starting"
         else:
             self._drop(handover, now_ms)
         self._due_ms = min(self._due_ms, now_ms + WAIT_MS)

@@ -400,6 +400,8 @@ class TombstoneGC:
             return MOVING
         if self._hints.has_pending(partition):
             return HINTED
+        if self._turn.awaits_snapshot:  # earlier snapshots of the run would miss the collection
+            return BUSY
         if self._cluster.name in ownership.current:
             return 0 if self._replica.identity.counts_toward_r(partition) else UNSYNCED
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:

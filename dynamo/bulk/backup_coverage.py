@@ -1,0 +1,149 @@
+"""Decides whether the backups of several nodes together have every acknowledged write.
+
+They do if they are all the parts of one prepared run (see `admin/backup`). Other parts were taken
+while data could move between nodes. A partition is then covered under the rule for reads: in every
+site, the parts must include enough synced replicas to overlap any write quorum, and all of those
+must have had the same replicas for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import msgspec
+
+from dynamo.client.formatting import join_words, natural_order, plural, time_text
+from dynamo.core.base import reports, spaces
+from dynamo.core.base.messages import Malformed
+from dynamo.core.cluster.items import KINDS, DesiredStatus
+from dynamo.core.cluster.ring import Ownership
+from dynamo.core.rows.identity import Incarnation
+from dynamo.server.backup import period_of
+
+if TYPE_CHECKING:
+    from dynamo.storage.salvage import SalvageReader
+
+
+class NodeState(NamedTuple):
+    """What a node's store records about the ring and about itself."""
+
+    owners: dict[int, Ownership]  # by partition
+    statuses: dict[str, DesiredStatus]  # by node
+    synced: bytes  # a bitmap of partitions
+    incarnations: list[bytes]  # the current one first (see `identity`)
+    boot: int
+
+    @classmethod
+    def of(cls, store: SalvageReader) -> NodeState:
+        """Read the state. What is unreadable is left out, and therefore covers nothing."""
+        items: dict[str, dict[str, Any]] = {"r": {}, "w": {}}
+        for key, row in store.rows(spaces.RING):
+            with suppress(Malformed, ValueError, msgspec.MsgspecError):
+                kind, _, name = key.decode().partition("/")
+                if kind in items:
+                    items[kind][name] = KINDS[kind].parse(msgspec.msgpack.decode(row))
+        synced, incarnation, former, boot = (
+            store.get(spaces.META, key) or b""
+            for key in (b"synced", b"incarnation", b"former", b"boot")
+        )
+        incarnations = [incarnation]
+        with suppress(msgspec.MsgspecError):
+            incarnations += [x for x, _ in msgspec.msgpack.decode(former, type=list[Incarnation])]
+        owners = {int(partition): ownership for partition, ownership in items["r"].items()}
+        return cls(owners, items["w"], synced, incarnations, int.from_bytes(boot, "big"))
+
+    def is_synced(self, partition: int) -> bool:
+        """Whether the node's replica of a partition counted toward read quorums."""
+        return bool(int.from_bytes(self.synced[partition >> 3 :][:1], "big") >> partition % 8 & 1)
+
+
+States = Mapping[str, NodeState]  # by node
+
+
+def latest(items: Iterable[Mapping[Any, Any]]) -> dict[Any, Any]:
+    """Merge several nodes' ownership records or statuses, as gossip does."""
+    merged: dict[Any, Any] = {}
+    for known in items:
+        for key, item in known.items():
+            merged[key] = max(item, merged.get(key, item))
+    return merged
+
+
+def absent_members(notes: Sequence[reports.BackupNote]) -> list[str]:
+    """The nodes that were members when some part was taken, and that have no part."""
+    members = dict.fromkeys(name for note in notes for name in note.get("members", ()))
+    return [name for name in members if all(note["node"] != name for note in notes)]
+
+
+def is_one_run(notes: Sequence[reports.BackupNote]) -> bool:
+    """Whether one command is known to have taken all the parts."""
+    return len({note.get("run") for note in notes}) == 1 and "run" in notes[0]
+
+
+def find_gaps(notes: Sequence[reports.BackupNote], states: States) -> list[str]:
+    """Explain why the parts may lack acknowledged writes. `notes` is empty for data directories."""
+    runs: dict[str, list[reports.BackupNote]] = {}
+    for note in notes:
+        if "run" in note:
+            runs.setdefault(note["run"], []).append(note)
+    if len(runs) > 1:
+        listed = "; ".join(map(_describe_run, runs.values()))
+        return [f"the backup mixes parts of {len(runs)} runs ({listed})"]
+    is_prepared = is_one_run(notes) and all(note.get("prepared") for note in notes)
+    if is_prepared and len(notes) == len(states) and not absent_members(notes):
+        return []
+    return _partition_gaps(states)
+
+
+def _describe_run(notes: Sequence[reports.BackupNote]) -> str:
+    names = join_words([note["node"] for note in notes])
+    return f"{names} from {time_text(period_of(notes)[0] / 1000)}"
+
+
+def _partition_gaps(states: States) -> list[str]:
+    statuses = latest(state.statuses for state in states.values())
+    sites = {name: status.site for name, status in statuses.items()}
+    absent: set[str] = set()
+    uncovered = 0
+    for partition, newest in latest(state.owners for state in states.values()).items():
+        known = {x.owners[partition] for x in states.values() if partition in x.owners}
+        if any(not _lacking(x, _holders(states, partition, x), sites) for x in known):
+            continue
+        lacking = _lacking(newest, set(states), sites)
+        absent |= lacking
+        uncovered += not lacking
+    gaps = []
+    if absent:
+        gaps.append(
+            f"the backup lacks {join_words(sorted(absent, key=natural_order))}, so keys may be "
+            "missing or stale (copy the backups of all nodes into one directory)"
+        )
+    if uncovered:
+        gaps.append(
+            f"the backup does not cover {plural(uncovered, 'partition')}, so keys may be missing "
+            "or stale (their replicas were changing or had not synced)"
+        )
+    return gaps
+
+
+def _holders(states: States, partition: int, ownership: Ownership) -> set[str]:
+    """The nodes that were synced, and had the same replicas for a partition as `ownership`."""
+    return {
+        name
+        for name, state in states.items()
+        if partition in state.owners
+        and set(state.owners[partition].readers) == set(ownership.readers)
+        and state.is_synced(partition)
+    }
+
+
+def _lacking(ownership: Ownership, present: set[str], sites: Mapping[str, str]) -> set[str]:
+    """The replicas outside `present` that could have formed a site's write quorum alone."""
+    lacking: set[str] = set()
+    for site in {sites.get(name, "") for name in ownership.readers}:
+        replicas = {name for name in ownership.readers if sites.get(name, "") == site}
+        if len(replicas - present) > len(replicas) // 2:
+            lacking |= replicas - present
+    return lacking
