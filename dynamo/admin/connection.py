@@ -200,6 +200,9 @@ class AdminConnection:
 
     def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
         """Build the error to raise when none of these nodes responded."""
+        names = list(names)
+        if rejection := self._rejection(names):
+            return rejection
         silent = f"no response within {self.query_timeout:g} s"
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
@@ -207,6 +210,40 @@ class AdminConnection:
             hint="Start a node with `dynamo node start`, or specify another address with --url "
             "or DYNAMO_URL. If the ring requires authentication, set DYNAMO_KEY to your access "
             "key file",
+        )
+
+    def _rejection(self, names: list[str]) -> ConnectionFailed | None:
+        """Return the error for nodes that are running, if they all fail the key's handshake."""
+        from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY
+
+        if self.transport.key is None:
+            return None
+        known = self.seeds() | self._known | {str(x): x for x in self._known.values()}
+        nodes = {name: known[name] for name in names if name in known}
+        outcomes = self.transport.handshakes(nodes, self.query_timeout / 2)
+        if not outcomes or ACCEPTED in outcomes.values():
+            return None
+        key = self._key_file or "the key file"
+        if failed := [name for name, outcome in outcomes.items() if outcome == UNKNOWN_KEY]:
+            reason = f"the ring does not know the access key in {key}"
+            hint = (
+                "It was revoked or replaced, or issued after the backup from which the ring was "
+                "restored. With an admin key that the ring knows, issue another: `dynamo keys new`"
+            )
+        else:
+            failed = list(outcomes)
+            reason = f"the server key in {key} does not match the ring's secret"
+            hint = (
+                "After a rotation of the secret, use the updated key file. If the ring was "
+                "restored from a backup that predates a rotation, stop the nodes and give each the "
+                "current secret file; if that is lost, run `dynamo keys renew SECRET KEY...`. "
+                "Otherwise, check that the key is for this ring, and that the ring uses "
+                "authentication"
+            )
+        return ConnectionFailed(
+            f"the handshake with {', '.join(failed)} failed: {reason}",
+            dict.fromkeys(names, "no response") | dict.fromkeys(failed, reason),
+            hint=hint,
         )
 
     def nodes(self) -> dict[str, Address]:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from operator import itemgetter
+from itertools import islice
 from typing import Any, NamedTuple, cast, overload
 
 import msgspec
@@ -29,13 +29,23 @@ from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import is_name, shared_resolver
-from dynamo.net.tcp_probe import OPEN, REJECTED, probe_ports
+from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports
 
 REQ = 1
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
 HANDSHAKE_ERRORS = zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+HANDSHAKE_ENDS = (
+    HANDSHAKE_ERRORS
+    | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_SUCCEEDED
+    | zmq.EVENT_CLOSED
+)
+# The outcomes of a handshake. In a mismatch, the node has another server key, or only one side uses
+# authentication.
+ACCEPTED, UNKNOWN_KEY, MISMATCH = "accepted", "unknown key", "mismatch"
+_BEST = (ACCEPTED, UNKNOWN_KEY, "", MISMATCH)
 
 
 # By process id, so that each fork has its own.
@@ -185,32 +195,62 @@ class AdminTransport:
     def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
         outcomes = probe_ports({name: str(address) for name, address in nodes.items()}, timeout)
-        opened = {name: str(nodes[name]) for name, outcome in outcomes.items() if outcome == OPEN}
-        return outcomes | dict.fromkeys(
-            self._failed_handshakes(_resolve(opened), timeout), REJECTED
-        )
+        opened = {name: nodes[name] for name, outcome in outcomes.items() if outcome == OPEN}
+        handshakes = self.handshakes(opened, timeout)
+        return outcomes | {name: REJECTED for name, x in handshakes.items() if x != ACCEPTED}
 
-    def _failed_handshakes(self, places: Mapping[str, str], timeout: float) -> list[str]:
-        """Return the nodes that end a handshake with an error. A hung one does not end it."""
-        if self.key is not None and self.key.other_server:
-            return []  # during a rotation, one of the two server keys fails on every node
+    def handshakes(
+        self, nodes: Mapping[str, Address], timeout: float, of_peers: bool = False
+    ) -> dict[str, str]:
+        """Return ACCEPTED, UNKNOWN_KEY or MISMATCH for each node that ends a handshake.
+
+        A stopped or hung node does not. `of_peers` says that the addresses are peer ports.
+        """
+        deadline = time.monotonic() + timeout
+        left = {name: str(address) for name, address in islice(nodes.items(), PROBES_MAX)}
+        places = _resolve(left)
+        while left and time.monotonic() < deadline - timeout / 2:
+            time.sleep(LOOKUP_POLL_MS / 1000)
+            places |= _resolve(left)
+        servers = self.key.servers if self.key else [""]
+        with ExitStack() as opened:
+            attempts = {
+                name: [self._begin_handshake(opened, place, x, of_peers) for x in servers]
+                for name, place in places.items()
+                if place
+            }
+            # During a rotation, one of the two server keys fails on every node.
+            outcomes = {
+                name: min((self._end_handshake(x, deadline) for x in monitors), key=_BEST.index)
+                for name, monitors in attempts.items()
+            }
+        return {name: outcome for name, outcome in outcomes.items() if outcome}
+
+    def _begin_handshake(
+        self, opened: ExitStack, place: str, server: str, of_peers: bool
+    ) -> zmq.Socket[bytes]:
+        """Connect with one server key, and return the connection's monitor."""
+        socket = opened.enter_context(self._socket(place, zmq.PUSH if of_peers else zmq.DEALER))
+        endpoint = f"inproc://probe-{os.urandom(8).hex()}"
+        monitor = opened.enter_context(socket.get_monitor_socket(HANDSHAKE_ENDS, endpoint))
+        opened.callback(socket.disable_monitor)
+        if self.key is not None:
+            self.key.pair.set_on_socket(socket, server)
+        socket.connect(f"tcp://{place}")
+        return monitor
+
+    def _end_handshake(self, monitor: zmq.Socket[bytes], deadline: float) -> str:
+        """Wait for the outcome of a handshake. Returns "" if it is inconclusive."""
+        if not monitor.poll(_ms(deadline - time.monotonic())):
+            return ""
+        event = recv_monitor_message(monitor)["event"]
+        if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
+            return ACCEPTED
+        if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
+            return UNKNOWN_KEY
         # Without a key, a connection that is merely closed says nothing about authentication.
         failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self.key else 0)
-        deadline, monitors = time.monotonic() + timeout, {}
-        with ExitStack() as opened:
-            for name, place in filter(itemgetter(1), places.items()):
-                socket = opened.enter_context(self._socket(place))
-                endpoint = f"inproc://probe-{os.urandom(8).hex()}"
-                events = failures | zmq.EVENT_HANDSHAKE_SUCCEEDED
-                monitors[name] = opened.enter_context(socket.get_monitor_socket(events, endpoint))
-                opened.callback(socket.disable_monitor)
-                self._connect(socket, place)
-            return [
-                name
-                for name, monitor in monitors.items()
-                if monitor.poll(_ms(deadline - time.monotonic()))
-                and recv_monitor_message(monitor)["event"] & failures
-            ]
+        return MISMATCH if event & failures else ""
 
     def request(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
@@ -267,8 +307,8 @@ class AdminTransport:
             for socket in sockets:
                 socket.close(linger=0)
 
-    def _socket(self, place: str) -> zmq.Socket[bytes]:
-        socket = _context().socket(zmq.DEALER)
+    def _socket(self, place: str, kind: int = zmq.DEALER) -> zmq.Socket[bytes]:
+        socket = _context().socket(kind)
         socket.setsockopt(zmq.LINGER, 0)
         socket.setsockopt(zmq.RECONNECT_IVL, 20)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, 200)
