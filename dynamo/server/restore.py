@@ -9,18 +9,37 @@ neither the addresses nor the secret of the original (see `convert`).
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import time
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from pathlib import Path
+
+import msgspec
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backup import CONFIG_FILE, DATA, MANIFEST, PART, RESTORED, SECRET, BackupError
+from dynamo.server.backup import (
+    CONFIG_FILE,
+    DATA,
+    MANIFEST,
+    PART,
+    RESTORED,
+    SECRET,
+    BackupError,
+    checksums_of,
+    describe_file,
+    read_manifest,
+)
 from dynamo.server.config import ConfigError, Settings, is_fileless
+from dynamo.server.keyring import RingSecret
 from dynamo.storage import StoreError
 from dynamo.storage.engines import choose_engine
+from dynamo.storage.locking import locked
+
+SOURCE = "restored.json"  # in a restored data directory: the node, ring and run of its backup
 
 
 def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> None:
@@ -49,6 +68,8 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
     """
     from dynamo.server import separate_ring
 
+    if read_manifest(backup)["cluster"] == settings.label:
+        return None  # whatever the state of the backup's own secret file
     secret = settings.secret_file
     try:
         own = separate_ring.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
@@ -60,11 +81,16 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
         raise BackupError(str(error)) from None
 
     def convert(data: Path) -> None:
-        own.write(secret)
-        label = load_settings(file).label  # the secret is part of it
+        label = ring_label(settings, own)
         separate_ring.convert(data, settings.name, layout, lambda _: label)
+        own.write(secret)
 
     return convert
+
+
+def ring_label(settings: Settings, secret: RingSecret) -> str:
+    """The label that the node's store must have once this is its secret (see `Settings`)."""
+    return f"{settings.cluster.name}/{secret.id}, {settings.config.partitions} partitions"
 
 
 def has_moved(backup: Path, settings: Settings) -> bool:
@@ -85,39 +111,121 @@ def restore(
     secret: Path,
     on_copied: Callable[[int], None],
     convert: Converter | None = None,
+    salvage: Callable[[Path], None] | None = None,
 ) -> Path | None:
     """Restore the data directory of a stopped node, and return where the old one was moved.
 
-    `on_copied` is called with the size of each file. The directory appears only when it is
-    complete. For `convert`, see `separate_ring_converter`.
+    `on_copied` is called with the size of each file. `salvage` creates a data directory from a
+    corrupt backup, instead of the copy. For `convert`, see `separate_ring_converter`. After an
+    error or an interrupt, the data directory and the secret file are as they were.
     """
-    draft = data_dir.with_name(data_dir.name + PART)
-    previous: Path | None = None
+    draft, note = data_dir.with_name(data_dir.name + PART), read_manifest(backup)
+    if backup.resolve().is_relative_to(draft.resolve()):
+        raise BackupError(f"restoring needs {draft} for its temporary files: move the backup")
     try:
-        shutil.rmtree(draft, ignore_errors=True)
-        make_directory(draft.parent)
-        draft.mkdir(mode=0o700)
-        for file in sorted((backup / DATA).iterdir()):
-            # Copy rather than link, because the store continues to write to some files.
-            shutil.copyfile(file, draft / file.name)
-            sync(draft / file.name)
-            on_copied(file.stat().st_size)
-        if convert is not None:
-            convert(draft)
-        elif not secret.exists():
-            write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
-        write_synced(draft / RESTORED, str(time.time_ns() // 1_000_000))
-        sync(draft)
-        if data_dir.exists():
-            previous = _free_name(data_dir)
-            data_dir.rename(previous)
-        draft.rename(data_dir)
+        with ExitStack() as undo:
+            shutil.rmtree(draft, ignore_errors=True)
+            undo.callback(shutil.rmtree, draft, ignore_errors=True)
+            make_directory(draft.parent)
+            if salvage is not None:
+                salvage(draft)
+            else:
+                _copy_data(backup, note, draft, on_copied)
+            if not os.path.lexists(secret):
+                undo.callback(_remove, secret)
+            if convert is not None:
+                convert(draft)
+            elif not secret.exists():
+                write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
+            write_synced(draft / RESTORED, str(time.time_ns() // 1_000_000))
+            write_synced(draft / SOURCE, json.dumps(_source_of(note)))
+            previous = _replace(data_dir, draft)
+            undo.pop_all()
         sync(data_dir.parent)
     except OSError as error:
         raise BackupError(f"cannot write {error.filename or draft}: {error.strerror}") from None
     except (ValueError, StoreError, ConfigError) as error:
         raise BackupError(str(error)) from None
     return previous
+
+
+def _remove(file: Path) -> None:
+    with suppress(OSError):
+        file.unlink()
+
+
+def _copy_data(
+    backup: Path, note: reports.BackupNote, draft: Path, on_copied: Callable[[int], None]
+) -> None:
+    """Copy the backup's store into a new directory, and compare each copy with its checksum."""
+    checksums = {backup / name: expected for name, expected in checksums_of(note).items()}
+    listed = [file for file in checksums if file.parent == backup / DATA]
+    draft.mkdir(mode=0o700)
+    for file in sorted({*listed, *(backup / DATA).iterdir()}):
+        copy, expected = draft / file.name, checksums.get(file) or describe_file(file)
+        # Copy rather than link, because the store continues to write to some files.
+        try:
+            shutil.copyfile(file, copy)
+        except OSError as error:
+            raise BackupError(f"cannot copy {file} to {draft}: {error.strerror}") from None
+        sync(copy)
+        _drop_from_cache(copy)
+        if describe_file(copy) != expected:
+            raise BackupError(
+                f"the copy of {file} in {draft} has a wrong checksum: check the disks"
+            )
+        on_copied(expected["bytes"])
+
+
+def _drop_from_cache(path: Path) -> None:
+    """Make the next read of a synced file come from the disk, where the system allows that."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def _replace(data_dir: Path, draft: Path) -> Path | None:
+    """Rename `draft` to `data_dir`, and return where an existing directory was moved."""
+    if not data_dir.exists():
+        draft.rename(data_dir)
+        return None
+    previous = _free_name(data_dir)
+    with locked(data_dir):  # the node may have been started during the copy
+        try:
+            data_dir.rename(previous)
+            draft.rename(data_dir)
+        finally:
+            if not data_dir.exists():
+                previous.rename(data_dir)
+    return previous
+
+
+def _source_of(note: reports.BackupNote) -> dict[str, str]:
+    return {"node": note["node"], "cluster": note["cluster"], "run": note.get("run", "")}
+
+
+def other_runs(backup: Path, note: reports.BackupNote, data_dir: Path) -> list[Path]:
+    """Return the directories that show other nodes being restored from another run of `backup`.
+
+    These are backups next to this one, and restored data directories next to this node's, from
+    which no node has started yet.
+    """
+    sources = {}
+    for file in sorted(backup.resolve().parent.glob(f"*/{MANIFEST}")):
+        with suppress(BackupError):
+            sources[file.parent] = _source_of(read_manifest(file.parent))
+    for file in sorted(data_dir.parent.glob(f"*/{SOURCE}")):
+        with suppress(OSError, ValueError):
+            if max(x.stat().st_mtime for x in file.parent.iterdir()) == file.stat().st_mtime:
+                sources[file.parent] = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+    own = _source_of(note)
+    return [
+        path
+        for path, source in sources.items()
+        if not path.name.endswith(PART) and ".before-" not in path.name
+        if source.get("cluster") == own["cluster"]
+        if source.get("node") != own["node"] and source.get("run") != own["run"]
+    ]
 
 
 def _free_name(path: Path) -> Path:

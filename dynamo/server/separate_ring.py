@@ -1,10 +1,9 @@
 """Decides whether restored data belongs to its original ring or to a separate one.
 
-A ring is identified by its secret file, which contains a random id and a unique secret:
+A ring is identified by the random id in its secret file, which no rotation changes:
 
-    same secret as the backup                                       the original ring
-    same addresses, and either no secret file or one with the
-    same id (the secret was rotated)                                the original ring
+    the backup's secret, or its id and cluster name                 the original ring
+    no secret file, and the same addresses                          the original ring
     anything else                                                   a separate ring
 
 A separate ring gets new member addresses (see `ring_clone`). If it has no secret yet, one is
@@ -69,11 +68,16 @@ def secret_of_copy(settings: Settings, target: Path, source: Path, file: Path) -
     """
     before, now = read_secret_file(source), read_secret_file(target)
     if before is None:
-        raise RestoreError(f"{source} is missing, so the ring of this backup cannot be identified")
-    if now is not None and {*now.keys()} & {*before.keys()}:
+        raise RestoreError(
+            f"{source} is missing, so the ring of this backup cannot be identified: copy the "
+            f"ring's secret file to {target}"
+        )
+    if now is None and not has_moved(settings, file):
         return None
-    if (now is None or now.id == before.id) and not has_moved(settings, file):
-        return None
+    if now is not None and now.id == before.id:
+        is_rotated = not {*now.keys()} & {*before.keys()}
+        if not is_rotated or _addresses_in(file)[0] == settings.cluster.name:
+            return None
     derived = derive_secret(
         before, settings.cluster.name, sorted(_member_addresses(settings.members))
     )
@@ -84,7 +88,9 @@ def secret_of_copy(settings: Settings, target: Path, source: Path, file: Path) -
     if settings.key is not None:
         raise RestoreError(
             f"there is no secret file {target}, and it cannot be regenerated because client access "
-            "keys depend on it: first copy it from another node of the new ring"
+            "keys depend on it. To recover the original ring at new addresses, put its current "
+            f"secret file there, or else {source}. For a separate ring, first copy it from another "
+            "node of the new ring"
         )
     return derived
 

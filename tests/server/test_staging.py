@@ -260,6 +260,19 @@ def test_ring_with_a_renewed_secret_is_recognized_as_the_original(
     assert backups.separate_ring_converter(saved / "n1", settings, file) is None
 
 
+def test_restore_warns_if_the_running_nodes_have_another_secret(
+    tmp_path: Path, capsys: Out
+) -> None:
+    secret, saved = tmp_path / "ring" / "cluster.secret", tmp_path / "saved"
+    argv = ["restore", str(saved / "n2"), "-c", str(tmp_path / "ring/n2/node.toml"), "--dry-run"]
+    with dynamo.local(nodes=2, path=tmp_path / "ring", partitions=8) as ring:
+        run_json(capsys, "backup", str(saved), "--url", ring.url)
+        ring.stop("n2")
+        assert not run_json(capsys, *argv)["warnings"]
+        replace_ring_secret(secret, [])
+        assert "use another secret" in run_json(capsys, *argv)["warnings"][0]
+
+
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [

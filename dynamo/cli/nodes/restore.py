@@ -13,9 +13,10 @@ from dynamo.admin.errors import Refused
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.nodes.node import CONFIG
-from dynamo.client.formatting import duration_text
+from dynamo.client.formatting import duration_text, plural
 
 if TYPE_CHECKING:
+    from dynamo.bulk.restore_job import RestoreJob
     from dynamo.server.config import Settings
 
 OWN_RING = (
@@ -33,12 +34,21 @@ OWN_RING = (
 @click.argument("backup", metavar="BACKUP", type=click.Path(path_type=Path))
 @CONFIG
 @click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
-def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Restore what is readable of a corrupt backup. The ring reports the rest as lost, unless "
+    "other replicas have it.",
+)
+def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool) -> int:
     """Restore the data directory of a stopped node from its backup.
 
     BACKUP is the node's subdirectory of a directory from `dynamo backup`. This command recovers a
     lost disk or ring. It does not undo writes, because the other replicas keep the newer values:
     use `dynamo rollback` for that.
+
+    The backup is verified first, and refused if it is corrupt. The command warns if the restored
+    node would reject your key files: the one in DYNAMO_KEY, and those next to the node's file.
 
     Start the node afterwards. In a running ring, anti-entropy brings it up to date and replicates
     any data that only the backup had. To recover a lost ring, restore every node. An existing data
@@ -47,49 +57,54 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool) -> int:
     To clone a ring, for example for staging, restore every node using the new ring's configuration
     files before you start any of them. The clone and the original cannot connect to each other.
     """
-    from dynamo.server import restore as backups
-    from dynamo.server.backup import DATA, BackupError, read_manifest, size_of
+    from dynamo.bulk.restore_job import RestoreJob
+    from dynamo.server.backup import BackupError
+    from dynamo.server.restore import load_settings
 
     try:
-        settings = backups.load_settings(config, backup)
-        note = read_manifest(backup)
-        secret = settings.secret_file
-        backups.check(backup, note, settings)
-        settle = backups.separate_ring_converter(backup, settings, config)
-        _check_stopped(settings, config)
-        aside = None
-        if not dry_run:
-            size = size_of(backup / DATA)
-            with shell.progress(size, "bytes") as progress:
-                advance = progress.advance
-                aside = backups.restore(backup, settings.data_dir, secret, advance, settle)
+        job = RestoreJob(backup, load_settings(config, backup), config)
+        _check_stopped(job.settings, config)
+        with shell.progress_callback() as progress:
+            job.prepare(force, progress)
+            kept = None if dry_run else job.run(progress)
     except BackupError as error:
         raise Refused(str(error)) from None
     if shell.json:
-        kept = str(aside) if aside else None
-        about = {"data_dir": str(settings.data_dir), "kept": kept, "dry_run": dry_run}
-        shell.emit({**note, **about, "own_ring": settle is not None})
+        about = {"data_dir": str(job.settings.data_dir), "kept": str(kept) if kept else None}
+        checked = {"keys": job.keys, "problems": job.problems, "warnings": job.warnings}
+        mode = {"dry_run": dry_run, "own_ring": job.is_separate}
+        shell.emit({**job.note, **about, **checked, **mode})
         return exits.OK
-    age = duration_text(max(0.0, time.time() - note["wall_ms"] / 1000))
-    would = "would hold" if dry_run else "holds"
-    shell.print(
-        f"{settings.data_dir} {would} the {note['keys']:,} keys that {settings.name} had {age} ago."
-    )
-    if settle is not None:
-        shell.print(OWN_RING[dry_run])
-    elif backups.has_moved(backup, settings):
-        shell.print(
-            f"The node rejoins the original ring at new addresses, because {secret} is that "
-            "ring's secret. To create a separate ring, remove that file first and restore all "
-            "nodes."
-        )
-    elif dry_run:
-        shell.print("The node belongs to the original ring.")
-    if aside:
-        shell.print(f"The previous data directory was moved to {aside}.")
+    _print_result(shell, job, dry_run)
+    if kept:
+        shell.print(f"The previous data directory was moved to {kept}.")
     if not dry_run:
         shell.notify(f"\nNext: {suggest.command('node start', c=config)}")
     return exits.OK
+
+
+def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
+    from dynamo.server.restore import has_moved
+
+    settings = job.settings
+    age = duration_text(max(0.0, time.time() - job.note["wall_ms"] / 1000))
+    keys = plural(job.keys, "readable key" if job.is_store_corrupt else "key")
+    keys = f"{keys} of those" if job.is_store_corrupt else f"the {keys}"
+    would = "would hold" if dry_run else "holds"
+    shell.print(f"{settings.data_dir} {would} {keys} that {settings.name} had {age} ago.")
+    if job.is_separate:
+        shell.print(OWN_RING[dry_run])
+    elif has_moved(job.backup, settings):
+        shell.print(
+            f"The node rejoins the original ring at new addresses, because {settings.secret_file} "
+            "is that ring's secret. To create a separate ring, use that ring's secret file or "
+            "none, and restore all nodes."
+        )
+    elif dry_run:
+        shell.print("The node belongs to the original ring.")
+    for label, texts in (("CORRUPT", job.problems), ("WARNING", job.warnings), ("NOTE", job.notes)):
+        for text in texts:
+            shell.print(f"{label}: {text}.")
 
 
 def _check_stopped(settings: Settings, config: Path) -> None:

@@ -1,0 +1,133 @@
+"""The steps of `dynamo restore`: verify a node's backup, predict what will fail, and restore it."""
+
+from __future__ import annotations
+
+from functools import partial
+from pathlib import Path
+
+from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ProgressCallback, ignore_progress
+from dynamo.bulk.backup_check import check_files, check_node
+from dynamo.bulk.progress import start_step
+from dynamo.bulk.restore_access import check_access
+from dynamo.bulk.salvage import salvage_store
+from dynamo.client.formatting import join_words
+from dynamo.server import restore
+from dynamo.server.backup import (
+    CONFIG_FILE,
+    DATA,
+    SECRET,
+    BackupError,
+    checksums_of,
+    read_manifest,
+    size_of,
+)
+from dynamo.server.config import Settings
+from dynamo.storage import StoreError
+from dynamo.storage.losses import Gap, Losses
+from dynamo.storage.offline import is_store
+
+LISTED_MAX = 5  # problems in an error message
+UNREADABLE = "Use another backup, or start the node with an empty directory"
+
+
+def _salvage_hint(backup: Path) -> str:
+    return (
+        f"Use another backup. Or run `{suggest.command('salvage', backup)}` to print its readable "
+        "keys for `dynamo import`"
+    )
+
+
+class RestoreJob:
+    """Restores one node. Only `run` changes anything. Methods raise Refused or BackupError."""
+
+    def __init__(self, backup: Path, settings: Settings, file: Path) -> None:
+        self.backup, self.settings, self._file = backup, settings, file
+        try:
+            self.note = read_manifest(backup)
+        except BackupError as error:
+            hint = _salvage_hint(backup) if is_store(backup / DATA) else None
+            raise Refused(str(error), hint=hint) from None
+        restore.check(backup, self.note, settings)
+        self.keys = 0
+        self.is_store_corrupt = False
+        self.problems: list[str] = []  # what is corrupt
+        self.warnings: list[str] = []  # what is known to go wrong
+        self.notes: list[str] = []  # what cannot be checked
+        self._convert: restore.Converter | None = None
+
+    @property
+    def is_separate(self) -> bool:
+        """Whether the node becomes part of another ring than that of its backup."""
+        return self._convert is not None
+
+    def prepare(self, force: bool, progress: ProgressCallback) -> None:
+        """Read the whole backup, and choose the ring. `force` accepts a corrupt backup."""
+        backup, settings = self.backup, self.settings
+        _, self.keys, self.problems = check_node(backup, progress)
+        if self.problems:
+            self._accept_problems(force)
+        self._convert = restore.separate_ring_converter(backup, settings, self._file)
+        if others := restore.other_runs(backup, self.note, settings.data_dir):
+            self.warnings.append(
+                f"this backup is not from the same run as {join_words(map(str, others))}. A ring "
+                "restored from several runs can lack keys that moved between nodes, and regain "
+                "deleted ones: restore all nodes from one run"
+            )
+        if not self.is_separate:
+            access = check_access(backup, self.note, settings, self._file)
+            self.warnings += access.warnings
+            self.notes += access.notes
+
+    def _accept_problems(self, force: bool) -> None:
+        """Raise Refused unless the corrupt backup can be restored, and `force` allows it."""
+        backup, secret = self.backup, self.settings.secret_file
+        if not force:
+            more = "; and more" if len(self.problems) > LISTED_MAX else ""
+            raise Refused(
+                f"{backup} is corrupt, and was not restored: "
+                f"{'; '.join(self.problems[:LISTED_MAX])}{more}",
+                hint=f"{_salvage_hint(backup)}, or add --force to restore them anyway",
+                code="needs_confirmation",
+            )
+        corrupt = [name for name in (CONFIG_FILE, SECRET) if self._is_corrupt(name)]
+        if SECRET in corrupt and not secret.exists():
+            raise Refused(
+                f"the secret file in {backup} is corrupt: first copy the ring's secret file, or "
+                f"that of another node's backup, to {secret}"
+            )
+        if not is_store(backup / DATA):
+            raise Refused(f"{backup} has no database", hint=UNREADABLE)
+        self.is_store_corrupt = len(self.problems) > len(corrupt)
+        if self.is_store_corrupt:
+            self.warnings.append(
+                "the node will fetch the missing keys from other replicas. `dynamo health` reports "
+                "those that no replica has as lost"
+            )
+
+    def _is_corrupt(self, name: str) -> bool:
+        """Whether one file of the backup differs from its checksum."""
+        files = {x: checksum for x, checksum in checksums_of(self.note).items() if x == name}
+        only = self.note | {"files": files, "checksums": {}}
+        return bool(check_files(self.backup, only, ignore_progress))
+
+    def run(self, progress: ProgressCallback) -> Path | None:
+        """Replace the data directory, and return where the old one was moved."""
+        backup, settings = self.backup, self.settings
+        advance = start_step(progress, "bytes copied", size_of(backup / DATA))
+        salvage = partial(self._salvage, progress) if self.is_store_corrupt else None
+        return restore.restore(
+            backup, settings.data_dir, settings.secret_file, advance, self._convert, salvage
+        )
+
+    def _salvage(self, progress: ProgressCallback, target: Path) -> None:
+        """Create a store of the readable rows, which knows that it lacks the others."""
+        try:
+            _, missing = salvage_store(self.backup / DATA, target, False, progress)
+        except StoreError as error:
+            raise Refused(str(error), hint=UNREADABLE) from None
+        # A missing or truncated file leaves no trace of the keys that it held.
+        losses = Losses(target)
+        if missing.uncounted or not losses.gaps:
+            losses.add(Gap(b"", b"\xff", []))
