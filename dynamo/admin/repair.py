@@ -94,6 +94,16 @@ def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
     return {name: loss for name, loss in losses.items() if loss is not None}
 
 
+def accept_losses(connection: AdminConnection, survey: Survey) -> list[str]:
+    """Accept the permanent losses, and return the nodes that reported one and have confirmed."""
+    losses = permanent_losses(survey)
+    partitions = sorted({partition for loss in losses.values() for partition in loss["arcs"]})
+    heirs = {name for partition in partitions for name in survey.ring.owners[partition]}
+    names = [name for name in survey.replies if name in heirs or name in losses]
+    done = send_repair_command(connection, survey, {"do": "accept", "arcs": partitions}, names)
+    return [name for name in done if name in losses]
+
+
 # --- comparing replicas ---------------------------------------------------------------------------
 
 

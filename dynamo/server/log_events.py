@@ -99,15 +99,20 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "hint corrupt": (WARNING, "dropped a corrupt hint", "key"),
     "rows lost": (
         WARNING,
-        "some rows were unreadable on disk and have been dropped; they will be restored from "
-        "other replicas where possible. If this happens again, replace the disk",
+        "some rows were unreadable on disk and have been dropped; the node will look for them on "
+        "the other replicas. If this happens again, replace the disk",
         "what",
     ),
     "rows back": (INFO, "rows lost from disk have been restored from other replicas", "where"),
+    "rows synced": (
+        INFO,
+        "key ranges lost from disk have been copied from replicas that did not lose them",
+        "where",
+    ),
     "rows gone": (
         WARNING,
-        "keys lost from disk have no other replica and cannot be restored. dynamo status reports "
-        "them until you run dynamo repair accept",
+        "keys lost from disk are on no other replica. dynamo status reports them until you run "
+        "dynamo import, rollback or restore with a backup, or dynamo repair accept",
         "what",
     ),
 }

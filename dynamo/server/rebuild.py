@@ -6,6 +6,8 @@ node keeps that fact and the addresses of its peers in a separate file.
 
 During a rebuild, the node joins through those peers and ignores its initial members and founders.
 It would otherwise create a new, empty ring if it was the only founder, or if all stores were lost.
+
+The new store reports all rows as lost, so that the node checks whether they come back.
 """
 
 from __future__ import annotations
@@ -16,11 +18,13 @@ from pathlib import Path
 
 import msgspec
 
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.fsync import write_synced
 from dynamo.server.config import Settings
 from dynamo.storage import StoreDamaged
 from dynamo.storage.engines import SQLITE, engine_of
+from dynamo.storage.losses import Gap, Losses
 
 log = logging.getLogger("dynamo.server")
 
@@ -90,6 +94,7 @@ def begin(data_dir: Path, error: StoreDamaged) -> None:
         raise StoreDamaged(f"{error} No other replica is known to have all of its data.")
     _write(data_dir, msgspec.structs.replace(peers, rebuilding=True))
     kept = quarantine(data_dir)
+    Losses(data_dir).add(Gap(bytes([OBJECTS]), bytes([OBJECTS + 1]), []))
     log.error(
         "the store is corrupt: quarantined it, and rebuilding it from the other replicas",
         extra={"data": {"why": str(error.__cause__), "kept": str(kept)}},

@@ -10,6 +10,7 @@ from dynamo.admin import suggest
 from dynamo.admin.repair import (
     REPAIR_S,
     RepairOutcome,
+    accept_losses,
     corrupt_keys,
     differing_partitions,
     permanent_losses,
@@ -298,7 +299,7 @@ def _print_losses(shell: Shell, gone: dict[str, reports.Loss]) -> None:
 def _accept(shell: Shell, survey: Survey) -> int:
     """Acknowledge permanent data loss, which clears its finding."""
     gone = permanent_losses(survey)
-    done = send_repair_command(shell.connection, survey, {"do": "accept"}, gone)
+    done = accept_losses(shell.connection, survey)
     missing = [name for name in gone if name not in done]
     if shell.json:
         shell.emit({"accepted": {name: gone[name] for name in done}, "missing": missing})

@@ -8,11 +8,14 @@ keys with no intact replica. CHANGE "repair" accepts:
   are waiting for them.
 - {"do": "compare", "arcs": [ARC, ...]}: syncs these partitions, or all if "arcs" is omitted.
 - {"do": "read"}: scrubs every row at full speed.
-- {"do": "accept"}: acknowledges permanent data loss (see `lost_rows`).
+- {"do": "accept", "arcs": [ARC, ...]}: acknowledges the permanent losses that this node reports,
+  and those that it has inherited in these partitions (see `loss_outcome`).
+- {"do": "restoring"}, then {"do": "restored", "from_backup": BOOL}: enclose an import or rollback.
+  If its source was a backup, the keys that it created count against the permanent losses.
 - {"do": "serve-unsynced"}: serves reads without waiting for other sites (see `sync_status`).
 
-Except for "accept", changes last until the node restarts, so a forgotten pause cannot let replicas
-diverge indefinitely. A pause does not affect partitions awaiting their initial sync (see
+Except for those about losses, changes last until the node restarts, so a forgotten pause cannot let
+replicas diverge indefinitely. A pause does not affect partitions awaiting their initial sync (see
 `exchange`) or ownership transfers, which have their own rate limit.
 """
 
@@ -21,7 +24,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.antientropy.exchange import Exchange
-from dynamo.core.antientropy.lost_rows import LostRows
+from dynamo.core.antientropy.loss_outcome import LossOutcomes
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
@@ -44,7 +47,7 @@ class RepairControl:
         self._table = context.component(OwnershipTable)
         self._exchange = context.component(Exchange)
         self._scrub = context.component(Scrub)
-        self._lost_rows = context.component(LostRows)
+        self._losses = context.component(LossOutcomes)
 
     def view(self) -> reports.Repair:
         """Return the statistics of all (partition, peer) pairs, and the rate limit."""
@@ -61,7 +64,7 @@ class RepairControl:
             "missed": exchange.awaited_down_nodes(exchange.sync_status.unsynced),
             "scrub": self._scrub.report(),
             "lost": self._lost(),
-            "gaps": self._lost_rows.view(),
+            "gaps": self._losses.view(),
         }
 
     def _lost(self) -> list[str]:
@@ -100,7 +103,11 @@ class RepairControl:
         elif what == "read":
             self._scrub.hurry()
         elif what == "accept":
-            self._lost_rows.accept()
+            self._losses.accept(self._partition_ids(body.get("arcs", [])))
+        elif what == "restoring":
+            self._losses.begin_restore()
+        elif what == "restored":
+            self._losses.end_restore(body.get("from_backup") is True)
         elif what == "serve-unsynced":
             if self._replica.identity.is_new:
                 raise Refusal(f"{self._me} started empty, so it would report keys as missing")

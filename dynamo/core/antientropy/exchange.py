@@ -43,6 +43,7 @@ from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, OwnershipTable
 from dynamo.core.quorum import levels
 from dynamo.core.quorum.sites import SiteQuorum
+from dynamo.core.rows.coverage import parse_coverage
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import gaining
 from dynamo.core.safety.sync_status import SyncStatus
@@ -63,6 +64,7 @@ class Exchange:
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
+        self._ledger = self._replica.ledger
         self._detector = context.component(FailureDetector)
         self.throttle = context.component(RepairThrottle)
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
@@ -214,6 +216,13 @@ class Exchange:
             for partition in self.sync_status.unsynced
             if self.sync_status.needs_sync_with(partition, name)
         ]
+        with_losses = [x for x in self._ledger.losses if x in peer.partition_ids]
+        lacking += [
+            x
+            for x in with_losses
+            if self._ledger.needs_sync_with(x, name)
+            and not self.sync_status.needs_sync_with(x, name)
+        ]
         if self.verification.pending:
             unverified = [x for x in peer.partition_ids if self.verification.needs(x, name)]
             lacking = list(dict.fromkeys(lacking + unverified))
@@ -223,7 +232,7 @@ class Exchange:
             self._send_roots(name, lacking, False)
             return
         peer.full_due_ms = now_ms + wait_ms
-        if lacking or hurried or peer.deferred:
+        if lacking or hurried or peer.deferred or with_losses:
             self._send_roots(name, list(peer.partition_ids), hurried)
         else:
             partition_ids, state = self.peer_progress.state(peer)
@@ -274,6 +283,7 @@ class Exchange:
             self.stats["copies_whole"] += 1
             if gaining(self._table.ownerships[copy.partition]) == self._me:
                 self._replica.identity.set_synced(copy.partition, True)
+                self._ledger.mark_filled(copy.partition)
 
     # --- responses
 
@@ -316,12 +326,14 @@ class Exchange:
         }
         missing = {partition: None for partition in message.unknown if type(partition) is int}
         self.sync_status.buffer_ids(sender, message.dead, self.copies.by_partition)
+        coverage = parse_coverage(message.coverage)
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
             self.copies.on_roots(copy, sender, equal, synced and known, sent_at_ms)  # M3: retried
             if equal and synced and known:
                 self.sync_status.apply_ids(copy.partition, sender)
+                self._ledger.record_sync(copy.partition, sender, coverage[copy.partition], True)
             self.wake()
         partition_ids, immediate, peer = self._answered(message.req, sender)
         if peer is None:
@@ -340,7 +352,9 @@ class Exchange:
             else:
                 peer.found_equal(partition, sent_at_ms)
                 self.verification.on_equal(partition, sender, message.req)
-                self.sync_status.record_sync(partition, sender, partition not in peer.unsynced)
+                is_synced = partition not in peer.unsynced
+                self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
+                self.sync_status.record_sync(partition, sender, is_synced)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
@@ -359,6 +373,7 @@ class Exchange:
         self.stats["differences"] += 1
         lacks = self.sync_status.needs_sync_with(partition, name)
         lacks = lacks or self.verification.needs(partition, name)
+        lacks = lacks or self._ledger.needs_sync_with(partition, name)
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

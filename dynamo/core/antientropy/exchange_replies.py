@@ -91,7 +91,10 @@ class ExchangeReplies:
         superseded_ids = [
             [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
         ]
-        reply = m.RootsAre(message.req, differing, unsynced, ballots, superseded_ids, unknown)
+        coverage = self._replica.ledger.report(row[0] for row in theirs)
+        reply = m.RootsAre(
+            message.req, differing, unsynced, ballots, superseded_ids, unknown, coverage
+        )
         self._outbox.append((sender, reply))
 
     def on_parents(self, sender: str, message: m.Parents, sent_at_ms: int) -> None:
@@ -109,7 +112,9 @@ class ExchangeReplies:
             tree = self._replica.trees.tree(partition)
             groups = [[at, tree.leaves(at)] for at in unequal(tree.parents(), message.parents)]
         counts = int(self._sync_status.counts(partition))
-        self._outbox.append((sender, m.Leaves(message.req, int(known), counts, groups)))
+        coverage = self._replica.ledger.report([partition])
+        reply = m.Leaves(message.req, int(known), counts, groups, 0, coverage)
+        self._outbox.append((sender, reply))
 
     def on_keys(self, sender: str, message: m.Keys, sent_at_ms: int) -> None:
         """Compare a page and return the wanted keys, the objects the sender lacks and a cursor."""
@@ -142,4 +147,5 @@ class ExchangeReplies:
         ]
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))
-        self._outbox.append((sender, m.KeysAre(message.req, want, objs, upto, counts)))
+        coverage = self._replica.ledger.report([message.arc])
+        self._outbox.append((sender, m.KeysAre(message.req, want, objs, upto, counts, coverage)))

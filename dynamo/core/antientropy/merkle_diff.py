@@ -35,6 +35,7 @@ from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.rows.coverage import Coverage, parse_coverage
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, unequal
 from dynamo.core.values import dvv
@@ -53,6 +54,7 @@ class TreeWalk:
         "bytes",
         "copying",
         "counts",
+        "coverage",
         "due_ms",
         "end",
         "first_req",
@@ -79,6 +81,7 @@ class TreeWalk:
         self.at, self.end = ring.partition_range(partition)
         self.due_ms = self.first_req = 0
         self.counts = True  # every response so far said that the peer counts as synced
+        self.coverage = Coverage()  # what the peer lacked at any of its responses
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
         self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
         self.skipped = False  # some leaves or rows were skipped: they changed, or there was no room
@@ -89,6 +92,12 @@ class TreeWalk:
         # each key sent to (the context sent, the context that the peer had).
         self.peer_remains = False
         self.pushed: dict[bytes, tuple[dvv.Context, dvv.Context]] = {}
+
+    def record_response(self, message: m.Leaves | m.KeysAre) -> None:
+        """Record what a response says about the peer's replica. Raises `Malformed`."""
+        reported = parse_coverage(message.coverage)
+        self.coverage = self.coverage.combined(reported[self.partition])
+        self.counts = self.counts and bool(message.counts)
 
     def unconfirmed(self, earlier: dict[bytes, dvv.Context] | None) -> dict[bytes, dvv.Context]:
         """Return the rows of an `earlier` result that the peer lacked, or else all pushed rows."""
@@ -159,7 +168,7 @@ class MerkleDiff:
 
     def on_leaves(self, walk: TreeWalk, message: m.Leaves, now_ms: int) -> None:
         """Find the leaves that differ. A walk that is not `immediate` must then `confirm` them."""
-        walk.counts = walk.counts and bool(message.counts)
+        walk.record_response(message)
         if not message.known or not self._replica.trees.known(walk.partition):
             walk.skipped, walk.spans, walk.at = True, [], walk.end  # M3: nothing was compared
             return
@@ -224,7 +233,7 @@ class MerkleDiff:
             self._push(walk, storage_key, received.get(storage_key, b""))
         walk.rows += len(message.objs)
         walk.keys += len({*want, *received})
-        walk.counts = walk.counts and bool(message.counts)
+        walk.record_response(message)
         left = walk.spans is not None and any(span[1] > message.upto for span in walk.spans)
         walk.at = message.upto if left else walk.end
         self.stats["exchange_bytes"] += walk.bytes - before

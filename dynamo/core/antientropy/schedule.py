@@ -22,6 +22,7 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.sync_status import SyncStatus
 
 
@@ -37,6 +38,7 @@ class WalkSchedule:
         self._turn = context.turn
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
+        self._replica = context.component(Replica)
         self._verification = context.component(Verification)
         self._detector = context.component(FailureDetector)
         self._throttle = context.component(RepairThrottle)
@@ -183,8 +185,14 @@ class WalkSchedule:
             peer.unsynced[partition] = None
         peer.found_equal(partition, now_ms)
         self._verification.on_walk(walk)
+        self._record_coverage(walk)
         self._sync_status.record_sync(partition, walk.peer, partition not in peer.unsynced)
         peer.keys[partition] = walk.keys
+
+    def _record_coverage(self, walk: TreeWalk) -> None:
+        """Narrow or inherit losses after a complete walk, unless this step has lost more rows."""
+        if self._replica.trees.known(walk.partition):
+            self._replica.ledger.record_sync(walk.partition, walk.peer, walk.coverage, walk.counts)
 
     def _is_needed(self, walk: TreeWalk) -> bool:
         """Return whether a walk is still needed. The replica set may have changed."""
@@ -251,8 +259,10 @@ class WalkSchedule:
             self._continue(walk, now_ms)
             return
         self._copies.on_page(walk, now_ms)
-        if walk.is_complete and walk.counts and not walk.skipped:
-            self._sync_status.apply_ids(walk.partition, walk.peer)
+        if walk.is_complete and not walk.skipped:
+            self._record_coverage(walk)
+            if walk.counts:
+                self._sync_status.apply_ids(walk.partition, walk.peer)
 
     # --- timers
 

@@ -189,6 +189,8 @@ class RootsAre(Message, tag=44):
     ballots: list[Any]
     dead: list[Any]  # [[arc, [put id, ...]], ...]: superseded puts, for roots with a 1
     unknown: list[Any]  # [arc, ...] whose trees are being rebuilt: neither equal nor different
+    # [[arc, coverage], ...] for those that are not intact (see `coverage`); None before 0.7.0.
+    coverage: list[Any] | None = None
 
 
 class Parents(Request, tag=72):
@@ -203,6 +205,7 @@ class Leaves(Message, tag=73):
     counts: int
     groups: list[Any]  # [[parent, 64 leaves of 8 bytes], ...] of those that differ
     wait_ms: int = 0  # if not 0, nothing was compared: ask again after this long
+    coverage: list[Any] | None = None  # as in ROOTS_ARE
 
 
 class Keys(Request, tag=45):
@@ -220,6 +223,7 @@ class KeysAre(Message, tag=46):
     objs: list[Any]  # [[storage_key, obj], ...]
     upto: bytes
     counts: int  # whether the sender counts as synced for the partition, after reading the page
+    coverage: list[Any] | None = None  # as in ROOTS_ARE
 
 
 class Backlog(Message, tag=93):

@@ -21,6 +21,7 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
+from dynamo.core.rows.loss_ledger import LossLedger
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.rows.retired_actors import UNKNOWN
@@ -68,6 +69,8 @@ class Replica:
             for storage_key, _ in store.scan(CORRUPT)
             if store.get(OBJECTS, storage_key) is None
         }
+        self.ledger = LossLedger(context, self.identity, self.missing)
+        self.on_corrupt: Callable[[bytes], None] = lambda storage_key: None  # see `lost_rows`
 
     def begin_step(self, now_ms: int) -> None:
         """Set the time of the current step."""
@@ -129,6 +132,7 @@ class Replica:
         self.expiry_index.schedule_check(partition)  # the row's entry is unknown
         self.ids.forget_for_row(storage_key)
         self.missing[storage_key] = None
+        self.on_corrupt(storage_key)
         self.ids.mark_incomplete()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(partition, missing_rows=1)
@@ -170,6 +174,8 @@ class Replica:
             self.trust.has_new_data = self.identity.has_work = self.turn.awake = True
         if self.missing and self.missing.pop(storage_key, self) is None:
             self._store.delete(CORRUPT, storage_key)
+        elif self.ledger.losses:
+            self.ledger.on_write(storage_key, old[CHECKSUM_BYTES:], obj)
         if old:
             self.trees.change(storage_key, tree_delta(old, checksum), 0)
         else:
@@ -215,6 +221,7 @@ class Replica:
         # The recorded final counters are as old as the rows.
         self.identity.begin_generation(partition)
         self.identity.resync(partition)
+        self.ledger.forget_counts(partition)
         return rows
 
     def drop(self, partition: int) -> None:
@@ -235,6 +242,7 @@ class Replica:
             del self.missing[storage_key]
         self.trees.drop(partition)
         self.identity.forget(partition)
+        self.ledger.mark_empty(partition)
 
     def discard(self) -> None:
         """Delete all rows in all partitions."""
@@ -245,6 +253,8 @@ class Replica:
         self.trees.clear()
         self.missing.clear()
         self.identity.forget_all()
+        for partition in range(self._config.partitions):
+            self.ledger.mark_empty(partition)
 
     @property
     def keys(self) -> int:

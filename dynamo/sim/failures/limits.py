@@ -132,7 +132,7 @@ class LossLimits:
             (node := hosts[other].node) is not None
             and node.ready
             and not node.replica.has_lost_rows
-            and not node.lost_rows.partition_ids
+            and not node.replica.ledger.losses
             and not hosts[other].disk.still_rotten()
             for other in self._beside(name, touched)
         )

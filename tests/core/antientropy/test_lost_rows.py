@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from dynamo.cli.common import exits
-from dynamo.core.antientropy.lost_rows import KEY
+from dynamo.core.antientropy.loss_outcome import KEY
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, DUE, HINTS, IDS, META, OBJECTS, TREES
 from dynamo.core.cluster import ring

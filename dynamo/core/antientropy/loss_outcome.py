@@ -1,0 +1,348 @@
+"""Decides whether lost rows came back, from the evidence in `loss_ledger`, and reports the rest.
+
+    repaired    as many rows returned as were lost; or other replicas had all the lost ranges, and
+                the counts do not contradict that
+    permanent   otherwise, once the partition has synced with every other replica
+
+A permanent loss is reported until the rows do return, as from a restored node, an import or
+rollback writes them again, or an operator accepts it. Of the replicas that have inherited a loss,
+one reports it: its origin, or the partition's first replica if the origin is no longer one.
+
+A corrupt row has a known key, so it is reported by name until it is written again (see `Replica`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+import msgspec
+
+from dynamo.core.antientropy.exchange import Exchange
+from dynamo.core.base import reports
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import META
+from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.ring import partition_range
+from dynamo.core.rows.coverage import includes
+from dynamo.core.rows.expiry_index import PURGED_KINDS, Queue
+from dynamo.core.rows.loss_ledger import Loss
+from dynamo.core.rows.replica import Replica
+
+KEY = b"gaps"  # in META: this disk's losses, as releases up to 0.6.0 store them
+LATEST_KEY = b"latest loss"
+CORRUPT_KEY = b"newly corrupt"
+CORRUPT_MAX = 256
+DEAD_ROWS_MAX = 10_000  # expiry index entries read per partition and kind
+SHOWN_MAX = 8  # maximum partitions listed in one log line
+UNCOUNTED = -1
+DECIDE_MS = 50  # the shortest pause between decisions without a new sync
+
+
+class PartitionLoss(NamedTuple):
+    """A partition's number of lost keys, or UNCOUNTED, and whether the loss is permanent."""
+
+    keys: int
+    permanent: bool
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(dict[int, PartitionLoss]).decode
+_decode_keys = msgspec.msgpack.Decoder(list[bytes]).decode
+
+PartitionLosses = list[tuple[int, Loss]]
+
+
+class LossOutcomes:
+    """Follows each loss until it is repaired, restored or accepted."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
+        self._store = store = context.store
+        self._turn = context.turn
+        self.events = context.events
+        self._cluster = context.component(ClusterState)
+        self._replica = context.component(Replica)
+        self._sync_status = context.component(Exchange).sync_status
+        self._ledger = self._replica.ledger
+        # When the latest permanent loss was found, in wall-clock time, or 0.
+        self.latest_ms = int.from_bytes(store.get(META, LATEST_KEY) or b"", "big")
+        self._counting: dict[int, bool] = {}  # partition -> whether its count will be exact
+        self._due_ms = 0
+        self._summary = _decode(store.get(META, KEY) or b"\x80")
+        self._follow_earlier_release()
+        # Corrupt keys whose partition has not synced since.
+        self._newly_corrupt = _decode_keys(store.get(META, CORRUPT_KEY) or b"\x90")
+        if not self.latest_ms:
+            self._newly_corrupt = list(self._replica.missing)[:CORRUPT_MAX]
+        self._replica.on_corrupt = self._on_corrupt
+
+    def _follow_earlier_release(self) -> None:
+        """Apply the losses that an earlier release has recorded, repaired or accepted."""
+        current = self._summarize()
+        for partition in sorted({*current, *self._summary}):
+            recorded = self._summary.get(partition)
+            if recorded == current.get(partition):
+                continue
+            losses = [x for x in self._ledger.losses.get(partition, ()) if x.inherited]
+            if recorded is not None:
+                whole = (partition_range(partition),)
+                loss = Loss(self._me, whole, whole, permanent=recorded.permanent)
+                if recorded.permanent and recorded.keys != UNCOUNTED:
+                    loss.keys, loss.counted = recorded.keys, True
+                losses.append(loss)
+            self._ledger.losses[partition] = losses
+            self._ledger.save(partition)
+        self._save_summary()
+
+    def _summarize(self) -> dict[int, PartitionLoss]:
+        own: dict[int, list[Loss]] = {}
+        for partition, loss in self._losses():
+            if not loss.inherited:
+                own.setdefault(partition, []).append(loss)
+        return {
+            partition: PartitionLoss(
+                sum(x.keys for x in losses) if all(x.counted for x in losses) else UNCOUNTED,
+                any(x.permanent for x in losses),
+            )
+            for partition, losses in own.items()
+        }
+
+    def _save_summary(self) -> None:
+        if (summary := self._summarize()) != self._summary:
+            self._summary = summary
+            self._store.put(META, KEY, _encode(summary))
+
+    def _losses(self) -> PartitionLosses:
+        return [(x, loss) for x, losses in self._ledger.losses.items() for loss in losses]
+
+    # --- new losses
+
+    def open(self, partition: int, start: bytes, end: bytes | None) -> None:
+        """Record a lost range in a partition. The rebuild of its tree will count the rows."""
+        loss = self._ledger.open(partition, start, end)
+        is_exact = self._replica.trees.unknown.get(partition) is not None
+        self._counting[partition] = self._counting.get(partition, loss.counted) and is_exact
+        loss.counted = False
+        self._ledger.save(partition)
+
+    def save(self) -> None:
+        """Complete the calls of `open` in this step."""
+        self._save_summary()
+        if self._turn.step:
+            self.date_new_losses()
+
+    def date_new_losses(self) -> None:
+        """Record when losses were found. Call this before the expiry index is corrected."""
+        for partition, loss in self._losses() if self._ledger.has_changed else ():
+            if not loss.found_ms:
+                loss.found_ms = max(1, self._turn.wall_ms)
+                loss.excused += self._dead_rows(partition, loss)
+                self._ledger.save(partition)
+
+    def _dead_rows(self, partition: int, loss: Loss) -> int:
+        """Count the deleted and expired rows in a loss, which other replicas may have purged."""
+        rows = 0
+        for kind in () if loss.permanent or loss.inherited else PURGED_KINDS:
+            queue = Queue(partition.to_bytes(2, "big") + bytes([kind]))
+            end = queue.end(loss.found_ms)
+            entries = self._replica.expiry_index.page(queue.prefix, end, DEAD_ROWS_MAX)
+            rows += sum(includes(loss.ranges, entry.storage_key) for entry in entries)
+        return rows
+
+    def _on_corrupt(self, storage_key: bytes) -> None:
+        if len(self._newly_corrupt) < CORRUPT_MAX:
+            self._newly_corrupt.append(storage_key)
+            self._store.put(META, CORRUPT_KEY, _encode(self._newly_corrupt))
+
+    # --- outcomes
+
+    def run(self, now_ms: int) -> None:
+        """Update the counts, and decide the losses for which there is enough evidence."""
+        if self._newly_corrupt:
+            self._decide_corrupt_keys()
+        if self._counting:
+            self._count()
+        if self._ledger.has_changed or (self._ledger.losses and now_ms >= self._due_ms):
+            self._due_ms = now_ms + DECIDE_MS
+            if self._cluster.confirmed and self._cluster.knows_all_partitions:
+                self._decide_losses()
+            self._save_summary()
+            self._ledger.has_changed = False
+        self._replica.trees.missing_rows.clear()
+
+    def _decide_corrupt_keys(self) -> None:
+        waiting = []
+        for storage_key in self._newly_corrupt:
+            if storage_key not in self._replica.missing:
+                continue
+            if self._sync_status.counts(partition_of_storage_key(storage_key)):
+                self._record_time(max(1, self._turn.wall_ms))
+            else:
+                waiting.append(storage_key)
+        if waiting != self._newly_corrupt:
+            self._newly_corrupt = waiting
+            self._store.put(META, CORRUPT_KEY, _encode(waiting))
+
+    def _count(self) -> None:
+        trees = self._replica.trees
+        for partition in [x for x in self._counting if trees.known(x)]:
+            is_exact = self._counting.pop(partition)
+            if (loss := self._ledger.own(partition, permanent=False)) is not None:
+                loss.keys += trees.missing_rows.get(partition, 0)
+                loss.counted = is_exact
+                self._ledger.save(partition)
+
+    def _decide_losses(self) -> None:
+        repaired: PartitionLosses = []
+        has_new_permanent = False
+        for partition, loss in self._losses():
+            if partition in self._counting:
+                continue
+            if loss.counted and not loss.keys:
+                self._ledger.remove(partition, loss)
+            elif self._me not in self._cluster.table.writers(partition):
+                has_new_permanent |= self._decide_moved(partition, loss)
+            elif self._is_repaired(partition, loss):
+                self._ledger.remove(partition, loss)
+                if not loss.inherited:
+                    repaired.append((partition, loss))
+            elif not loss.permanent and self._is_permanent(partition, loss):
+                self._make_permanent(partition, loss)
+                has_new_permanent = True
+        for event, counted in ("rows back", True), ("rows synced", False):
+            if partitions := {x for x, loss in repaired if loss.counted == counted}:
+                self.events.append((event, listed(partitions)))
+        permanent = list(self._reported(permanent=True))
+        self._record_time(max([loss.found_ms for _, loss in permanent], default=0))
+        if has_new_permanent:
+            report = _loss_report(permanent)
+            self.events.append(("rows gone", _count_text(report) + listed(report["arcs"], " of")))
+
+    def _is_repaired(self, partition: int, loss: Loss) -> bool:
+        is_complete = loss.counted and not loss.missing
+        is_covered = not loss.uncovered and not loss.is_short
+        return (is_complete or is_covered) and self._sync_status.counts(partition)
+
+    def _is_permanent(self, partition: int, loss: Loss) -> bool:
+        """Whether a loss that has not been repaired is this node's to report, and beyond repair."""
+        return (
+            self._is_reporter(partition, loss)
+            and self._me in self._cluster.table.owners(partition)
+            and self._sync_status.counts(partition)
+            and self._other_replicas(partition) <= self._ledger.compared.get(partition, set())
+        )
+
+    def _other_replicas(self, partition: int) -> set[str]:
+        owners = self._cluster.table.owners(partition)
+        return {x for x in owners if x != self._me and not self._cluster.is_force_removed(x)}
+
+    def _decide_moved(self, partition: int, loss: Loss) -> bool:
+        """Keep a loss in a former partition only if its replicas cannot report it.
+
+        Returns whether the loss became permanent.
+        """
+        if loss.permanent and not loss.inherited:
+            if loss.uncovered and not self._replica.has_old_members:
+                self._ledger.remove(partition, loss)
+            return False
+        trees = self._replica.trees
+        if not loss.inherited and (not trees.known(partition) or trees.rows_of(partition)):
+            return False  # the handover will sync it once more
+        others = self._other_replicas(partition)
+        compared = others & self._ledger.compared.get(partition, set())
+        if loss.is_short and not loss.uncovered and 2 * len(compared) > len(others):
+            self._make_permanent(partition, loss)
+            return True
+        self._ledger.remove(partition, loss)
+        return False
+
+    def _make_permanent(self, partition: int, loss: Loss) -> None:
+        if not loss.uncovered:  # only the counts show this loss
+            loss.returned, loss.counted = loss.returned + loss.excused, not loss.excused
+        loss.excused = 0
+        earlier = None if loss.inherited else self._ledger.own(partition, permanent=True)
+        if earlier is None:
+            loss.permanent = True
+            self._ledger.save(partition)
+        else:
+            earlier.absorb(loss)
+            self._ledger.remove(partition, loss)
+
+    def _record_time(self, found_ms: int) -> None:
+        if found_ms > self.latest_ms:
+            self.latest_ms = found_ms
+            self._store.put(META, LATEST_KEY, found_ms.to_bytes(8, "big"))
+
+    # --- operator interface
+
+    def _is_reporter(self, partition: int, loss: Loss) -> bool:
+        if not loss.inherited:
+            return True
+        owners = self._cluster.table.owners(partition)
+        return self._me == (loss.origin if loss.origin in owners else next(iter(owners), ""))
+
+    def _reported(self, permanent: bool) -> Iterator[tuple[int, Loss]]:
+        for partition, loss in self._losses():
+            if loss.permanent == permanent and self._is_reporter(partition, loss):
+                yield partition, loss
+
+    def accept(self, partitions: Collection[int]) -> None:
+        """Forget the permanent losses, and the inherited ones in `partitions`."""
+        named = set(partitions)
+        for partition, loss in self._losses():
+            if loss.permanent or (loss.inherited and partition in named):
+                self._record_time(loss.found_ms)
+                self._ledger.remove(partition, loss)
+        self._save_summary()
+
+    def begin_restore(self) -> None:
+        """Start counting the keys that are created in lost ranges, or continue to."""
+        for partition, loss in self._reported(permanent=True):
+            loss.rewritten = max(0, loss.rewritten)
+            self._ledger.save(partition)
+
+    def end_restore(self, from_backup: bool) -> None:
+        """Take the keys created since `begin_restore` for lost ones, if a backup supplied them."""
+        for partition, loss in self._reported(permanent=True):
+            rewritten, loss.rewritten = loss.rewritten if from_backup else 0, -1
+            loss.returned += max(0, rewritten)
+            if rewritten > 0 and not loss.missing:
+                self._ledger.remove(partition, loss)
+            else:
+                self._ledger.save(partition)
+        self._save_summary()
+
+    def view(self) -> reports.Losses:
+        """Report the lost keys that are being repaired, and those that cannot be."""
+        return {
+            "healing": _loss_report(list(self._reported(permanent=False))),
+            "gone": _loss_report(list(self._reported(permanent=True))),
+        }
+
+
+def _loss_report(losses: PartitionLosses) -> reports.Loss:
+    """Summarise losses. `counted` is true if `keys` is exact rather than a lower bound."""
+    return {
+        "keys": sum(loss.missing for _, loss in losses),
+        "counted": all(loss.counted for _, loss in losses),
+        "arcs": sorted({partition for partition, _ in losses}),
+    }
+
+
+def _count_text(report: reports.Loss) -> str:
+    """Format the number of lost keys for a message."""
+    if not report["keys"]:
+        return "an unknown number of keys"
+    return f"{report['keys']}{'' if report['counted'] else ' or more'} keys"
+
+
+def listed(partition_ids: Collection[int], how: str = "") -> str:
+    """Format a list of partitions, prefixed with `how`. Return "" if there are none."""
+    if not partition_ids:
+        return ""
+    shown = ", ".join(map(str, sorted(partition_ids)[:SHOWN_MAX]))
+    more = f" and {len(partition_ids) - SHOWN_MAX} more" if len(partition_ids) > SHOWN_MAX else ""
+    text = f"partitions {shown}{more}"
+    return f"{how} {text}" if how else text

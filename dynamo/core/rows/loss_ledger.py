@@ -1,0 +1,279 @@
+"""The persistent record of lost rows, and of the evidence that they came back.
+
+A completed sync proves nothing by itself, because the peer may lack the same rows. The lost keys
+are unknown, so there are two kinds of evidence:
+
+  ranges  A sync narrows a loss to the key ranges that the peer lacks too (see `coverage`). An empty
+          replica narrows nothing, and inherits the losses of the first replica that fills it. A
+          loss therefore outlives the disk that had it, and moves with its partition.
+  counts  If the Merkle tree was known, so is the number of lost rows. A row has returned when a
+          value from before the loss is stored in a lost range, so new keys do not hide a loss.
+
+`loss_outcome` draws the conclusions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Any
+
+import msgspec
+
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import META
+from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.cluster.ring import OwnershipTable, partition_range
+from dynamo.core.rows.coverage import (
+    EMPTY,
+    INTACT,
+    LOST,
+    UNREPORTED,
+    Coverage,
+    KeyRange,
+    includes,
+    intersection,
+    union,
+)
+from dynamo.core.rows.identity import ReplicaIdentity
+from dynamo.core.values import dvv
+
+_PREFIX = b"loss/"  # in META, followed by the partition
+_PREFIX_END = b"loss0"
+_FILLED_KEY = b"filled"
+
+
+class Loss(msgspec.Struct, array_like=True):
+    """Rows of one partition that the disk of `origin` has lost."""
+
+    origin: str
+    ranges: tuple[KeyRange, ...] = ()
+    uncovered: tuple[KeyRange, ...] = ()  # the part that every replica compared so far lacks too
+    inherited: bool = False  # a peer reported it while filling this replica
+    permanent: bool = False
+    found_ms: int = 0  # wall-clock time; 0 until the node's first step
+    keys: int = 0
+    counted: bool = False  # `keys` is exact rather than a lower bound
+    returned: int = 0
+    excused: int = 0  # at most this many were overwritten or purged instead of returning
+    rewritten: int = -1  # keys created since an operator began to restore them, or -1
+
+    @property
+    def missing(self) -> int:
+        """The number of lost keys that have not returned."""
+        return max(0, self.keys - self.returned)
+
+    @property
+    def is_short(self) -> bool:
+        """Whether the counts prove that keys are missing, whatever the other replicas report."""
+        return not self.inherited and self.missing > self.excused
+
+    def absorb(self, other: Loss) -> None:
+        """Add a later loss in the same partition."""
+        self.ranges = union(self.ranges, other.ranges)
+        self.uncovered = union(self.uncovered, other.uncovered)
+        self.found_ms = max(self.found_ms, other.found_ms)
+        self.keys += other.missing
+        self.counted = self.counted and other.counted
+        self.excused += other.excused
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Loss]).decode
+
+
+class LossLedger:
+    """A replica's losses by partition: its own and the inherited, open or permanent."""
+
+    def __init__(
+        self, context: NodeContext, identity: ReplicaIdentity, corrupt: Collection[bytes]
+    ) -> None:
+        """`corrupt` is the replica's current set of quarantined keys."""
+        self._store = store = context.store
+        self._me = context.name
+        self._turn = context.turn
+        self._corrupt = corrupt
+        self.losses: dict[int, list[Loss]] = {
+            partition_of_storage_key(key[len(_PREFIX) :]): _decode(value)
+            for key, value in store.scan(META, _PREFIX, _PREFIX_END)
+        }
+        # Partition with a loss -> the peers that it has synced with since.
+        self.compared: dict[int, set[str]] = {}
+        self.has_changed = True  # in more than its counts; `loss_outcome` clears it
+        # One bit per partition that has been received. An earlier release may have run since.
+        table, stored = context.component(OwnershipTable), store.get(META, _FILLED_KEY)
+        filled = -(identity.boot > 1) if stored is None else int.from_bytes(stored, "little")
+        filled |= int.from_bytes(identity.synced_partitions, "little")
+        held = [
+            x for x in range(table.partitions) if self._me in table.writers(x) or x in self.losses
+        ]
+        self._set_filled(filled & sum(1 << partition for partition in held))
+
+    def _set_filled(self, filled: int) -> None:
+        self._filled = filled
+        self._store.put(META, _FILLED_KEY, filled.to_bytes(filled.bit_length() // 8 + 1, "little"))
+
+    def _is_filled(self, partition: int) -> bool:
+        return bool(self._filled >> partition & 1)
+
+    def mark_filled(self, partition: int) -> None:
+        """Record that this replica has received all that there is of a partition."""
+        if not self._is_filled(partition):
+            self._set_filled(self._filled | 1 << partition)
+
+    def mark_empty(self, partition: int) -> None:
+        """Record that a partition's rows were removed on purpose."""
+        if self._is_filled(partition):
+            self._set_filled(self._filled & ~(1 << partition))
+
+    # --- losses
+
+    def open(self, partition: int, start: bytes, end: bytes | None) -> Loss:
+        """Add a range to the partition's open loss, and return that loss."""
+        whole = partition_range(partition)
+        ranges = intersection([whole], [(start, whole[1] if end is None else end)])
+        loss = self.own(partition, permanent=False)
+        if loss is None:
+            loss = Loss(self._me, counted=self._is_filled(partition))
+            self.losses.setdefault(partition, []).append(loss)
+        loss.ranges = union(loss.ranges, ranges)
+        loss.uncovered = union(loss.uncovered, ranges if self._is_filled(partition) else [whole])
+        loss.found_ms = 0
+        self.mark_filled(partition)  # what it lacks is now described by the loss
+        self.compared.pop(partition, None)
+        return loss
+
+    def own(self, partition: int, permanent: bool) -> Loss | None:
+        """Return the open or the permanent loss of this disk in a partition."""
+        losses = self.losses.get(partition, ())
+        return next((x for x in losses if not x.inherited and x.permanent == permanent), None)
+
+    def remove(self, partition: int, loss: Loss) -> None:
+        """Forget one loss."""
+        self.losses[partition] = [x for x in self.losses[partition] if x is not loss]
+        self.save(partition)
+
+    def forget_counts(self, partition: int) -> None:
+        """Stop expecting a partition's rows to return, because they may have been deleted."""
+        if (loss := self.own(partition, permanent=False)) is not None:
+            loss.keys, loss.counted = 0, False
+            self.save(partition)
+
+    def save(self, partition: int) -> None:
+        """Store a partition's losses after a change."""
+        self.has_changed = True
+        self._write(partition)
+
+    def _write(self, partition: int) -> None:
+        key = _PREFIX + partition.to_bytes(2, "big")
+        if self.losses.get(partition):
+            self._store.put(META, key, _encode(self.losses[partition]))
+        else:
+            self._store.delete(META, key)
+            self.losses.pop(partition, None)
+            self.compared.pop(partition, None)
+
+    # --- counts
+
+    def on_write(self, storage_key: bytes, old: bytes, new: bytes) -> None:
+        """Count a row that changes from the object `old` to `new`, if it is in a lost range."""
+        partition = partition_of_storage_key(storage_key)
+        for loss in self.losses.get(partition, ()):
+            if not includes(loss.ranges, storage_key):
+                continue
+            found_ms = loss.found_ms or self._turn.wall_ms
+            before, after = dvv.decode(old), dvv.decode(new)
+            if _has_value_from(before, found_ms):
+                continue
+            if _has_value_from(after, found_ms):
+                loss.returned += 1
+            elif not before and loss.rewritten >= 0:
+                loss.rewritten += 1
+            elif not loss.permanent and _gains_history(before, after):
+                loss.excused += 1
+            else:
+                continue
+            self._write(partition)
+
+    # --- ranges
+
+    def report(self, partitions: Iterable[int]) -> list[Any]:
+        """Return [partition, coverage] for those of the partitions that are not intact."""
+        corrupt: dict[int, list[KeyRange]] = {}
+        for key in self._corrupt:
+            corrupt.setdefault(partition_of_storage_key(key), []).append((key, key + b"\0"))
+        valid = [x for x in partitions if type(x) is int and x >= 0]
+        rows = [[x, self._coverage(x, corrupt.get(x, []))] for x in valid]
+        return [row for row in rows if row[1] is not None]
+
+    def _coverage(self, partition: int, corrupt: list[KeyRange]) -> Coverage | None:
+        if not self._is_filled(partition):
+            return Coverage(EMPTY)
+        losses = [loss for loss in self.losses.get(partition, ()) if loss.uncovered]
+        if not losses and not corrupt:
+            return None
+        return Coverage(
+            LOST,
+            union(corrupt, *(loss.uncovered for loss in losses)),
+            self._me if corrupt or not all(x.inherited for x in losses) else losses[0].origin,
+            max([loss.found_ms for loss in losses], default=0),
+            len(corrupt) + sum(loss.missing for loss in losses),
+            all(loss.counted for loss in losses),
+        )
+
+    def needs_sync_with(self, partition: int, peer: str) -> bool:
+        """Return whether an open loss in a partition has yet to be compared with a peer."""
+        is_open = any(not loss.permanent for loss in self.losses.get(partition, ()))
+        return is_open and peer not in self.compared.get(partition, ())
+
+    def record_sync(self, partition: int, peer: str, theirs: Coverage, peer_synced: bool) -> None:
+        """Record that this replica now has all the rows of a peer whose coverage is `theirs`."""
+        if not self._is_filled(partition) and theirs.state != EMPTY:
+            self.mark_filled(partition)
+            if theirs.state == LOST and partition not in self.losses:
+                self.losses[partition] = [_inherited(partition, theirs)]
+        if partition not in self.losses:
+            return
+        self.compared.setdefault(partition, set()).add(peer)
+        for loss in self.losses[partition]:
+            if theirs.state == LOST:
+                loss.uncovered = intersection(loss.uncovered, theirs.ranges)
+                if loss.inherited and loss.origin == peer:
+                    # The origin has the best count. If its disk was replaced, it names another.
+                    loss.origin, loss.counted = theirs.origin, theirs.counted
+                    loss.keys, loss.returned = theirs.keys, 0
+            elif _is_covered_by(loss, theirs, peer_synced):
+                loss.uncovered = ()
+        self.save(partition)
+
+
+def _inherited(partition: int, theirs: Coverage) -> Loss:
+    ranges = intersection([partition_range(partition)], theirs.ranges)
+    return Loss(
+        theirs.origin,
+        ranges,
+        ranges,
+        inherited=True,
+        found_ms=theirs.found_ms,
+        keys=theirs.keys,
+        counted=theirs.counted,
+    )
+
+
+def _is_covered_by(loss: Loss, theirs: Coverage, peer_synced: bool) -> bool:
+    """Whether a peer that reports no loss had the lost ranges.
+
+    An earlier release neither reports nor inherits losses, so its word alone is not enough.
+    """
+    if theirs.state == UNREPORTED:
+        return not loss.inherited and (loss.returned > 0 or (peer_synced and not loss.permanent))
+    return theirs.state == INTACT and (loss.inherited or not loss.permanent or loss.returned > 0)
+
+
+def _has_value_from(clock: dvv.Clock, until_ms: int) -> bool:
+    return any(value[dvv.STAMP_MS] <= until_ms for value in dvv.values_of(clock))
+
+
+def _gains_history(before: dvv.Clock, after: dvv.Clock) -> bool:
+    """Whether a row supersedes the writes of an actor that it did not have before."""
+    known = dvv.context_of(before)
+    return any(n > len(values) and actor not in known for actor, n, values in after)
