@@ -28,7 +28,7 @@ from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.survey import Survey
 from dynamo.admin.transport import Denied
 from dynamo.bulk import backup_directory as parts
-from dynamo.bulk.backup_check import check_node
+from dynamo.bulk.backup_check import check_files, check_node
 from dynamo.bulk.backup_coverage import absent_members, find_gaps
 from dynamo.bulk.backup_sets import read_states
 from dynamo.bulk.progress import Advance, start_step
@@ -183,7 +183,11 @@ class RunFetch:
         own = [name for name, note in existing.items() if note.get("run") in runs]
         is_whole = sorted([*own, *drafts]) == sorted(self._names)
         is_resumable = len(runs) == 1 and (None in runs) == bool(self._node) and is_whole
-        if is_resumable and self._renew(drafts, self._connection.query_timeout):
+        if (
+            is_resumable
+            and self._renew(drafts, self._connection.query_timeout)
+            and not any(check_files(self._directory / x, existing[x], self._progress) for x in own)
+        ):
             self._held = drafts
             return own
         self._release(drafts)

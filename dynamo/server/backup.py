@@ -92,6 +92,13 @@ class Snapshots(Protocol):
     def snapshot(self) -> Snapshot: ...
 
 
+@runtime_checkable
+class Flushes(Protocol):
+    """A store whose `checkpoint` first writes its buffers, unless they were just flushed."""
+
+    def begin_flush(self) -> Callable[[], bool]: ...
+
+
 class _Staged:
     """A checkpoint in the data directory, as a snapshot."""
 

@@ -1,7 +1,8 @@
 """Handles BACKUP requests (see `admin/backup`), and serves a backup to `dynamo backup --fetch`.
 
     PREPARE   until its snapshot for the run `id`, the node removes no data that other nodes have.
-              `file` is the destination, if it is on the node
+              It responds once its store can take one quickly. `file` is the destination, if that
+              is on the node
     CANCEL    ends that without a snapshot. So does a restart, or `PREPARED_MS`
     (none)    writes a backup to `path`
     TAKE      writes a backup into the data directory, and responds with its id, and the size and
@@ -17,9 +18,9 @@ from __future__ import annotations
 
 import os
 import shutil
-from functools import partial
 from pathlib import Path
 from threading import Thread
+from time import sleep
 from typing import Any
 
 from dynamo.core.base import messages as m
@@ -30,6 +31,7 @@ from dynamo.server.backup import (
     BackupError,
     BackupOrder,
     BackupRunner,
+    Flushes,
     check_unused,
     read_manifest,
 )
@@ -37,6 +39,7 @@ from dynamo.server.config import Settings
 
 DIRECTORY = "backup.fetch"  # in the data directory
 PREPARED_MS = 20_000
+FLUSH_POLLS, FLUSH_POLL_S = 500, 0.01
 HOLD_MS = 3_600_000
 BUSY_MS = 10_000  # after a READ, no other caller can replace the backup for this long
 READ_BYTES_MAX = 2 << 20
@@ -45,7 +48,10 @@ READ_BYTES_MAX = 2 << 20
 class BackupDownload:
     """Handles the BACKUP requests. Responses go through `runner`."""
 
-    def __init__(self, settings: Settings, runner: BackupRunner, turn: Turn) -> None:
+    def __init__(
+        self, settings: Settings, runner: BackupRunner, turn: Turn, store: object = None
+    ) -> None:
+        self._store = store
         self._settings, self._runner, self._turn = settings, runner, turn
         self._run = ""  # the id of the run that was prepared last
         self._held: reports.HeldBackup | None = None
@@ -84,11 +90,18 @@ class BackupDownload:
         if not request.file:
             self._check_not_fetched(now_ms)
         self._run, self._turn.backup_until_ms = request.id, now_ms + PREPARED_MS
-        if request.file:  # in a thread, because that disk may be unresponsive
-            target = Path(request.file, self._settings.name)
-            self._runner.run(client, request.req, partial(_check_no_run, target))
-        else:
-            self._runner.respond(client, request.req, None)
+        # All nodes take their snapshots at once, so a long checkpoint would stall the whole ring.
+        is_flushed = self._store.begin_flush() if isinstance(self._store, Flushes) else lambda: True
+
+        def wait() -> None:
+            if request.file:  # not in the event loop, because that disk may be unresponsive
+                _check_no_run(Path(request.file, self._settings.name))
+            for _ in range(FLUSH_POLLS):
+                if is_flushed():
+                    break
+                sleep(FLUSH_POLL_S)
+
+        self._runner.run(client, request.req, wait)
 
     def _end_preparation(self, run: str, now_ms: int) -> bool:
         """Let the node remove data again, and return whether it was still prepared for `run`."""

@@ -245,7 +245,7 @@ def _run(
         resources.pop_all()
 
     begin_backup = partial(_begin_backup, store, settings, path, node)
-    server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage)
+    server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage, store=store)
     resources.callback(server.close)
     try:
         server.open()

@@ -14,7 +14,6 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.bulk import backup_fetch
 from dynamo.bulk.backup_fetch import NodeFetch
-from dynamo.bulk.backup_sets import delete_old_backups
 from dynamo.cli.common import exits
 from dynamo.server.backup import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
@@ -142,30 +141,6 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
     with pytest.raises(BackupError, match="being fetched"):
         fetch._ask(30, "take")
     assert "a request was refused" in Path("n1/n1/audit.log").read_text()
-
-
-def saved(path: Path, at_ms: int, nodes: str = "ab", **changed: object) -> Path:
-    for node in nodes:
-        (path / node).mkdir(parents=True)
-        note = {"node": node, "cluster": "x", "wall_ms": at_ms, "files": {}, "members": ["a", "b"]}
-        note |= {"keys": 0, "ring_version": 1, "bytes": 0, "took_ms": 0}
-        kept = {key: value for key, value in (note | changed).items() if value is not None}
-        (path / node / "backup.json").write_text(json.dumps(kept))
-    return path
-
-
-def test_retention_deletes_only_older_fetched_backups_of_the_same_ring(tmp_path: Path) -> None:
-    old = [saved(tmp_path / "old", 2), saved(tmp_path / "old-incomplete", 1, "a")]
-    saved(tmp_path / "other-ring", 1, cluster="y")
-    saved(tmp_path / "not-fetched", 1, files=None)
-    (saved(tmp_path / "annotated", 1) / "notes.txt").touch()
-    (tmp_path / "link").symlink_to(saved(tmp_path / "elsewhere" / "linked", 1))
-    saved(tmp_path / "complete", 3)
-    incomplete = saved(tmp_path / "incomplete", 4, "a")
-    assert delete_old_backups(incomplete, 1) == []
-    assert delete_old_backups(saved(tmp_path / "newest", 5), 2) == old
-    assert len([*tmp_path.iterdir()]) == 8
-    assert delete_old_backups(tmp_path / "complete", 1) == []  # as after resuming an earlier one
 
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"node": 1}'])

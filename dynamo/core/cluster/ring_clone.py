@@ -98,7 +98,8 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
     needed = {name for names in owners for name in names}
     known = needed | {name for name, desired in statuses.items() if desired.status in (IN, LEAVING)}
     given = {member.name for member in members}
-    if not needed <= given <= known:
+    # A node that was joining or leaving has a backup, whatever the others recorded about it.
+    if not needed <= given <= known | set(statuses):
         raise CloneMismatch(
             f"the source ring has the nodes {_listed(known)}, but this one has {_listed(given)}: "
             "list the same names in every node's configuration file"

@@ -1,0 +1,158 @@
+"""The parts of a backup come from one run, cover every partition, and are verified."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from dynamo.admin import backup as runs
+from dynamo.bulk import backup_directory
+from dynamo.bulk.backup_coverage import NodeState, find_gaps
+from dynamo.bulk.backup_fetch import NodeFetch
+from dynamo.cli.common import exits
+from dynamo.core.base import reports
+from dynamo.core.cluster.ring import DONE, Ownership
+from dynamo.embedded.ring import Ring, local
+from tests.support.commands import Out, run_json, run_text
+
+
+@pytest.fixture
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
+    with local(nodes=3, path=tmp_path / "ring", partitions=8) as made:
+        monkeypatch.setenv("DYNAMO_URL", made.url)
+        monkeypatch.chdir(tmp_path)
+        write(made, "old")
+        yield made
+
+
+def write(ring: Ring, prefix: str) -> None:
+    with ring.client(timeout=10) as kv:
+        kv.put_many({f"{prefix}{number}": os.urandom(500) for number in range(50)}).check()
+
+
+def keys(capsys: Out, directory: str) -> int:
+    return run_json(capsys, "verify", directory)["buckets"][0]["keys"]
+
+
+def interrupt_at(name: str, capsys: Out, *command: str) -> None:
+    fetch = NodeFetch.run
+
+    def run(self, held, progress):
+        if held["node"] == name:
+            raise KeyboardInterrupt
+        fetch(self, held, progress)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeFetch, "run", run)
+        run_text(capsys, *command, code=exits.INTERRUPTED)
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+class TestRuns:
+    def test_an_interrupted_run_is_resumed_or_replaced(self, ring: Ring, capsys: Out) -> None:
+        interrupt_at("n3", capsys, "backup", "a", "--fetch")
+        write(ring, "new")
+        assert run_json(capsys, "backup", "a", "--fetch")["resumed"]
+        assert keys(capsys, "a") == 50
+
+        interrupt_at("n3", capsys, "backup", "b", "--fetch")
+        write(ring, "newer")
+        ring.stop("n3")
+        assert [*run_json(capsys, "backup", "b", "--fetch", code=5)["missing"]] == ["n3"]
+        ring.start("n3")
+        interrupt_at("n3", capsys, "backup", "b", "--fetch")
+        assert len(run_text(capsys, "salvage", "b")[0].splitlines()) == 100  # still the first run
+        report = run_json(capsys, "backup", "b", "--fetch")
+        assert (keys(capsys, "b"), len({note["run"] for note in report["nodes"]})) == (150, 1)
+        assert sorted(os.listdir(report["displaced"])) == ["n1", "n2"]
+
+        shutil.rmtree("b/n2")
+        shutil.copytree("a/n2", "b/n2")
+        (problem,) = run_json(capsys, "verify", "b", code=5)["problems"]
+        assert "mixes parts of 2 runs" in problem
+
+    def test_a_finished_or_locked_directory_is_not_changed(self, ring: Ring, capsys: Out) -> None:
+        commands = [("backup", "fetched", "--fetch"), ("backup", "on-nodes")]
+        for command in commands:
+            run_json(capsys, *command)
+        ring.change([{"verb": "join", "node": ring.add_node()}])
+        for command in commands:
+            assert "SKIPPED" in run_text(capsys, *command, code=5)[0]
+            assert sorted(os.listdir(command[1])) == ["n1", "n2", "n3"]
+        Path("locked").mkdir()
+        with backup_directory.locked(Path("locked"), shared=True):
+            assert "another command" in run_text(capsys, "backup", "locked", "--fetch", code=5)[0]
+            for name in ring.nodes:
+                run_json(capsys, "backup", "locked", "--fetch", "--node", name)
+        assert keys(capsys, "locked") == 50
+
+    def test_a_restart_before_the_snapshot_is_noticed(
+        self, ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        prepare, restarts = runs._prepare, ["n2"]
+
+        def prepare_and_restart(*args):
+            outcome = prepare(*args)
+            while restarts:
+                ring.stop(name := restarts.pop())
+                ring.start(name)
+            return outcome
+
+        monkeypatch.setattr(runs, "_prepare", prepare_and_restart)
+        assert "restarted" in run_json(capsys, "backup", "a", code=5)["missing"]["n2"]
+        restarts.append("n2")
+        assert all(note["prepared"] for note in run_json(capsys, "backup", "b", "--fetch")["nodes"])
+
+    @pytest.mark.rocksdb
+    def test_a_corrupt_store_gives_no_backup(self, ring: Ring, capsys: Out) -> None:
+        run_json(capsys, "backup", "intact", "--fetch")
+        table = max(ring.path.glob("n2/data/*.sst"), key=lambda path: path.stat().st_size)
+        with table.open("r+b") as file:
+            file.seek(table.stat().st_size // 2)
+            file.write(bytes(100))
+        for command in (("a",), ("b", "--fetch", "--keep", "1")):
+            report = run_json(capsys, "backup", *command, code=5)
+            assert "failed verification" in report["missing"]["n2"]
+            assert sorted(os.listdir(command[0])) == ["n1", "n2.part", "n3"]
+        assert keys(capsys, "intact") == 50
+
+
+def state(readers: str, synced: bool = True) -> NodeState:
+    """A node's state in a ring of one partition. Later replica sets are later in the alphabet."""
+    ownership = Ownership(ord(readers[-1]) - len(readers), DONE, 0, tuple(readers), ())
+    return NodeState({0: ownership}, {}, bytes([synced]), [b""], 1)
+
+
+@pytest.mark.parametrize(
+    ("states", "gap"),
+    [
+        ({"a": state("abc"), "b": state("abc")}, ""),
+        ({"a": state("abc")}, "lacks b and c"),
+        ({"a": state("abc"), "b": state("abc", synced=False)}, "does not cover 1 partition"),
+        ({"a": state("abc"), "b": state("abd"), "d": state("abd")}, ""),
+        # The new replicas were saved before they had the data, and the old ones after the move.
+        ({x: state("def" if x in "abc" else "abc") for x in "abcdef"}, "does not cover"),
+        ({"a": state("abc"), "b": state("a"), "c": state("a")}, "does not cover"),
+    ],
+)
+def test_parts_without_a_run_must_cover_each_partition(
+    states: dict[str, NodeState], gap: str
+) -> None:
+    gaps = " ".join(find_gaps([], states))
+    assert gap in gaps
+    assert bool(gaps) == bool(gap)
+
+
+def test_with_nodes_that_cannot_prepare_the_ring_must_not_change() -> None:
+    notes: dict[str, reports.Backup] = json.loads(
+        '{"a": {"ring_version": 1}, "b": {"ring_version": 1, "prepared": true}}'
+    )
+    assert runs._find_disturbances(notes, ["a", "b"]) == {}
+    notes["b"] |= {"ring_version": 2, "members": ["a", "b", "c"]}
+    assert sorted(runs._find_disturbances(notes, ["a", "b"])) == ["a", "c"]
