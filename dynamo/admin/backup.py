@@ -123,15 +123,13 @@ def _prepare(
     timeout: float,
 ) -> tuple[dict[str, str], dict[str, str]]:
     """Prepare the nodes. Return those that did not respond, and those with another backup."""
-    from dynamo.server.backup import BUSY, EXISTS
-
     prepare = {name: {"action": reports.PREPARE, "id": run, "file": into} for name in names}
     cancel = {name: {"action": reports.CANCEL, "id": run} for name in names}
     deadline = monotonic() + min(BUSY_S, timeout)
     while True:
         _, errors = ask_nodes(connection, prepare, addresses, min(PREPARE_S, timeout))
-        existing = {name: why for name, why in errors.items() if EXISTS in why}
-        busy = {name: why for name, why in errors.items() if why.startswith(BUSY)}
+        existing = {name: why for name, why in errors.items() if reports.BACKUP_EXISTS in why}
+        busy = {name: why for name, why in errors.items() if why.startswith(reports.BACKUP_BUSY)}
         if not existing and not busy:  # any other error is that of an earlier release
             return {name: why for name, why in errors.items() if why.startswith(NO_RESPONSE)}, {}
         ask_nodes(connection, cancel, addresses, connection.query_timeout)

@@ -394,8 +394,8 @@ class RingOperations:
     ) -> dict[str, str]:
         """Back up every node, or only `node`, to `directory`/NAME on that node's own machine.
 
-        Returns the path of each node's backup. `timeout` applies to each node. If a node fails, the
-        others are still backed up, and then Unhealthy is raised.
+        Returns the path of each node's backup, which that node has verified. `timeout` applies to
+        each node. If a node fails, the others are still backed up, and then Unhealthy is raised.
         """
         if not isinstance(directory, str | os.PathLike) or directory == "":
             raise ConfigurationError(f"directory must be a path, not {directory!r}")
@@ -409,7 +409,7 @@ class RingOperations:
             reasons = "; ".join(f"{name}: {error}" for name, error in errors.items())
             raise Unhealthy(
                 f"the backup is incomplete ({reasons})",
-                hint="Fix the errors, then back up each of these nodes with node=NAME",
+                hint="Fix the errors, then back up all nodes again, to another directory",
             )
         return {backup["node"]: backup["path"] for backup in backups}
 

@@ -39,7 +39,6 @@ from dynamo.server.backup import (
     CONFIG_FILE,
     DAMAGED,
     DATA,
-    EXISTS,
     MANIFEST,
     BackupError,
     describe_file,
@@ -157,7 +156,7 @@ class RunFetch:
         others = [x for x in self._names if x not in existing and os.path.lexists(directory / x)]
         if is_finished or others:
             found = directory if is_finished else directory / others[0]
-            raise BackupError(f"{found} {EXISTS}: choose another directory")
+            raise BackupError(f"{found} {reports.BACKUP_EXISTS}: choose another directory")
         own = self._resume(existing)
         if own is None:
             if existing and self._survey.silent:  # this run would be incomplete too

@@ -30,6 +30,7 @@ class Coverage(NamedTuple):
     notes: list[reports.BackupNote]
     keys: Counter[bytes]  # live keys by bucket
     problems: list[str]
+    is_readable: bool  # no part is damaged, although some may be missing
 
 
 class BackupReader:
@@ -39,6 +40,7 @@ class BackupReader:
         self._directory = directory
         self.stores = salvage.find_stores(directory)
         self.gaps: list[str] = []
+        self.is_damaged = False
         self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
         for path in self.stores.values():
             with suppress(BackupError):  # a stopped node's directory has no note
@@ -47,10 +49,14 @@ class BackupReader:
         if len(self.notes) == len(self.stores):
             self.taken_ms = max(note["wall_ms"] for note in self.notes.values())
 
+    def add_damage(self, problems: list[str]) -> None:
+        self.gaps += problems
+        self.is_damaged |= bool(problems)
+
     def check_files(self, progress: ProgressCallback) -> None:
         """Compare the files with their checksums."""
         for folder, note in self.notes.items():
-            self.gaps += check_files(folder, note, progress)
+            self.add_damage(check_files(folder, note, progress))
 
     def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
         """Yield each key with the values that were live when the backup was taken."""
@@ -60,7 +66,7 @@ class BackupReader:
                     f"{self._directory} holds the data of more than one ring: specify one"
                 )
             for store in readers.values():
-                self.gaps += check_rows(store, 0, advance)[1]
+                self.add_damage(check_rows(store, 0, advance)[1])
             self.gaps += find_gaps([*self.notes.values()], _states(readers))
             for full, values, _ in salvage.merged_keys(
                 readers, salvage.SalvageTotals(), False, advance, self.taken_ms
@@ -80,12 +86,12 @@ def read_states(directory: Path) -> dict[str, NodeState]:
 
 def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
     """Check the checksums, read every key, and check that every partition is covered."""
-    backup, problems = BackupReader(directory), []
+    backup = BackupReader(directory)
     for store in backup.stores.values():
         try:
             read_manifest(store.parent)
         except BackupError as error:
-            problems.append(str(error))
+            backup.add_damage([str(error)])
     backup.check_files(progress)
     notes = [*backup.notes.values()]
     # On a node's machine, its own directory is all that there is to verify.
@@ -97,5 +103,5 @@ def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
         for full, _ in backup.read(start_step(progress, "rows read", None)):
             counts[groups.split(full).bucket] += 1
     except StoreError as error:
-        backup.gaps.append(str(error))
-    return Coverage(notes, counts, problems + backup.gaps)
+        backup.add_damage([str(error)])
+    return Coverage(notes, counts, backup.gaps, not backup.is_damaged)

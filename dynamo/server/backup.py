@@ -31,7 +31,7 @@ from functools import partial
 from hashlib import file_digest
 from pathlib import Path
 from threading import Thread
-from typing import Any, NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
 import msgspec
 
@@ -51,7 +51,6 @@ MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "clust
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
 RESTORED = "restored"  # in a restored data directory: the time of the restore, in Unix ms
 PART = ".part"  # suffix of an incomplete directory
-EXISTS, BUSY = "already exists", "another backup of this node"  # callers recognise these errors
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
@@ -191,7 +190,9 @@ def _finish(
 def check_unused(target: Path) -> None:
     """Raise BackupError if there is something where a node's backup would go."""
     if os.path.lexists(target):
-        raise BackupError(f"{target} {EXISTS}: choose another directory, or remove it")
+        raise BackupError(
+            f"{target} {reports.BACKUP_EXISTS}: choose another directory, or remove it"
+        )
 
 
 def _describe(
@@ -203,14 +204,14 @@ def _describe(
 ) -> reports.BackupNote:
     paths = sorted(path for path in draft.rglob("*") if path.is_file())
     files = {path.relative_to(draft).as_posix(): describe_file(path) for path in paths}
-    note: reports.BackupNote = {
+    summary = {
         "node": settings.name,
         "cluster": settings.label,
         "wall_ms": time.time_ns() // 1_000_000,
         "bytes": sum(file["bytes"] for file in files.values()),
         "took_ms": round((time.monotonic() - began) * 1000),
-        **contents,
     }
+    note = cast(reports.BackupNote, summary | contents)
     with suppress(OSError, ValueError):
         note["restored_ms"] = int((settings.data_dir / RESTORED).read_text())
     if order.run:
@@ -271,7 +272,7 @@ class BackupRunner:
     def check_idle(self) -> None:
         """Raise BackupError while a backup is being written."""
         if self._is_busy:
-            raise BackupError(f"{BUSY} is being written")
+            raise BackupError(f"{reports.BACKUP_BUSY} is being written")
 
     def start(
         self,

@@ -27,7 +27,6 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.turn import NEVER_MS, Turn
 from dynamo.server.backup import (
-    BUSY,
     BackupError,
     BackupOrder,
     BackupRunner,
@@ -85,7 +84,7 @@ class BackupDownload:
 
     def _prepare(self, client: Any, request: m.Backup, now_ms: int) -> None:
         if now_ms < self._turn.backup_until_ms and request.id != self._run:
-            raise BackupError(f"{BUSY} is starting")
+            raise BackupError(f"{reports.BACKUP_BUSY} is starting")
         self._runner.check_idle()
         if not request.file:
             self._check_not_fetched(now_ms)
@@ -112,7 +111,7 @@ class BackupDownload:
 
     def _check_not_fetched(self, now_ms: int) -> None:
         if self._held is not None and now_ms - self._read_ms < BUSY_MS:
-            raise BackupError(f"{BUSY} is being fetched")
+            raise BackupError(f"{reports.BACKUP_BUSY} is being fetched")
 
     def _take(self, client: Any, request: m.Backup, now_ms: int) -> None:
         is_prepared = self._end_preparation(request.id, now_ms)

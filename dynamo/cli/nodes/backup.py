@@ -76,10 +76,18 @@ def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: i
 
             deleted, kept = apply_retention(into.resolve(), keep, progress)
     if shell.json:
-        report = {"directory": str(into), "nodes": notes, "missing": missing}
-        report |= {"period": _period_json(notes), "resumed": is_resumed}
-        report |= {"displaced": displaced and str(displaced), "deleted": [*map(str, deleted)]}
-        shell.emit(report | {"kept": {str(path): why for path, why in kept.items()}})
+        shell.emit(
+            {
+                "directory": str(into),
+                "nodes": notes,
+                "missing": missing,
+                "period": _period_json(notes),
+                "resumed": is_resumed,
+                "displaced": displaced and str(displaced),
+                "deleted": [str(path) for path in deleted],
+                "kept": {str(path): why for path, why in kept.items()},
+            }
+        )
         return exits.UNHEALTHY if missing else exits.OK
     _print_backups(shell, notes)
     if missing:
@@ -113,13 +121,14 @@ def _print_backups(shell: Shell, notes: list[reports.Backup]) -> None:
 
 
 def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool, keep: int | None) -> None:
-    shell.print(show.notes([((name, "yellow"), why) for name, why in missing.items()]))
+    nodes = {why: [name for name in missing if missing[name] == why] for why in missing.values()}
+    shell.print(show.notes([((", ".join(nodes[why]), "yellow"), why) for why in nodes]))
     label = "INCOMPLETE"
     rest = (
         ": the backup may lack data. Fix the errors above, then rerun the command"
         f"{'' if fetch else ' with another directory'}."
     )
-    if all("already exists" in why for why in missing.values()):
+    if all(reports.BACKUP_EXISTS in why for why in missing.values()):
         label, rest = "SKIPPED", ": the existing backups of these nodes were left unchanged."
     shell.print(show.text((label, "bold yellow"), rest))
     if keep:
@@ -136,7 +145,10 @@ def _print_success(
         shell.print(f"{count} backed up. Each backup is on its node's machine.")
         # Only releases that verify their backups describe their losses.
         if unverified := [note["node"] for note in notes if "lost_ms" not in note]:
-            shell.print(f"Verify the backups of {join_words(unverified)} there: that needs 0.7.0.")
+            shell.print(
+                f"Nodes before 0.7.0 do not verify their backups: run `dynamo verify` for "
+                f"{join_words(unverified)}."
+            )
     if is_resumed:
         shell.print("An interrupted run was resumed, so later writes are not included.")
     shell.print(_period_text(notes))
@@ -169,7 +181,7 @@ def verify(shell: Shell, directory: Path) -> int:
     from dynamo.bulk.backup_sets import verify_backup
 
     with shell.progress_callback() as progress:
-        notes, keys, problems = verify_backup(directory, progress)
+        notes, keys, problems, is_readable = verify_backup(directory, progress)
     if shell.json:
         nodes = {note["node"]: note["wall_ms"] for note in notes}
         buckets = [{"bucket": key_json(name), "keys": keys[name]} for name in sorted(keys)]
@@ -184,6 +196,8 @@ def verify(shell: Shell, directory: Path) -> int:
         shell.print()
         if problems:
             shell.print(show.notes([(("PROBLEM", "yellow"), problem) for problem in problems]))
+            if is_readable:
+                shell.print("The parts that are present are intact.")
         else:
             shell.print(f"The backup is intact, and has {plural(keys.total(), 'key')}.")
             shell.print(_period_text(notes))

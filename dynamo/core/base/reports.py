@@ -673,6 +673,8 @@ class HeldBackup(Backup):
 
 # The actions of a BACKUP request.
 PREPARE, CANCEL, TAKE, READ, RELEASE = "prepare", "cancel", "take", "read", "release"
+# The parts of its errors that callers recognise.
+BACKUP_EXISTS, BACKUP_BUSY = "already exists", "another backup of this node"
 
 
 # --- one key --------------------------------------------------------------------------------------
