@@ -29,7 +29,7 @@ from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.offline import is_store
 
 LISTED_MAX = 5  # problems in an error message
-UNREADABLE = "Use another backup, or start the node with an empty directory"
+UNREADABLE = "use another backup, or start the node with an empty directory"
 
 
 def _salvage_hint(backup: Path) -> str:
@@ -98,7 +98,7 @@ class RestoreJob:
                 f"that of another node's backup, to {secret}"
             )
         if not is_store(backup / DATA):
-            raise Refused(f"{backup} has no database", hint=UNREADABLE)
+            raise Refused(f"{backup} has no database: {UNREADABLE}")
         self.is_store_corrupt = len(self.problems) > len(corrupt)
         if self.is_store_corrupt:
             self.warnings.append(
@@ -126,7 +126,8 @@ class RestoreJob:
         try:
             _, missing = salvage_store(self.backup / DATA, target, False, progress)
         except StoreError as error:
-            raise Refused(str(error), hint=UNREADABLE) from None
+            hint = f"Check for free space in {target.parent}. Otherwise, {UNREADABLE}"
+            raise Refused(str(error), hint=hint) from None
         # A missing or truncated file leaves no trace of the keys that it held.
         losses = Losses(target)
         if missing.uncounted or not losses.gaps:

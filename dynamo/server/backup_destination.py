@@ -28,7 +28,6 @@ PROC = Path("/proc")
 TEMPORARY_TYPES = ("tmpfs", "ramfs", "devtmpfs", "overlay", "aufs", "fuse.fuse-overlayfs")
 TEMPORARY_POINTS = ("/tmp", "/var/tmp")
 _SCRATCH = re.compile(r"backup\.(fetch|part.*)|.*\.part")  # in the data directory
-_FETCH_STAGING = re.compile(r"backup\.fetch/[0-9a-f]{16,}")
 
 
 class BackupError(Exception):
@@ -70,8 +69,6 @@ def check_destination(folder: Path, settings: Settings) -> None:
 def _problem(folder: Path, data_dir: Path) -> str:
     """Return why a directory cannot hold a backup, or "". Both paths are resolved."""
     inside = folder.relative_to(data_dir).as_posix() if folder.is_relative_to(data_dir) else ""
-    if _FETCH_STAGING.fullmatch(inside):
-        return ""
     scratch = [f"{data_dir}.part", *os.environ.get("RUNTIME_DIRECTORY", "").split(":")]
     if _SCRATCH.fullmatch(inside.partition("/")[0]) or any(
         folder.is_relative_to(path) for path in scratch if path

@@ -98,7 +98,6 @@ def test_a_mount_that_vanishes_with_the_node_or_is_read_only_is_refused(
 ) -> None:
     simulate(mounts, of_init, ids)
     settings = settings_with("/var/lib/dynamo/n1")
-    check_destination(settings.data_dir / "backup.fetch" / ("0a" * 8), settings)
     if is_refused:
         with pytest.raises(BackupError, match=f"--fetch.*{BACKUP_DIRECTORY}"):
             check_destination(Path(folder), settings)
