@@ -72,6 +72,11 @@ def test_a_backup_from_before_rotations_still_belongs_to_its_ring(
     for backup in ("midway", "saved"):
         Path("n1/cluster.secret").unlink()
         assert "keys renew" in restore(capsys, "n1", backup)
+    with monkeypatch.context() as patch:
+        patch.delenv("DYNAMO_KEY")
+        report = run_json(capsys, "restore", "saved/n1", "-c", "n1/n1.toml", "--dry-run")
+        assert not report["warnings"]
+        assert "was rotated after the backup" in report["notes"][-1]
     ring.start("n1")
     assert wait_until(lambda: "handshake" in error_of(capsys, "health"), 60, 0.1)
     for argv in (["status"], ["doctor"], ["backup", "new", "--fetch"]):

@@ -71,9 +71,9 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool
         raise Refused(str(error)) from None
     if shell.json:
         about = {"data_dir": str(job.settings.data_dir), "kept": str(kept) if kept else None}
-        checked = {"keys": job.keys, "problems": job.problems, "warnings": job.warnings}
-        mode = {"dry_run": dry_run, "own_ring": job.is_separate}
-        shell.emit({**job.note, **about, **checked, **mode})
+        findings = {"problems": job.problems, "warnings": job.warnings, "notes": job.notes}
+        result = {"keys": job.keys, "dry_run": dry_run, "own_ring": job.is_separate}
+        shell.emit({**job.note, **about, **result, **findings})
         return exits.OK
     _print_result(shell, job, dry_run)
     if kept:
