@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from dynamo.admin import suggest
@@ -12,6 +13,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
 from dynamo.admin.survey import Survey, collect_survey, permanent_loss, query_responding
+from dynamo.admin.transport import Denied
 from dynamo.core.base import reports
 
 REPAIR_S = 600.0  # the default timeout of the scrub, and of the sync
@@ -96,12 +98,45 @@ def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
 
 def accept_losses(connection: AdminConnection, survey: Survey) -> list[str]:
     """Accept the permanent losses, and return the nodes that reported one and have confirmed."""
-    losses = permanent_losses(survey)
-    partitions = sorted({partition for loss in losses.values() for partition in loss["arcs"]})
+    losses, partitions = permanent_losses(survey), _lost_partitions(survey)
     heirs = {name for partition in partitions for name in survey.ring.owners[partition]}
     names = [name for name in survey.replies if name in heirs or name in losses]
     done = send_repair_command(connection, survey, {"do": "accept", "arcs": partitions}, names)
     return [name for name in done if name in losses]
+
+
+class LossRecovery:
+    """Has the nodes count the lost keys that an import or rollback creates again.
+
+    Call `finish` when it has completed. Otherwise the count continues with the next attempt.
+    """
+
+    def __init__(self, connection: AdminConnection) -> None:
+        self._connection = connection
+        self._survey: Survey | None = None
+        with suppress(Denied):  # an access key without the admin role leaves the report as it is
+            nodes = connection.ring().nodes
+            replies = connection.transport.status(nodes, reports.STATUS, connection.first_timeout)
+            if any(map(permanent_loss, replies.values())):
+                survey = collect_survey(connection)
+                self._send(survey, {"do": "restoring"})
+                self._survey = survey
+
+    def finish(self, from_backup: bool, is_whole: bool) -> None:
+        """End the report of the keys that are back. `is_whole` means all of the backup."""
+        if (survey := self._survey) is None:
+            return
+        if from_backup:  # a write is acknowledged before it has reached every replica
+            partitions = _lost_partitions(survey)
+            _await_sync(self._connection, survey, partitions, READY_S, lambda report: None)
+        self._send(survey, {"do": "restored", "from_backup": from_backup, "whole": is_whole})
+
+    def _send(self, survey: Survey, command: dict[str, Any]) -> None:
+        send_repair_command(self._connection, survey, command, permanent_losses(survey))
+
+
+def _lost_partitions(survey: Survey) -> list[int]:
+    return sorted({x for loss in permanent_losses(survey).values() for x in loss["arcs"]})
 
 
 # --- comparing replicas ---------------------------------------------------------------------------

@@ -494,7 +494,7 @@ def describe_versions(survey: Survey) -> str:
 # --- shared messages ------------------------------------------------------------------------------
 
 PARTITIONS_SHOWN = 5
-LOSS_FIX = "restore them from a backup, or run dynamo repair accept"
+LOSS_FIX = "import, roll back or restore a backup, or run dynamo repair accept"
 
 
 def describe_partition(survey: Survey) -> str:
@@ -517,7 +517,7 @@ def permanent_loss(reply: reports.Status) -> reports.Loss | None:
 
 def describe_loss(gap: reports.Loss) -> str:
     """Describe a loss, such as "12 keys in partitions 3, 5 and 9"."""
-    keys = plural(gap["keys"], "key") if gap["keys"] else "some keys"
+    keys = plural(gap["keys"], "key") if gap["keys"] else "an unknown number of keys"
     if gap["keys"] and not gap["counted"]:
         keys = f"at least {keys}"
     shown = [*map(str, gap["arcs"][:PARTITIONS_SHOWN])]

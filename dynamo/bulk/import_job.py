@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.repair import LossRecovery
 from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
 from dynamo.bulk.importing import (
     CALL_S,
@@ -116,9 +117,12 @@ class ImportJob:
         importer = Importer(Raw(client))
         importer.skips, importer.warnings = self.skips, self.warnings
         interrupted, failure = False, ""
+        recovery = LossRecovery(connection)
         try:
             items = self._reader.items(self._rows(progress))
             importer.store(items, may_block=self.source.share is None)
+            is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT])
+            recovery.finish(is_backup, is_whole=True)
         except KeyboardInterrupt:
             interrupted = True
         except (ImportStalled, DataFileError, OSError) as error:

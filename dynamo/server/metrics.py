@@ -209,8 +209,8 @@ class NodeMetrics:
         yield _gauge("damaged_keys", text, status["corrupt"])
         text = "Keys lost from disk, by state: healing from replicas, or gone permanently"
         lost = [
-            [{"state": "healing"}, status["gaps"]["healing"]["keys"]],
-            [{"state": "gone"}, status["gaps"]["gone"]["keys"]],
+            [{"state": "healing"}, _lost_keys(status["gaps"]["healing"])],
+            [{"state": "gone"}, _lost_keys(status["gaps"]["gone"])],
         ]
         yield _gauge("lost_keys", text, lost)
 
@@ -357,6 +357,11 @@ def descriptor_limit() -> int:
 
 
 # --- families -------------------------------------------------------------------------------------
+
+
+def _lost_keys(loss: reports.Loss) -> int:
+    """Return the number of lost keys, which is 1 for a loss that could not be counted."""
+    return max(1, loss["keys"]) if loss["arcs"] else 0
 
 
 def _gauge(name: str, text: str, value: Any) -> Family:

@@ -40,6 +40,8 @@ WELL = {
     'dynamo_site_lag_seconds{source="eu",target="us"': "0.2x100",
     "dynamo_oldest_unverified_arc_age_seconds{": "60x100",
     "dynamo_damaged_keys{": "0x100",
+    'dynamo_lost_keys{state="gone"': "0x100",
+    'dynamo_lost_keys{state="healing"': "3x100",
     "dynamo_unreadable_ranges_total{": "0x100",
     "dynamo_oldest_tombstone_age_seconds{": "60x100",
     'dynamo_transfers{state="moving"': "4x100",
@@ -68,6 +70,7 @@ ILL = {
     "DynamoReplicationLagHigh": {'dynamo_site_lag_seconds{source="us",target="eu"': "0+60x100"},
     "DynamoAntiEntropyStalled": {"dynamo_oldest_unverified_arc_age_seconds{": "4000x100"},
     "DynamoCorruptKeys": {"dynamo_damaged_keys{": "1x100"},
+    "DynamoKeysLost": {'dynamo_lost_keys{state="gone"': "28x100"},
     "DynamoDiskReadErrors": {"dynamo_unreadable_ranges_total{": "0x90 1x10"},
     "DynamoTombstonePurgeBlocked": {
         "dynamo_oldest_tombstone_age_seconds{": "90000x100",

@@ -323,18 +323,19 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
         if gone := permanent_loss(reply):
             yield Finding(
                 f"the disk of {name} has lost {describe_loss(gone)}, and no other node has them",
-                "restore them from a backup if you have one, then run "
-                f"{suggest.command('repair accept')}. Replace the disk of {name}",
+                "bring them back from a backup with dynamo import, dynamo rollback or dynamo "
+                f"restore, or give them up with {suggest.command('repair accept')}. Replace the "
+                f"disk of {name}, unless you already have",
                 f"reads of these keys find nothing: {suggest.from_node(LOSS_FIX)}",
                 DEGRADED,
                 nodes=(name,),
             )
         if (gaps := reply.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
-                f"the disk of {name} has lost {describe_loss(healing)}, and other replicas are "
-                "restoring them",
+                f"the disk of {name} has lost {describe_loss(healing)}, and is looking for them "
+                "on the other replicas",
                 f"{suggest.from_node(WAIT_COMMAND)}, then replace the disk of {name}",
-                "the other replicas serve reads of these keys",
+                "the replicas that have these keys serve reads of them",
                 RECOVERING,
                 nodes=(name,),
             )

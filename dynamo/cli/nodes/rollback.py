@@ -9,6 +9,7 @@ from itertools import islice
 import click
 
 from dynamo.admin.errors import Refused
+from dynamo.admin.repair import LossRecovery
 from dynamo.bulk import records
 from dynamo.bulk.rollback import CREATE, EXPIRE, NEW, OVERWRITE, KeySelection
 from dynamo.bulk.rollback_job import RollbackJob, open_rollback, select_keys
@@ -110,7 +111,10 @@ def rollback(
         if job.differing and not dry_run:
             effect = f"This discards later writes to {plural(job.differing, 'key')}"
             confirm(shell, name, yes, effect)
+            recovery = LossRecovery(shell.connection)
             _apply(shell, job)
+            is_selected = shell.group is not None or prefix is not None or bool(keys)
+            recovery.finish(True, is_whole=not (is_selected or saved.gaps or saved.skipped_buckets))
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
         head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
         _report(shell, job, head, _scope(selection))

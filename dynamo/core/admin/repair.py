@@ -10,8 +10,8 @@ keys with no intact replica. CHANGE "repair" accepts:
 - {"do": "read"}: scrubs every row at full speed.
 - {"do": "accept", "arcs": [ARC, ...]}: acknowledges the permanent losses that this node reports,
   and those that it has inherited in these partitions (see `loss_outcome`).
-- {"do": "restoring"}, then {"do": "restored", "from_backup": BOOL}: enclose an import or rollback.
-  If its source was a backup, the keys that it created count against the permanent losses.
+- {"do": "restoring"}, then {"do": "restored", "from_backup": BOOL, "whole": BOOL}: enclose an
+  import or rollback. The keys that it created from a backup count against the permanent losses.
 - {"do": "serve-unsynced"}: serves reads without waiting for other sites (see `sync_status`).
 
 Except for those about losses, changes last until the node restarts, so a forgotten pause cannot let
@@ -107,7 +107,7 @@ class RepairControl:
         elif what == "restoring":
             self._losses.begin_restore()
         elif what == "restored":
-            self._losses.end_restore(body.get("from_backup") is True)
+            self._losses.end_restore(body.get("from_backup") is True, body.get("whole") is True)
         elif what == "serve-unsynced":
             if self._replica.identity.is_new:
                 raise Refusal(f"{self._me} started empty, so it would report keys as missing")

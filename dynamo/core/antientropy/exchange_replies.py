@@ -91,7 +91,7 @@ class ExchangeReplies:
         superseded_ids = [
             [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
         ]
-        coverage = self._replica.ledger.report(row[0] for row in theirs)
+        coverage = self._replica.coverage(row[0] for row in theirs)
         reply = m.RootsAre(
             message.req, differing, unsynced, ballots, superseded_ids, unknown, coverage
         )
@@ -112,7 +112,7 @@ class ExchangeReplies:
             tree = self._replica.trees.tree(partition)
             groups = [[at, tree.leaves(at)] for at in unequal(tree.parents(), message.parents)]
         counts = int(self._sync_status.counts(partition))
-        coverage = self._replica.ledger.report([partition])
+        coverage = self._replica.coverage([partition])
         reply = m.Leaves(message.req, int(known), counts, groups, 0, coverage)
         self._outbox.append((sender, reply))
 
@@ -147,5 +147,5 @@ class ExchangeReplies:
         ]
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))
-        coverage = self._replica.ledger.report([message.arc])
+        coverage = self._replica.coverage([message.arc])
         self._outbox.append((sender, m.KeysAre(message.req, want, objs, upto, counts, coverage)))

@@ -21,7 +21,7 @@ import msgspec
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import META
+from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import partition_range
@@ -138,7 +138,7 @@ class LossOutcomes:
         for partition, loss in self._losses() if self._ledger.has_changed else ():
             if not loss.found_ms:
                 loss.found_ms = max(1, self._turn.wall_ms)
-                loss.excused += self._dead_rows(partition, loss)
+                loss.dead = max(loss.dead, self._dead_rows(partition, loss))
                 self._ledger.save(partition)
 
     def _dead_rows(self, partition: int, loss: Loss) -> int:
@@ -148,7 +148,8 @@ class LossOutcomes:
             queue = Queue(partition.to_bytes(2, "big") + bytes([kind]))
             end = queue.end(loss.found_ms)
             entries = self._replica.expiry_index.page(queue.prefix, end, DEAD_ROWS_MAX)
-            rows += sum(includes(loss.ranges, entry.storage_key) for entry in entries)
+            keys = [x.storage_key for x in entries if includes(loss.ranges, x.storage_key)]
+            rows += sum(self._store.get(OBJECTS, key) is None for key in keys)
         return rows
 
     def _on_corrupt(self, storage_key: bytes) -> None:
@@ -200,7 +201,7 @@ class LossOutcomes:
         for partition, loss in self._losses():
             if partition in self._counting:
                 continue
-            if loss.counted and not loss.keys:
+            if loss.counted and loss.keys <= loss.dead:
                 self._ledger.remove(partition, loss)
             elif self._me not in self._cluster.table.writers(partition):
                 has_new_permanent |= self._decide_moved(partition, loss)
@@ -303,12 +304,15 @@ class LossOutcomes:
             loss.rewritten = max(0, loss.rewritten)
             self._ledger.save(partition)
 
-    def end_restore(self, from_backup: bool) -> None:
-        """Take the keys created since `begin_restore` for lost ones, if a backup supplied them."""
+    def end_restore(self, from_backup: bool, is_whole: bool) -> None:
+        """Take the keys created since `begin_restore` for lost ones, if a backup supplied them.
+
+        A loss without an exact count ends only if the whole backup was restored.
+        """
         for partition, loss in self._reported(permanent=True):
             rewritten, loss.rewritten = loss.rewritten if from_backup else 0, -1
             loss.returned += max(0, rewritten)
-            if rewritten > 0 and not loss.missing:
+            if rewritten > 0 and not loss.missing and (loss.counted or is_whole):
                 self._ledger.remove(partition, loss)
             else:
                 self._ledger.save(partition)

@@ -35,6 +35,7 @@ from dynamo.core.rows.coverage import (
     union,
 )
 from dynamo.core.rows.identity import ReplicaIdentity
+from dynamo.core.rows.quarantine import is_dead
 from dynamo.core.values import dvv
 
 _PREFIX = b"loss/"  # in META, followed by the partition
@@ -54,13 +55,14 @@ class Loss(msgspec.Struct, array_like=True):
     keys: int = 0
     counted: bool = False  # `keys` is exact rather than a lower bound
     returned: int = 0
-    excused: int = 0  # at most this many were overwritten or purged instead of returning
+    excused: int = 0  # at most this many were overwritten or deleted instead of returning
     rewritten: int = -1  # keys created since an operator began to restore them, or -1
+    dead: int = 0  # the part of `keys` that was deleted or expired, which need not return
 
     @property
     def missing(self) -> int:
         """The number of lost keys that have not returned."""
-        return max(0, self.keys - self.returned)
+        return max(0, self.keys - self.dead - self.returned)
 
     @property
     def is_short(self) -> bool:
@@ -182,13 +184,14 @@ class LossLedger:
                 continue
             found_ms = loss.found_ms or self._turn.wall_ms
             before, after = dvv.decode(old), dvv.decode(new)
-            if _has_value_from(before, found_ms):
+            if _values_until(before, found_ms):
                 continue
-            if _has_value_from(after, found_ms):
+            earlier = _values_until(after, found_ms)
+            if any(x[dvv.STAMP_MS] < found_ms and not is_dead(x, found_ms) for x in earlier):
                 loss.returned += 1
             elif not before and loss.rewritten >= 0:
                 loss.rewritten += 1
-            elif not loss.permanent and _gains_history(before, after):
+            elif not loss.permanent and (earlier or _gains_history(before, after)):
                 loss.excused += 1
             else:
                 continue
@@ -269,8 +272,8 @@ def _is_covered_by(loss: Loss, theirs: Coverage, peer_synced: bool) -> bool:
     return theirs.state == INTACT and (loss.inherited or not loss.permanent or loss.returned > 0)
 
 
-def _has_value_from(clock: dvv.Clock, until_ms: int) -> bool:
-    return any(value[dvv.STAMP_MS] <= until_ms for value in dvv.values_of(clock))
+def _values_until(clock: dvv.Clock, until_ms: int) -> list[dvv.Value]:
+    return [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] <= until_ms]
 
 
 def _gains_history(before: dvv.Clock, after: dvv.Clock) -> bool:

@@ -12,6 +12,7 @@ Source: Dynamo §4.4.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from typing import Any
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
@@ -82,6 +83,12 @@ class Replica:
         return self.identity.serves_reads(partition) and (
             stored != b"" or storage_key not in self.missing
         )
+
+    def coverage(self, partitions: Iterable[int]) -> list[Any]:
+        """Report what this replica lacks, including the rows that this step found to be lost."""
+        if self.has_lost_rows:
+            self.handle_lost_rows()
+        return self.ledger.report(partitions)
 
     # --- rows ---------------------------------------------------------------------------------
 
