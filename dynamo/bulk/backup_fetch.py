@@ -181,6 +181,8 @@ class RunFetch:
         runs = {held.get("run") for held in drafts.values()}
         own = [name for name, note in existing.items() if note.get("run") in runs]
         is_whole = sorted([*own, *drafts]) == sorted(self._names)
+        if not self._node:  # a member of the run may have left since
+            is_whole &= not absent_members([*drafts.values(), *(existing[x] for x in own)])
         is_resumable = len(runs) == 1 and (None in runs) == bool(self._node) and is_whole
         if (
             is_resumable
@@ -234,11 +236,12 @@ class RunFetch:
         self._release({name: self._held.pop(name)})
 
     def _check_coverage(self) -> None:
-        """Check the partitions of a run that some nodes could not prepare."""
+        """Check the directory as `verify` does, apart from what was checked for each part."""
         notes = [*parts.read_parts(self._directory).values()]
-        unprepared = [note["node"] for note in notes if not note.get("prepared")]
-        if unprepared and (gaps := find_gaps(notes, read_states(self._directory))):
-            self._errors = dict.fromkeys(unprepared, gaps[0])
+        if absent := absent_members(notes):
+            self._errors = dict.fromkeys(absent, "its backup is missing")
+        elif gaps := find_gaps(notes, read_states(self._directory)):
+            self._errors = dict.fromkeys(self._names, gaps[0])
 
     def _progress(self, report: ProgressReport) -> None:
         self._on_progress(report)

@@ -77,6 +77,15 @@ class TestRuns:
         (problem,) = run_json(capsys, "verify", "b", code=5)["problems"]
         assert "mixes parts of 2 runs" in problem
 
+    def test_a_run_is_not_resumed_without_a_node_that_has_left(
+        self, ring: Ring, capsys: Out
+    ) -> None:
+        ring.change([{"verb": "join", "node": ring.add_node()}])
+        interrupt_at("n2", capsys, "backup", "a", "--fetch")
+        ring.leave("n4")
+        assert not run_json(capsys, "backup", "a", "--fetch")["resumed"]
+        assert keys(capsys, "a") == 50
+
     def test_a_finished_or_locked_directory_is_not_changed(self, ring: Ring, capsys: Out) -> None:
         commands = [("backup", "fetched", "--fetch"), ("backup", "on-nodes")]
         for command in commands:
