@@ -86,6 +86,10 @@ def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int,
     damage = []
     if store.gaps or store.is_partial:
         damage.append(f"part of {store.path} is unreadable")
+    elif store.is_repaired:
+        damage.append(
+            f"{store.path} has a corrupt file, but `dynamo salvage` can read all its rows"
+        )
     if corrupt:
         damage.append(f"{store.path} has {plural(corrupt, 'row')} with a wrong checksum")
     return keys, damage

@@ -102,6 +102,7 @@ def _recover(path: Path, log_may_be_torn: bool) -> Opened:
 def _open_normally(path: Path) -> tuple[Rdict | None, str]:
     """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
+        lacks_log = manifest.lacks_log(path)
         with manifest.tables_held(path) as held:
             try:
                 database = open_rocksdb(path, TOLERATE_TORN_TAIL)
@@ -110,6 +111,9 @@ def _open_normally(path: Path) -> tuple[Rdict | None, str]:
                 if not manifest.is_corruption(why):
                     raise opening_error(path, why) from error
             else:
+                if lacks_log:
+                    log.error("a write-ahead log is missing, or the manifest is truncated")
+                    manifest.record_loss(path, "log")
                 unlisted = manifest.unlisted_tables(held, database)
                 if not unlisted:
                     return database, ""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
+from hashlib import sha256
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from msgspec import msgpack
+
 from dynamo.core.base import groups, spaces
 from dynamo.fsync import sync
-from dynamo.storage.contract import StoreError
+from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, FORMAT, Changes, identity_row
 from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine
 from dynamo.storage.losses import Gap, Losses
@@ -53,9 +56,13 @@ def read_space(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
     if row is None:
         raise StoreError(f"{path} is not a node's data directory")
     identity: dict[str, Any] = json.loads(row)
-    if identity["format"] > FORMAT:
-        raise StoreError(f"{path} was written by a newer version of dynamo: use that version")
+    _check_format(path, identity)
     return str(identity["cluster"]), rows[space]
+
+
+def _check_format(path: Path, identity: Mapping[str, Any]) -> None:
+    if identity.get("format", FORMAT) > FORMAT:
+        raise StoreError(f"{path} was written by a newer version of dynamo: use that version")
 
 
 def _read_spaces(path: Path, wanted: Sequence[int]) -> SpaceRows:
@@ -99,20 +106,24 @@ def open_salvage_reader(path: Path, draft: Path, older: bool = False) -> Salvage
 def write_store(
     reader: SalvageReader, target: Path, engine: str, on_progress: Callable[[int], None]
 ) -> int:
-    """Write all readable rows to a new store at `target`, and return its key count.
+    """Write all readable rows to a new store at `target`, and return its number of object rows.
 
     The new store records the lost ranges and is marked as possibly out of date. It is built next to
-    the reader's draft directory, which must be on the same file system. `on_progress` is called
-    with the number of rows written.
+    the reader's draft directory, which must be on the same file system, and gets its name once it
+    has been read back. `on_progress` is called with the number of rows written or read back.
     """
-    output = reader.draft.with_name("made")
+    _check_format(reader.path, reader.identity)
+    output = reader.draft.with_name(f"{reader.draft.name}.new")
     try:
         output.mkdir(mode=0o700)
         record_engine(output, choose_engine(output, engine))
-        keys = _write_rows(reader, output, on_progress)
+        keys, digest = _write_rows(reader, output, on_progress)
         _record_losses(reader, output)
+        if _read_back(output, on_progress) != digest:
+            raise StoreError(f"cannot write {target}: the rows read back differ from those written")
         if target.exists():
             raise StoreError(f"{target} was created in the meantime, and has not been overwritten")
+        sync(output)
         output.rename(target)
         sync(target.parent)
     except StoreError:
@@ -123,20 +134,41 @@ def write_store(
     return keys
 
 
-def _write_rows(reader: SalvageReader, output: Path, on_progress: Callable[[int], None]) -> int:
-    counts = dict.fromkeys(spaces.ALL, 0)
+def _write_rows(
+    reader: SalvageReader, output: Path, on_progress: Callable[[int], None]
+) -> tuple[int, bytes]:
+    """Copy the rows. Return the number of object rows, and the digest of all rows."""
+    keys, digest = 0, sha256()
     with _engine(output).open_writer(output) as write:
-        for space in spaces.ALL:
-            if space == spaces.TREES:
-                continue  # trees summarise rows, some of which may be missing
-            rows = reader.rows(space)
-            while chunk := list(islice(rows, _CHUNK_ROWS)):
-                write({_PREFIX[space] + key: value for key, value in chunk})
-                counts[space] += len(chunk)
-                on_progress(len(chunk))
+        for space, chunk in _chunks(reader):
+            write(dict(chunk))
+            digest.update(msgpack.encode(chunk))
+            keys += len(chunk) if space == spaces.OBJECTS else 0
+            on_progress(len(chunk))
         run = {"clean": False, "unclean": True, "undeleted": reader.is_partial}
         write({_RUN: json.dumps(run).encode()})
-    return counts[spaces.OBJECTS]
+    return keys, digest.digest()
+
+
+def _read_back(output: Path, on_progress: Callable[[int], None]) -> bytes | None:
+    """Return the digest of a new store's rows, or None if it is corrupt."""
+    digest = sha256()
+    with open_salvage_reader(output, output.with_suffix(".check")) as reader:
+        for _, chunk in _chunks(reader):
+            digest.update(msgpack.encode(chunk))
+            on_progress(len(chunk))
+        return None if reader.is_repaired else digest.digest()
+
+
+def _chunks(reader: SalvageReader) -> Iterator[tuple[int, list[Row]]]:
+    """Yield the rows to copy, with their on-disk keys."""
+    for space in spaces.ALL:
+        if space == spaces.TREES:
+            continue  # trees summarise rows, some of which may be missing
+        stored = ((_PREFIX[space] + key, value) for key, value in reader.rows(space))
+        rows = (row for row in stored if row[0] != _RUN)
+        while chunk := list(islice(rows, _CHUNK_ROWS)):
+            yield space, chunk
 
 
 def _record_losses(reader: SalvageReader, output: Path) -> None:

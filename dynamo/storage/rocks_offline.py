@@ -9,7 +9,7 @@ from pathlib import Path
 
 from rocksdict import AccessType, Rdict
 
-from dynamo.storage.contract import Row, StoreError
+from dynamo.storage.contract import QUARANTINE_DIR, Row, StoreError
 from dynamo.storage.database import (
     TOLERATE_TORN_TAIL,
     database_options,
@@ -19,6 +19,7 @@ from dynamo.storage.database import (
 from dynamo.storage.directory import open_database, opening_error
 from dynamo.storage.disk_store import Changes
 from dynamo.storage.engines import ROCKSDB
+from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.blocks import (
     Unrepairable,
     corrupt_table,
@@ -65,8 +66,13 @@ class RocksSalvageReader(SalvageReader):
         self._repairs = 0
         self._entries: dict[str, int] = {}  # repaired table -> its original entry count
         self._open.callback(self._detach)
-        _link_copy(self.path, self.draft)
+        if self.path.exists():
+            _link_copy(self.path, self.draft)
+        # A log that was cut short looks like one whose last write was never acknowledged.
+        logs = [log for log in self.draft.glob("*.log") if log.stem.isdecimal()]
+        self.is_partial = any(log.stat().st_size and is_truncated(log) for log in logs)
         self._recover()
+        self.is_repaired = (self.draft / QUARANTINE_DIR).exists()
 
     def _detach(self) -> None:
         database = self.__dict__.pop("_database", None)

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, Self
 
 from dynamo.core.base import spaces
 from dynamo.storage.contract import PAGE_BYTES, Page, Row, StoreError, StoreLocked, pages
-from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _bound
+from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, _bound
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import Gap, Losses, ranges
 
@@ -43,16 +43,25 @@ class SalvageReader(ABC):
         self._open = ExitStack()
         self.is_partial = False  # it is unknown what is missing or was deleted
         self.gaps: list[Gap] = []
+        self.is_repaired = False  # a file is corrupt, even if no row was lost
         try:
-            self._open.enter_context(locked(path))
+            if path.exists():
+                self._open.enter_context(locked(path))
             draft.mkdir(mode=0o700)
             self.gaps += Losses(path).gaps
             self._open_database()
-            if self.count and not (self.gaps or self.is_partial or self.identity):
-                raise StoreError("it holds a database of another program")
+            self._check_metadata()
         except Exception as error:
             self.close()
             raise self._error(error) from None
+
+    def _check_metadata(self) -> None:
+        if not self.identity and not self.gaps:  # the first write to a store includes it
+            if self.count and not self.is_partial:
+                raise StoreError("it holds a database of another program")
+            self.is_partial = True
+        if self._metadata(_RUN).get("undeleted"):  # no node has acted on an earlier repair yet
+            self.is_partial = True
 
     def __enter__(self) -> Self:
         return self
@@ -120,8 +129,11 @@ class SalvageReader(ABC):
     @property
     def identity(self) -> dict[str, Any]:
         """The store's `cluster` and `node`, or {} if that record is lost."""
+        return self._metadata(_IDENTITY)
+
+    def _metadata(self, key: bytes) -> dict[str, Any]:
         with suppress(ValueError):
-            row = self.get(spaces.META, _IDENTITY[1:])
+            row = self.get(spaces.META, key[1:])
             return dict(json.loads(row or b"{}"))
         return {}
 
@@ -141,6 +153,7 @@ class SalvageReader(ABC):
                 why = str(error)
             try:
                 self._repair(why, _PREFIX[space] + start)
+                self.is_repaired = True
             except Exception as error:
                 raise self._error(error) from None
 

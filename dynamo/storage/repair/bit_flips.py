@@ -13,12 +13,14 @@ The write-ahead log and the manifest share one format. Records never cross a 32 
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
 from pathlib import Path
 
 _POLYNOMIAL = 0x82F6_3B78  # of CRC-32C, lowest bit first
 _WORD = 0xFFFF_FFFF
 _BLOCK = 32_768
 _IGNORED = 0x81  # a record type that readers may skip if they do not know it
+_STARTS = (1, 2)  # the types of a whole record and of a first fragment
 _HEAD = struct.Struct("<IHB")
 
 
@@ -80,6 +82,18 @@ def is_truncated(file: Path) -> bool:
         else:
             at += _HEAD.size + _HEAD.unpack_from(data, at)[1]
     return at > len(data) or not data
+
+
+def record_starts(file: Path) -> Iterator[bytes]:
+    """Yield the first fragment of each record of a log, without verifying it."""
+    with file.open("rb") as log:
+        while block := log.read(_BLOCK):
+            at = 0
+            while at + _HEAD.size <= len(block):
+                _, size, kind = _HEAD.unpack_from(block, at)
+                at += _HEAD.size + size
+                if kind in _STARTS and at <= len(block):
+                    yield block[at - size : at]
 
 
 def _is_intact(data: bytearray, at: int, end: int) -> bool:

@@ -1,8 +1,8 @@
 """Repairs a database that does not open, or that opens without some of its tables.
 
 The manifest lists the tables. With a truncated manifest, RocksDB silently opens an earlier state
-and deletes the unlisted tables. If the manifest ends mid-record, the tables are therefore
-hard-linked before opening, and restored afterwards.
+and deletes the unlisted tables. If the manifest ends mid-record, or its write-ahead log no longer
+exists, the tables are therefore hard-linked before opening, and restored afterwards.
 
 RocksDB's repair rebuilds the manifest but omits tables with an unreadable index, which `index`
 recovers. Repair can include an obsolete table or miss one with deletions, so deleted rows may
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -23,7 +24,7 @@ from rocksdict import Rdict
 from dynamo.fsync import replace_synced, write_synced
 from dynamo.storage.contract import QUARANTINE_DIR
 from dynamo.storage.database import database_options
-from dynamo.storage.repair.bit_flips import is_truncated
+from dynamo.storage.repair.bit_flips import is_truncated, record_starts
 from dynamo.storage.repair.index import reindex
 
 QUARANTINED_MAX = 16  # files in QUARANTINE_DIR
@@ -31,6 +32,11 @@ LOSS_MARKER = "given-up"  # file that lists discarded data, until the store has 
 _HELD = "opening.part"
 REPAIR_MARKER = "repair"  # file that says why the next start must repair the store
 _LOST = "lost"  # where RocksDB puts the files that it omits
+# The optional first fields of a manifest record, each a tag and a varint: the oldest log with
+# unflushed rows, the previous log, and the next file number.
+_NUMBERS = re.compile(
+    rb"(?:\x02(N))?(?:\x09N)?(?:\x03(N))?".replace(b"N", rb"[\x80-\xff]*[\0-\x7f]")
+)
 
 log = logging.getLogger("dynamo.storage")
 
@@ -63,13 +69,38 @@ def request_repair(path: Path, why: str) -> None:
         write_synced(path / REPAIR_MARKER, why)
 
 
+def lacks_log(path: Path) -> bool:
+    """Whether the write-ahead log that was in use at the manifest's last flush is missing.
+
+    RocksDB does not notice that. Either the log was lost, or the manifest lost a later flush.
+    """
+    oldest, following = 0, None  # the log's number is in this range
+    try:
+        manifest = path / (path / "CURRENT").read_text().rstrip("\n")
+        for record in record_starts(manifest):
+            numbers = _NUMBERS.match(record)
+            assert numbers is not None, "all fields are optional"
+            if numbers[1]:
+                oldest, following = _number(numbers[1]), None
+            if numbers[2] and following is None:
+                following = _number(numbers[2])
+    except (OSError, ValueError):
+        return False  # opening reports it
+    logs = [int(file.stem) for file in path.glob("*.log") if file.stem.isdecimal()]
+    return any(path.glob("*.sst")) and not any(oldest <= x < (following or 0) for x in logs)
+
+
+def _number(varint: bytes) -> int:
+    return sum((byte & 0x7F) << 7 * at for at, byte in enumerate(varint))
+
+
 @contextmanager
 def tables_held(path: Path) -> Iterator[dict[str, Path]]:
     """Hard-link all tables while opening a database whose manifest may omit some."""
     held: dict[str, Path] = {}
     # Restore tables held by a process that crashed during an open, which may have deleted them.
     restore_tables(path, list((path / _HELD).glob("*.sst")))
-    if not any(map(is_truncated, path.glob("MANIFEST-*"))):
+    if not any(map(is_truncated, path.glob("MANIFEST-*"))) and not lacks_log(path):
         yield held
         return
     folder = path / _HELD
@@ -78,7 +109,7 @@ def tables_held(path: Path) -> Iterator[dict[str, Path]]:
         with suppress(OSError):  # without hard link support, continue unprotected
             for table in path.glob("*.sst"):
                 folder.mkdir(mode=0o700, exist_ok=True)
-                os.link(table, folder / table.name)
+                os.link(table, folder / table.name, follow_symlinks=False)
                 held[table.name] = folder / table.name
         yield held
     finally:
@@ -95,7 +126,7 @@ def restore_tables(path: Path, tables: list[Path]) -> None:
     """Move tables back into the database directory for `repair`."""
     for table in tables:
         with suppress(FileExistsError):
-            os.link(table, path / table.name)
+            os.link(table, path / table.name, follow_symlinks=False)
 
 
 def record_loss(path: Path, what: str) -> None:

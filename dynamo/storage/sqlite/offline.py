@@ -82,14 +82,14 @@ class SqliteSalvageReader(SalvageReader):
         try:
             with closing(database.open_read_only(source)) as connection:
                 database.verify(connection, synced, in_full=True)
+                if not database.has_table(connection):
+                    raise database.Corrupt("the database is empty")
         except ERRORS as error:
             if not database.is_corruption(error):
                 raise
             self._recover(self._copy() if is_closed else source, synced)
         else:
             self._database = self._open.enter_context(closing(database.open_read_only(source)))
-            if not database.has_table(self._database):
-                raise StoreError("its database is empty")
 
     def _copy(self) -> Path:
         folder = self.draft / "copy"
@@ -102,6 +102,7 @@ class SqliteSalvageReader(SalvageReader):
 
     def _recover(self, copy: Path, synced: int) -> None:
         """Copy the readable rows into a new database, and record what is missing."""
+        self.is_repaired = True
         with suppress(*ERRORS), closing(database.connect(copy)) as connection:
             connection.executescript("PRAGMA writable_schema = ON; PRAGMA wal_checkpoint(TRUNCATE)")
         database.open_read_write(self.draft).close()
@@ -111,7 +112,7 @@ class SqliteSalvageReader(SalvageReader):
         with closing(database.connect(copy, "immutable=1")) as source:
             source.execute("PRAGMA cell_size_check = ON")
             is_complete = True
-            for row in _table_rows(source):
+            for row in _table_rows(source) if _has_root_pages(copy) else [None]:
                 if row is not None and database.is_intact(*row[1:]):
                     database.write_rows(self._database, (), {row[1]: row[4]})
                 else:
@@ -162,6 +163,12 @@ def _replace_header(copy: Path, empty: Path) -> None:
     page[_HEADER_PAGE_COUNT] = bytes(4)  # SQLite then uses the size of the file
     with (copy / SQLITE_FILE).open("r+b") as file:
         file.write(page)
+
+
+def _has_root_pages(copy: Path) -> bool:
+    """Whether the pages at which every search starts have any content."""
+    with (copy / SQLITE_FILE).open("rb") as file:
+        return any(file.read(4 * PAGE_BYTES)[PAGE_BYTES:])
 
 
 def _table_rows(source: sqlite3.Connection) -> Iterator[tuple[Any, ...] | None]:
