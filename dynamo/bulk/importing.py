@@ -263,10 +263,14 @@ class Importer:
     def _merge(self, item: ImportItem, payloads: list[bytes], current: StoredKey) -> Flow[str]:
         """Add an exported line to the key without replacing newer data."""
         record, stored = item.record, current.payloads
+        is_last_write_wins = split_key(record.full)[0] in self._lww_buckets
+        if is_last_write_wins and len(set(payloads)) > 1 and not all(map(is_state, payloads)):
+            self.warnings.add("siblings dropped by a last-write-wins bucket", *item.position)
+            payloads = payloads[:1]
         saved = StoredKey.joined([Stored(payload) for payload in payloads])
         missing = list((Counter(payloads) - Counter(stored)).elements())
         missing = [payload for payload in missing if not is_absorbed(payload, stored)]
-        if not missing or (stored and split_key(record.full)[0] in self._lww_buckets):
+        if not missing or (stored and is_last_write_wins):
             if _contents(saved) <= _contents(current.values):
                 return PRESENT
             self._warn(item, "not restored, because the ring has newer data")
