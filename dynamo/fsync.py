@@ -62,6 +62,16 @@ def flush_drive_cache(path: Path) -> None:
         sync(path)
 
 
+def try_lock(descriptor: int) -> bool:
+    """Lock an open file until it is closed, where that is supported. False if it is in use."""
+    try:
+        if _fcntl is not None:
+            _fcntl.flock(descriptor, _fcntl.LOCK_EX | _fcntl.LOCK_NB)
+    except OSError as error:
+        return not isinstance(error, BlockingIOError)
+    return True
+
+
 def make_directory(path: Path, mode: int = 0o700) -> None:
     """Create a directory and its missing parents, and sync their entries."""
     if not path.exists():

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.repair import LossRecovery
+from dynamo.bulk.export_markers import MarkerCheck
 from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
 from dynamo.bulk.importing import (
     CALL_S,
@@ -87,6 +88,7 @@ class ImportJob:
         self.start = start
         self.skips, self.warnings = RecordProblems(), RecordProblems()
         self._mapper = mapper
+        self._markers = MarkerCheck()
         self._reader = ItemReader(mapper, start, scratch, self.skips, self.warnings)
 
     @property
@@ -122,7 +124,7 @@ class ImportJob:
             items = self._reader.items(self._rows(progress))
             importer.store(items, may_block=self.source.share is None)
             is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT])
-            recovery.finish(is_backup, is_whole=True)
+            recovery.finish(is_backup, not self._markers.gap and not any(self._markers.prefixes))
         except KeyboardInterrupt:
             interrupted = True
         except (ImportStalled, DataFileError, OSError) as error:
@@ -142,12 +144,16 @@ class ImportJob:
         )
 
     def _rows(self, progress: ProgressCallback) -> Iterator[Row]:
+        markers = self._markers
         for count, row in enumerate(self.source, 1):
+            markers.add(row.value)
             yield row
             if not count % PROGRESS_ROWS:
                 share = self.source.share
                 step = READ_STEP if share is None else f"read {share:.0%} of the file, records"
                 progress(ProgressReport(step, count, None))
+        if markers.gap:
+            self.warnings.add("the export is incomplete", 1, 1, markers.gap)
 
     def _add_file_warnings(self) -> None:
         for name in sorted(self._mapper.unseen):

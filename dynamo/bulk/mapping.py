@@ -15,6 +15,7 @@ from typing import Any
 from uuid import UUID
 
 from dynamo.bulk import records
+from dynamo.bulk.export_markers import END, START
 from dynamo.bulk.records import BadLine, Record
 from dynamo.client.encoding.number_keys import number_key
 from dynamo.client.formatting import key_json, value_text
@@ -28,7 +29,9 @@ TTL_S_MAX = 10**9  # a larger number is almost certainly a Unix time
 UNIX_S_MAX = 10**11  # a larger number is a Unix time in milliseconds
 NAMES_MAX = 1_000
 _SHORT_FORM = frozenset(("key", "value", "bucket", "ttl", "expires_ms"))
-_EXPORTED = frozenset(("key", "siblings", "bucket", "context", "expires_ms", "identical"))
+_EXPORTED = frozenset(
+    ("key", "siblings", "bucket", "context", "expires_ms", "identical", START, END)
+)
 _REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
 _EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
 _ROUNDED = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")

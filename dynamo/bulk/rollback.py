@@ -58,6 +58,12 @@ class KeySelection(NamedTuple):
     def includes(self, full: bytes) -> bool:
         return full in self.keys if self.keys else groups.matches(full, self.match)
 
+    def is_within(self, prefix: bytes) -> bool:
+        """Whether a scan of the bucket for `prefix` includes every key that can be selected."""
+        if self.keys:
+            return all(groups.matches(full, full_key(self.bucket, prefix)) for full in self.keys)
+        return (self.group or self.prefix).startswith(prefix)
+
 
 class SavedKey(NamedTuple):
     """A key's saved values, newest first."""
@@ -100,6 +106,10 @@ class Reverter:
             CREATE TABLE refused (key BLOB PRIMARY KEY, error TEXT);
             """
         )
+
+    @property
+    def reads_all_replicas(self) -> bool:
+        return self._r == "all"
 
     def save(self, full: bytes, saved: SavedKey) -> bool:
         """Record a key's saved state. Returns False if it already has one."""

@@ -95,6 +95,11 @@ class RollbackJob:
         """The number of keys that have been rolled back, without those in flight."""
         return self._reverter.changed
 
+    @property
+    def compared_all_replicas(self) -> bool:
+        """Whether the last comparison read every replica, and not just a quorum."""
+        return self._reverter.reads_all_replicas
+
     def load(self, progress: ProgressCallback) -> None:
         """Read the whole source before anything is written, and refuse one that looks wrong."""
         source, has_keys = self._source, False

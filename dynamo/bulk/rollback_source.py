@@ -9,9 +9,11 @@ from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.backup_sets import BackupReader
 from dynamo.bulk.crdt_states import content
+from dynamo.bulk.export_markers import MarkerCheck
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
+from dynamo.client.formatting import join_words, key_text
 from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
@@ -25,6 +27,7 @@ class RollbackSource:
 
     After `read`, `gaps` explains why keys may be missing, and `buckets` names its buckets: the
     selected one and the first `BUCKETS_LISTED`. `more_buckets` is true if it has others too.
+    `is_subset` is true if the only gap was chosen: one node's backup, or the export of a prefix.
     """
 
     def __init__(self, name: str, selection: KeySelection, size_max: int) -> None:
@@ -33,7 +36,7 @@ class RollbackSource:
         self.selection = selection
         self.gaps: list[str] = []
         self.buckets: set[bytes] = set()
-        self.more_buckets = False
+        self.more_buckets = self.is_subset = False
         self.taken_ms: int | None = None
 
     @property
@@ -53,11 +56,11 @@ class RollbackSource:
         return self.selection.includes(full)
 
     def _export(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
-        if self._name.endswith(".partial"):
-            self.gaps.append("the export did not finish")
+        markers = MarkerCheck()
         with open_records(self._name, ReadOptions(record_size_max=self._size_max)) as rows:
             for row in rows:
                 advance(1)
+                markers.add(row.value)
                 try:
                     if row.problem:
                         raise records.BadLine(row.problem)
@@ -75,6 +78,12 @@ class RollbackSource:
                         "nothing was changed",
                         hint=row.warning or "Use a backup, or a file from `dynamo export`",
                     ) from None
+        if markers.gap or self._name.endswith(".partial"):
+            self.gaps.append(markers.gap or "the export did not finish")
+        elif markers.prefixes and not any(map(self.selection.is_within, markers.prefixes)):
+            prefixes = join_words([*map(key_text, sorted(markers.prefixes))])
+            self.gaps.append(f"the export has only the keys with the prefix {prefixes}")
+            self.is_subset = True
 
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         backup = BackupReader(Path(self._name))
@@ -84,3 +93,4 @@ class RollbackSource:
             if self._selects(full):
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
                 yield full, SavedKey(stored, dvv.are_identical(values))
+        self.is_subset = len(backup.stores) == 1 and not backup.is_damaged

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import heapq
 import logging
+import os
+import re
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from operator import itemgetter
@@ -22,6 +24,7 @@ import msgspec
 
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback
+from dynamo.bulk.export_markers import MarkedOutput
 from dynamo.bulk.progress import Advance, start_step
 from dynamo.bulk.records import format_line
 from dynamo.client.errors import ConfigurationError
@@ -40,7 +43,8 @@ if TYPE_CHECKING:
     from dynamo.storage.salvage import MissingRange, SalvageReader
 
 CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
-_INACTIVE = (".before-", ".part")  # in the names of replaced and incomplete data directories
+_INACTIVE = re.compile(r"\.before-|\.part$")  # replaced and incomplete data directories
+_NODE_FILES = ("backup.json", "node.toml", "place")  # of a backup, a local node, a data directory
 _SECRET = "cluster.secret"
 _KEY_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.CORRUPT, spaces.ASIDE)
 
@@ -63,10 +67,12 @@ class UnreadableData(NamedTuple):
     uncounted: list[str]  # nodes whose losses cannot be counted
     older: int  # rows of which an earlier version is readable
     any: bool
+    files: Sequence[str] = ()  # those of backups that are missing or have a wrong checksum
 
     @classmethod
-    def of(cls, readers: Mapping[str, SalvageReader]) -> UnreadableData:
+    def of(cls, readers: Mapping[str, SalvageReader], progress: ProgressCallback) -> UnreadableData:
         stores = readers.values()
+        files = [str(file) for store in stores for file in _changed_files(store.path, progress)]
         return cls(
             sum(store.count_lost() for store in stores),
             [
@@ -77,8 +83,29 @@ class UnreadableData(NamedTuple):
             ],
             [name for name, store in readers.items() if store.is_partial],
             sum(len(store.stale) for store in stores),
-            any(store.gaps or store.is_partial for store in stores),
+            bool(files) or any(store.gaps or store.is_partial for store in stores),
+            files,
         )
+
+
+def _changed_files(store: Path, progress: ProgressCallback) -> Iterator[Path]:
+    """Yield the files of a store that do not match the checksums of its backup, if it has any."""
+    from dynamo.server.backup import BackupError, checksums_of, describe_file, read_manifest
+
+    folder = store.absolute().parent
+    try:
+        checksums = checksums_of(read_manifest(folder))
+    except BackupError:
+        return
+    advance = start_step(progress, f"files of {folder.name}", len(checksums))
+    for name, expected in checksums.items():
+        path = folder / name
+        try:
+            if path.parent == store.absolute() and describe_file(path) != expected:
+                yield path
+        except OSError:
+            yield path
+        advance(1)
 
 
 def salvage_keys(
@@ -92,9 +119,13 @@ def salvage_keys(
     totals = SalvageTotals()
     with open_stores(find_stores(directory), None, older) as readers:
         advance = start_step(progress, "rows read", sum(each.count for each in readers.values()))
+        output = MarkedOutput(write)
         for line in export_lines(readers, totals, aside, advance):
-            write(line)
-        return totals, UnreadableData.of(readers)
+            output.write(line)
+        missing = UnreadableData.of(readers, progress)
+        output.finish(totals.keys, missing.any or bool(totals.corrupt_keys))
+        totals.bytes += output.added_bytes
+        return totals, missing
 
 
 def salvage_store(
@@ -122,13 +153,29 @@ def salvage_store(
     totals = SalvageTotals()
     with open_stores(stores, target.parent, older) as readers:
         store = readers[name]
-        advance = start_step(progress, "rows written", store.count)
-        totals.keys = write_store(store, target, engine or store.engine, advance)
-        return totals, UnreadableData.of(readers)
+        _count_keys(store, totals, start_step(progress, "keys checked"))
+        advance = start_step(progress, "rows written and read back", 2 * store.count)
+        write_store(store, target, engine or store.engine, advance)
+        return totals, UnreadableData.of(readers, progress)
+
+
+def _count_keys(store: SalvageReader, totals: SalvageTotals, advance: Advance) -> None:
+    """Count the keys with a value that a node could serve from a store, and its corrupt rows."""
+    now_ms = int(time.time() * 1000)
+    for space in (spaces.OBJECTS, spaces.HINTS):
+        for storage_key, record in store.rows(space):
+            advance(1)
+            if not intact(storage_key, record):
+                totals.corrupt_keys.append(full_key_of(storage_key))
+            elif space == spaces.OBJECTS:
+                totals.keys += bool(dvv.live(dvv.decode(record[CHECKSUM_BYTES:]), now_ms))
 
 
 def find_stores(directory: Path) -> dict[str, Path]:
-    """Find the data directories in `directory`, keyed by node name."""
+    """Find the data directories in `directory`, keyed by node name.
+
+    A node whose database is gone is included, and its reader reports that.
+    """
     from dynamo.storage.offline import is_store
 
     if not directory.is_dir():
@@ -138,16 +185,27 @@ def find_stores(directory: Path) -> dict[str, Path]:
             return {directory.resolve().name: path}
     stores = {}
     for child in sorted(directory.iterdir()):
-        if not any(word in child.name for word in _INACTIVE):
+        if not _INACTIVE.search(child.name):
             within = [path for path in (child, child / "data") if is_store(path)]
             if within:
                 stores[child.name] = within[0]
-    if not stores:
+            elif _belongs_to_node(child):
+                is_data = os.path.exists(child / "place")
+                stores[child.name] = child if is_data else child / "data"
+    if not any(map(is_store, stores.values())):
         raise ConfigurationError(
             f"{directory} contains no node data: specify the data_dir from a node's configuration "
             "file, or a backup"
         )
     return stores
+
+
+def _belongs_to_node(folder: Path) -> bool:
+    """Whether a directory without a readable database is that of a node nevertheless."""
+    if not folder.is_dir() or folder.name == "lost+found":
+        return False
+    signs = [folder.with_name(f"{folder.name}.toml"), *(folder / name for name in _NODE_FILES)]
+    return not os.access(folder, os.R_OK | os.X_OK) or any(map(os.path.exists, signs))
 
 
 @contextmanager
@@ -160,7 +218,7 @@ def open_stores(
 
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
-    scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", dir=near))
+    scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", suffix=".part", dir=near))
     try:
         with ExitStack() as stack:
             yield {

@@ -15,6 +15,9 @@ from collections.abc import Sequence
 
 from dynamo.cli.command_table import COMPLETE
 
+# Commands whose exit code 0 says that data was saved, restored or checked.
+_MUST_FINISH = ("backup", "export", "import", "restore", "rollback", "salvage", "verify")
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; return its exit code."""
@@ -33,7 +36,8 @@ def main(argv: Sequence[str] | None = None) -> int:
             return complete(os.environ[COMPLETE])
         return dispatch(args)
     except BrokenPipeError:
-        return _broken_pipe()
+        code = _broken_pipe()
+        return 1 if args and args[0] in _MUST_FINISH else code
     except KeyboardInterrupt:
         print("Interrupted.", file=sys.stderr)
         return 130

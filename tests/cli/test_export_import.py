@@ -23,7 +23,8 @@ import dynamo
 from dynamo._compat.legacy import count_lines, numbered
 from dynamo.admin.errors import Refused
 from dynamo.bulk import exporting, importing
-from dynamo.bulk.exporting import ExportFile, ExportScope, ExportTotals, export_keys
+from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
+from dynamo.bulk.exporting import export_keys
 from dynamo.bulk.importing import Importer, ImportStalled
 from dynamo.bulk.records import BadLine, format_line, parse_line
 from dynamo.cli.common import exits
@@ -369,6 +370,17 @@ def test_an_import_through_a_stale_replica_creates_no_siblings():
         import_lines(stale, {"key": "a", "value": "new"}, {"key": "b", "siblings": ["same"]})
         sim.advance(30)
         assert (kv.read("a").siblings, kv.read("b").siblings) == (["new"], ["same"])
+
+
+def test_siblings_that_a_last_write_wins_bucket_drops_are_reported(sim):
+    with sim.client() as kv:
+        kv.set_properties(conflicts="newest")
+        sim.advance(3)
+        line = {"key": "k", "siblings": ["new", "old"]}
+        for outcome in ("written", "present"):
+            importer = import_lines(kv, line)
+            assert (importer.outcomes, importer.warnings.counts.total()) == ({outcome: 1}, 1)
+            assert kv["k"] == "new"
 
 
 def test_lines_for_the_same_key_are_applied_in_order(sim):

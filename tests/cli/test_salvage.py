@@ -229,7 +229,29 @@ def test_hinted_writes_are_salvaged(tmp_path: Path, capfdbinary: Any) -> None:
     assert {f"kept{number}" for number in range(20)} <= set(output.lines)
 
 
+@pytest.mark.parametrize("has_directory", [True, False])
+def test_a_node_without_a_database_is_reported(
+    copy: Path, capfdbinary: Any, has_directory: bool
+) -> None:
+    shutil.rmtree(copy / "n2/data")
+    if has_directory:
+        (copy / "n2/data").mkdir()
+    (copy / "n3").rename(copy / "eu.partner")
+    (copy / "n1").rename(copy / "n1.part")
+    (copy / "logs").mkdir()
+    output = salvage(capfdbinary, copy)
+    assert (output.code, output.about["uncounted"]) == (exits.UNHEALTHY, ["n2"])
+    assert len(output.lines) == KEYS + 4
+
+
 # --- rebuilding a data directory ------------------------------------------------------------------
+
+
+def test_a_conversion_counts_only_intact_keys_with_a_value(copy: Path, capfdbinary: Any) -> None:
+    change(copy / "n1/data", OBJECTS, row_key("k1"), b"not a record")
+    output = salvage(capfdbinary, copy / "n1", "--into", copy / "new", "--engine", "sqlite")
+    assert (output.code, output.about["keys"]) == (exits.UNHEALTHY, KEYS + 3)
+    assert [x["key"] for x in output.about["damaged_keys"]] == ["k1"]
 
 
 @rocksdb_only

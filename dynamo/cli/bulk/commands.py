@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
@@ -17,7 +18,7 @@ from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
 if TYPE_CHECKING:
-    from dynamo.bulk.exporting import ExportJob, ExportTotals
+    from dynamo.bulk.exporting import ExportJob
     from dynamo.client.api.scan_iterators import Scan
     from dynamo.client.calls.scan import ScanWalk
 
@@ -187,43 +188,39 @@ def export(
     wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
     Bucket properties are not exported.
     """
-    from dynamo.bulk.exporting import ExportJob, is_stream, open_stream
+    from dynamo.bulk.exporting import ExportJob
+    from dynamo.bulk.streams import is_stream, open_stdout, open_stream
 
     job = ExportJob(shell.connection, bucket, prefix, _level(shell, r))
     totals = job.totals
     words = [file] if file != STDIO else []
     partial = suggest.command("export", *words, prefix=suggest.key(prefix) if prefix else None, r=1)
     partial_command = "" if job.scope.allows_partial else partial
-    if file == STDIO:
-        if restart:
-            raise click.UsageError(
-                "--restart requires a FILE; an export to stdout always starts over"
-            )
-        walk = _run_export(shell, job, sys.stdout.buffer.write, partial_command)
-        sys.stdout.buffer.flush()
-        _end_export(shell, totals, "", walk)
-        return exits.OK
-    if Path(file).is_dir():
+    if file == STDIO and restart:
+        raise click.UsageError("--restart requires a FILE; an export to stdout always starts over")
+    if file != STDIO and Path(file).is_dir():
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
-    if is_stream(Path(file)):
-        with open_stream(Path(file)) as write:
+    if file == STDIO or is_stream(Path(file)):
+        with open_stdout() if file == STDIO else open_stream(Path(file)) as write:
             walk = _run_export(shell, job, write, partial_command)
-        _end_export(shell, totals, "", walk)
+        _end_export(shell, job, "", walk)
         return exits.OK
     with job.open_file(Path(file), restart) as output:
         if totals.resumed:
             shell.notify(f"{output.partial} already has {plural(totals.resumed, 'key')}; resuming.")
         try:
             walk = _run_export(shell, job, output.write, partial_command)
+        except Refused:
+            raise
         except BaseException as error:
             shell.notify(
-                f"{plural(totals.keys, 'key')} so far, in {output.partial}. Run the same command "
+                f"{plural(output.lines, 'key')} so far, in {output.partial}. Run the same command "
                 "to resume."
             )
             if isinstance(error, KeyboardInterrupt):
                 return exits.INTERRUPTED
             raise
-    _end_export(shell, totals, file, walk)
+    _end_export(shell, job, file, walk)
     if job.scope.allows_partial and totals.resumed:
         shell.notify(
             "Part of this file comes from an earlier run, which may have skipped other nodes."
@@ -256,7 +253,8 @@ def _run_export(
         raise
 
 
-def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: ScanWalk) -> None:
+def _end_export(shell: Shell, job: ExportJob, file: str, walk: ScanWalk) -> None:
+    totals = job.totals
     if shell.json:
         import json
 
@@ -270,6 +268,8 @@ def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: ScanWalk) -
         }
         if walk.missing:
             summary["missing"] = sorted(walk.missing, key=natural_order)
+        if job.gaps:
+            summary["gaps"] = job.gaps
         if file:
             shell.emit(summary)
         else:
@@ -280,3 +280,5 @@ def _end_export(shell: Shell, totals: ExportTotals, file: str, walk: ScanWalk) -
     shell.notify(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
     if text := _describe_skipped(walk.missing, walk.lost):
         shell.notify(text)
+    for gap in job.gaps:
+        shell.notify(f"Warning: keys may be missing, because {gap}.")

@@ -84,7 +84,8 @@ def rollback(
 
     One run restores one bucket, --bucket or else the URL's, and names the other buckets in SOURCE.
     Stop other writers of the selected keys first. If keys still differ afterwards, lists them and
-    exits with 6. To replace a node's data directory instead, use `dynamo restore`.
+    exits with 6. If SOURCE is damaged or incomplete, restores what it has and exits with 5, but
+    refuses --delete-new. To replace a node's data directory instead, use `dynamo restore`.
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
@@ -117,9 +118,12 @@ def rollback(
             recovery.finish(True, is_whole=not (is_selected or saved.gaps or saved.skipped_buckets))
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
         head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
+        head["all_replicas"] = job.compared_all_replicas
         _report(shell, job, head, _scope(selection))
         _warn_of_skipped_buckets(shell, saved)
-    return exits.CONFLICT if job.differing and not dry_run else exits.OK
+    if job.differing and not dry_run:
+        return exits.CONFLICT
+    return exits.UNHEALTHY if saved.gaps and not saved.is_subset else exits.OK
 
 
 def _warn_of_unreachable(shell: Shell, nodes: list[str]) -> None:
@@ -190,4 +194,7 @@ def _report(shell: Shell, job: RollbackJob, head: dict[str, object], scope: str)
             f"other writers or fix the errors above, then run:\n  {repeat_command()}"
         )
     else:
-        shell.print(f"{done if job.changed else 'Nothing to roll back'}. All {scope} match.")
+        where = "" if job.compared_all_replicas else " on a quorum of replicas"
+        caveat = ", but the source is incomplete" if head["source_gaps"] else ""
+        done = done if job.changed else "Nothing to roll back"
+        shell.print(f"{done}. All {scope} match{where}{caveat}.")

@@ -17,6 +17,7 @@ from dynamo.bulk.salvage import (
     salvage_keys,
     salvage_store,
 )
+from dynamo.bulk.streams import open_stdout
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import key_json, key_text, plural, size_text
@@ -80,16 +81,15 @@ def salvage(
     Hints are included; deleted and expired keys are not. The output has the format of `dynamo
     export`.
 
-    If some data is unreadable, reports its extent on stderr and exits with 5.
+    If some data is unreadable, reports its extent on stderr and exits with 5. The directory that
+    --into builds appears only after it has been read back.
     """
     if engine and into is None:
         raise click.UsageError("--engine requires --into")
     with shell.progress_callback() as progress:
         if into is None:
-            totals, missing = salvage_keys(
-                directory, sys.stdout.buffer.write, older, quarantined, progress
-            )
-            sys.stdout.buffer.flush()
+            with open_stdout() as write:
+                totals, missing = salvage_keys(directory, write, older, quarantined, progress)
         else:
             totals, missing = salvage_store(directory, into, older, progress, engine)
     if shell.json:
@@ -120,6 +120,7 @@ def _as_json(totals: SalvageTotals, missing: UnreadableData, into: Path | None) 
         ],
         "damaged_keys": [_key_json(b"...." + full) for full in totals.corrupt_keys],
         "uncounted": missing.uncounted,
+        "damaged_files": [*missing.files],
         "older": missing.older,
         "aside": totals.quarantined,
     }
@@ -151,6 +152,8 @@ def _print_summary(
             f"{name} lost more than individual blocks: an unknown number of rows may be missing, "
             "and deleted keys may reappear."
         )
+    for file in missing.files[:LISTED_MAX]:
+        shell.notify(f"{file} is missing or has a wrong checksum.")
     if missing.older:
         shell.notify(
             f"An earlier version is available for {plural(missing.older, 'row')}: see --older."
