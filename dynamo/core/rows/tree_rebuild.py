@@ -135,6 +135,8 @@ class TreeRebuilder:
         self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
         rows_left, bytes_left = SLICE_ROWS, SLICE_BYTES
         while rebuilding and rows_left > 0 and bytes_left > 0:
+            if self._replica.has_lost_rows:  # record the loss before its tree counts it
+                self._replica.handle_lost_rows()
             # Unknown trees come first, because anti-entropy waits for them.
             partition = next(iter(self._trees.unknown or rebuilding))
             rows, size = self._slice(partition, rows_left, bytes_left)
