@@ -1,0 +1,46 @@
+"""Runs one seed of the scenario in a temporary directory."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+from tests.backups import seams
+from tests.backups.scenario import Scenario
+
+MEMORY = "/dev/shm"  # where syncs cost nothing
+
+
+def engine_of(seed: int) -> str:
+    return "sqlite" if seed % 2 or find_spec("rocksdict") is None else "rocksdb"
+
+
+def chosen_seeds(config: pytest.Config) -> list[int]:
+    """Return the seeds that `--seed` or `--seeds` selects, if any."""
+    if (one := config.getoption("--seed")) is not None:
+        return [one]
+    first, dots, last = (config.getoption("--seeds") or "0").partition("..")
+    return list(range(int(first), int(last) + 1) if dots else range(int(first)))
+
+
+def run_seed(seed: int) -> Counter[str]:
+    """Return how often each kind of event happened, and print the events. Raises Violation."""
+    parent = MEMORY if os.access(MEMORY, os.W_OK) else None
+    with TemporaryDirectory(dir=parent) as folder, pytest.MonkeyPatch.context() as monkeypatch:
+        seams.install(monkeypatch)
+        monkeypatch.setattr("tempfile.tempdir", folder)
+        # Probing a truncated database and preallocating logs would take most of the time.
+        monkeypatch.setattr("dynamo.storage.sqlite.offline._SKIP_DIVISOR", 8)
+        if engine_of(seed) == "rocksdb":
+            monkeypatch.setattr("dynamo.storage.database.SMALL_DISK_BYTES", 1 << 62)
+        scenario = Scenario(seed, engine_of(seed), Path(folder).resolve())
+        try:
+            scenario.run()
+        finally:
+            print(*scenario.story, sep="\n")
+    return +scenario.catalog.counts

@@ -1,0 +1,59 @@
+"""Runs seeds of the scenario. Even seeds use RocksDB, and odd ones SQLite.
+
+python -m pytest tests/backups/test_seeds.py -m "slow or not slow"    the first 200 seeds
+python -m pytest tests/backups/test_seeds.py --seeds 200..299         any others
+python -m pytest tests/backups/test_seeds.py --seed 7 -s              one seed, with its events
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache
+
+import pytest
+
+from tests.backups import drill
+from tests.backups.seeds import chosen_seeds, run_seed
+
+QUICK, THOROUGH, SEEDS = [1], [0, 2, 3], 200
+COUNTED_SEEDS = 40
+DURING_A_BACKUP = (
+    *("write", "wait", "heal", "join", "leave", "change replicas", "rotate secret"),
+    *("stop node", "restart node"),
+)
+EVENTS = (
+    *("put", "overwrite", "delete", "write with a TTL", "write in a group", "write with w=1"),
+    *("write stored only as a hint", "join", "leave", "remove", "change replicas", "add site"),
+    *("rotate secret", "stop node", "lose disk", "restore node", "damage store", "damage backup"),
+    *("reported loss", "recreate ring", "resumed", "deleted by retention"),
+    "kept from before a loss",
+    *(f"backup exits with {code}" for code in (0, 5, 130)),
+    *(f"restored {way}" for way in drill.WAYS),
+    *(f"{event} during a backup" for event in DURING_A_BACKUP),
+)
+
+counts_of = cache(run_seed)
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "seed" in metafunc.fixturenames:
+        marks = dict.fromkeys(THOROUGH, pytest.mark.thorough) | dict.fromkeys(QUICK, ())
+        default = [pytest.param(x, marks=marks.get(x, pytest.mark.slow)) for x in range(SEEDS)]
+        metafunc.parametrize("seed", chosen_seeds(metafunc.config) or default)
+
+
+def test_good_backups_restore_and_losses_are_reported(seed: int) -> None:
+    counts = counts_of(seed)
+    if seed in (*QUICK, *THOROUGH):
+        assert counts["restored"] >= 2
+        assert counts["writes compared"] >= 20
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+def test_the_seeds_cover_every_kind_of_event() -> None:
+    counts = sum(map(counts_of, range(COUNTED_SEEDS)), Counter())
+    assert [event for event in EVENTS if not counts[event]] == []
+    assert counts["restored"] >= 3 * COUNTED_SEEDS
+    assert counts["writes compared"] >= 20 * counts["restored"]
+    assert counts["not converged"] <= counts["converged"] / 10
