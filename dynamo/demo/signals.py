@@ -5,11 +5,15 @@ Signals are ignored during cleanup, because a second Ctrl-C would interrupt it.
 While nodes are starting, the first two signals are deferred and only a third raises immediately. An
 exception between forking a node and recording its process would leave that node running in a
 directory that is being deleted.
+
+Python discards an exception that is raised during a finalizer, so the signal is then sent again.
 """
 
 from __future__ import annotations
 
+import os
 import signal
+import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +22,7 @@ from typing import Any, Self
 
 STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DEFERRED_MAX = 2  # signals deferred while nodes are starting
+RESEND_S = 0.05
 
 
 class StopSignals:
@@ -27,6 +32,8 @@ class StopSignals:
         self._before: dict[int, Any] = {}
         self._holding = False
         self._noted: list[int] = []
+        self._last = 0  # the latest signal
+        self._unraisable_before = sys.unraisablehook
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
@@ -34,6 +41,7 @@ class StopSignals:
                 # Under nohup SIGHUP is ignored, and should stay so.
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     self._before[number] = signal.signal(number, self._stop)
+            sys.unraisablehook = self._on_unraisable
         return self
 
     @contextmanager
@@ -60,8 +68,20 @@ class StopSignals:
     ) -> None:
         for number, handler in self._before.items():
             signal.signal(number, handler)
+        self._last, sys.unraisablehook = 0, self._unraisable_before
+
+    def _on_unraisable(self, event: sys.UnraisableHookArgs) -> None:
+        if self._last and isinstance(event.exc_value, KeyboardInterrupt | SystemExit):
+            threading.Timer(RESEND_S, self._resend).start()
+        else:
+            self._unraisable_before(event)
+
+    def _resend(self) -> None:
+        if number := self._last:
+            os.kill(os.getpid(), number)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
+        self._last = number
         if self._holding and len(self._noted) < DEFERRED_MAX:
             self._noted.append(number)
         else:
