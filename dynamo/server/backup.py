@@ -31,7 +31,7 @@ from functools import partial
 from hashlib import file_digest
 from pathlib import Path
 from threading import Thread
-from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypedDict, cast, runtime_checkable
 
 import msgspec
 
@@ -49,7 +49,7 @@ log = logging.getLogger("dynamo.server")
 
 MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
-RESTORED = "restored"  # in a restored data directory: the time of the restore, in Unix ms
+RESTORED = "restored.json"  # in a restored data directory: when, and from which backup
 PART = ".part"  # suffix of an incomplete directory
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
@@ -213,7 +213,7 @@ def _describe(
     }
     note = cast(reports.BackupNote, summary | contents)
     with suppress(OSError, ValueError):
-        note["restored_ms"] = int((settings.data_dir / RESTORED).read_text())
+        note["restored_ms"] = read_restored(settings.data_dir)["wall_ms"]
     if order.run:
         note["prepared"] = order.is_prepared
     if order.is_prepared:
@@ -353,6 +353,20 @@ def read_manifest(backup: Path) -> reports.BackupNote:
             f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
         )
     raise BackupError(f"{backup} is not a complete backup: it has no {MANIFEST}")
+
+
+class Restored(TypedDict):
+    """When a data directory was restored, and the node, ring and run of its backup."""
+
+    wall_ms: int
+    node: str
+    cluster: str
+    run: str
+
+
+def read_restored(data_dir: Path) -> Restored:
+    """Raises OSError if the directory was not restored, or ValueError."""
+    return msgspec.json.decode((data_dir / RESTORED).read_bytes(), type=Restored)
 
 
 def checksums_of(note: reports.BackupNote) -> dict[str, reports.BackupFile]:

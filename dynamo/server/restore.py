@@ -17,8 +17,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import msgspec
-
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.server.backup import (
@@ -29,17 +27,17 @@ from dynamo.server.backup import (
     RESTORED,
     SECRET,
     BackupError,
+    Restored,
     checksums_of,
     describe_file,
     read_manifest,
+    read_restored,
 )
 from dynamo.server.config import ConfigError, Settings, is_fileless
 from dynamo.server.keyring import RingSecret
 from dynamo.storage import StoreError
 from dynamo.storage.engines import choose_engine
 from dynamo.storage.locking import locked
-
-SOURCE = "restored.json"  # in a restored data directory: the node, ring and run of its backup
 
 
 def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> None:
@@ -137,8 +135,7 @@ def restore(
                 convert(draft)
             elif not secret.exists():
                 write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
-            write_synced(draft / RESTORED, str(time.time_ns() // 1_000_000))
-            write_synced(draft / SOURCE, json.dumps(_source_of(note)))
+            write_synced(draft / RESTORED, json.dumps(_source_of(note)))
             previous = _replace(data_dir, draft)
             undo.pop_all()
         sync(data_dir.parent)
@@ -200,8 +197,9 @@ def _replace(data_dir: Path, draft: Path) -> Path | None:
     return previous
 
 
-def _source_of(note: reports.BackupNote) -> dict[str, str]:
-    return {"node": note["node"], "cluster": note["cluster"], "run": note.get("run", "")}
+def _source_of(note: reports.BackupNote) -> Restored:
+    now_ms, run = time.time_ns() // 1_000_000, note.get("run", "")
+    return {"wall_ms": now_ms, "node": note["node"], "cluster": note["cluster"], "run": run}
 
 
 def other_runs(backup: Path, note: reports.BackupNote, data_dir: Path) -> list[Path]:
@@ -214,17 +212,17 @@ def other_runs(backup: Path, note: reports.BackupNote, data_dir: Path) -> list[P
     for file in sorted(backup.resolve().parent.glob(f"*/{MANIFEST}")):
         with suppress(BackupError):
             sources[file.parent] = _source_of(read_manifest(file.parent))
-    for file in sorted(data_dir.parent.glob(f"*/{SOURCE}")):
+    for file in sorted(data_dir.parent.glob(f"*/{RESTORED}")):
         with suppress(OSError, ValueError):
             if max(x.stat().st_mtime for x in file.parent.iterdir()) == file.stat().st_mtime:
-                sources[file.parent] = msgspec.json.decode(file.read_bytes(), type=dict[str, str])
+                sources[file.parent] = read_restored(file.parent)
     own = _source_of(note)
     return [
         path
         for path, source in sources.items()
         if not path.name.endswith(PART) and ".before-" not in path.name
-        if source.get("cluster") == own["cluster"]
-        if source.get("node") != own["node"] and source.get("run") != own["run"]
+        if source["cluster"] == own["cluster"]
+        if source["node"] != own["node"] and source["run"] != own["run"]
     ]
 
 

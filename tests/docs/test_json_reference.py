@@ -34,6 +34,7 @@ NOT_SEEN = {
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
+    r"(BackupManifest|NodeBackup|Restore)\.restored_ms": "it needs a backup of a restored node",
     r"ExportedKey\.identical": "it needs a put that is repeated during a failure",
 }
 
@@ -207,7 +208,7 @@ def monitor(run: Any) -> None:
 def maintain(run: Any) -> None:
     for line in (
         *("repair", "repair pause", "repair resume", "repair accept", "ring --svg ring.svg"),
-        "repair serve-unsynced",
+        *("repair serve-unsynced", "backup on-nodes"),
         *("backup backup --fetch", "verify backup", "secret status ring/cluster.secret"),
         *(f"secret {x} ring/cluster.secret" for x in ("install", "use --yes", "retire")),
         *("node compact n1", "node drain n1 --dry-run", "node drain n1"),
@@ -257,6 +258,7 @@ def use_without_a_ring(run: Any) -> None:
     for line in (
         *("salvage ring/n3", "salvage ring/n3 --into salvaged", "keys init secrets", "docs"),
         *("restore backup/n3 -c ring/n3.toml", "keys renew secrets/cluster.secret"),
+        "restore on-nodes/n3 -c ring/n3.toml --dry-run",
         *("cluster init other", "docs --search ring", "completion bash"),
         *("sim coverage --count 1 --profile short", "sim shrink 2 --within 0.1 " + bug),
         "sim zoo nothing-superseded --profile short --jobs 1",
