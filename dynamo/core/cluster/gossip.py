@@ -71,6 +71,7 @@ FIRST_RETRY_MS = 50
 HURRIED_MAX = 4
 NOT_UP_EVERY = 8  # one round in this many goes to a peer that is not up, and one to a seed
 OTHER_SITES_EVERY = 3
+UNANSWERED_MAX = 3
 GONE_ROUNDS = 10  # a departed node gossips this many times less often
 REFUSED_MS = 15_000  # how long a node with different settings is reported after its last message
 
@@ -80,12 +81,21 @@ _encode = msgspec.msgpack.Encoder().encode
 class _PeerRecord:
     """The result of the last exchange with a peer."""
 
-    __slots__ = ("heard_ms", "notified_ms", "refused_ms", "run_id", "same", "settings")
+    __slots__ = (
+        "heard_ms",
+        "notified_ms",
+        "refused_ms",
+        "run_id",
+        "same",
+        "settings",
+        "unanswered",
+    )
 
     def __init__(self) -> None:
         self.heard_ms = -1
         self.run_id = 0
         self.same = False
+        self.unanswered = 0  # consecutive exchanges that it did not complete while it was up
         self.settings: list[Any] = []  # the peer's ring settings, if they differ
         self.refused_ms = -1  # when it last sent different settings
         self.notified_ms = -1  # when it was last notified that it is out of the ring
@@ -237,6 +247,11 @@ class Gossip:
         self._send(receiver, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL))
         if self._cluster.confirmed and self._cluster.has_departed(self._cluster.name):
             self._send_hashes(receiver)  # see `on_buckets`
+        elif (peer := self._peer_records.get(receiver)) and self._detector.state(receiver) is UP:
+            peer.unanswered += 1
+            if peer.unanswered > UNANSWERED_MAX:
+                # A peer that remembers a later boot of this node answers only BUCKETS.
+                self._send_hashes(receiver)
 
     def announce_address(self) -> None:
         """Announce this node's address to all peers, which may have an outdated one."""
@@ -355,6 +370,8 @@ class Gossip:
             self._cluster.events.append(("refused what a node tells of the ring", sender, refused))
         if items:
             self._check_address(sender, items)
+        if message.step != NEWS:
+            self._peer_records[sender].unanswered = 0
         continues = message.step == PART and merged > 0
         if wanted:
             # Only one side continues. Otherwise, each exchange would start two more.
