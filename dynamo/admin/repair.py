@@ -96,6 +96,12 @@ def permanent_losses(survey: Survey) -> dict[str, reports.Loss]:
     return {name: loss for name, loss in losses.items() if loss is not None}
 
 
+def healing_partitions(survey: Survey) -> set[int]:
+    """Return the partitions with lost rows of which it is not yet known whether they come back."""
+    losses = [status["gaps"] for status in survey.replies.values() if status.get("gaps")]
+    return {partition for loss in losses for partition in loss["healing"]["arcs"]}
+
+
 def accept_losses(connection: AdminConnection, survey: Survey) -> list[str]:
     """Accept the permanent losses, and return the nodes that reported one and have confirmed."""
     losses, partitions = permanent_losses(survey), _lost_partitions(survey)
@@ -202,6 +208,8 @@ def run_repair(
     else:
         unsynced = _await_sync(connection, survey, partition_ids, timeout, progress)
     after = _await_ready(connection)
+    if bucket is None:
+        unsynced = sorted({*unsynced, *healing_partitions(after).intersection(partition_ids)})
     return RepairOutcome(
         differing=[x for x in unsynced if not _has_unresponsive_replica(survey, x)],
         not_compared=[x for x in unsynced if _has_unresponsive_replica(survey, x)],
@@ -284,7 +292,8 @@ def _await_ready(connection: AdminConnection) -> Survey:
 
     def survey_if_ready() -> Survey | None:
         latest = collect_survey(connection)
-        return latest if all(status["ready"] for status in latest.replies.values()) else None
+        is_ready = all(status["ready"] for status in latest.replies.values())
+        return latest if is_ready and not healing_partitions(latest) else None
 
     return wait_until(survey_if_ready, READY_S, POLL_S) or collect_survey(connection)
 

@@ -466,7 +466,7 @@ CHECKS = (
     Check("copies", "there are enough nodes and zones for the replicas", replication),
     Check("hints", "hinted handoff has no backlog", hints, _HINTS),
     Check("comparing", "anti-entropy recently found the replicas in sync", anti_entropy, _REPAIR),
-    Check("damage", "every key has an intact replica", corruption, _REPAIR),
+    Check("damage", "no corrupt record lacks an intact replica", corruption, _REPAIR),
     Check("losses", "no disk has lost keys", losses, _STATUS),
     Check("tombstones", "tombstones are purged on time", tombstones, _STATUS),
     Check("groups", "no key group exceeds the supported size", large_groups, _GROUPS),

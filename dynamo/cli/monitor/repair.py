@@ -13,6 +13,7 @@ from dynamo.admin.repair import (
     accept_losses,
     corrupt_keys,
     differing_partitions,
+    healing_partitions,
     permanent_losses,
     run_repair,
     select_partitions,
@@ -363,7 +364,11 @@ def _status(shell: Shell, survey: Survey) -> int:
     rows = [_row(name, replies.get(name), survey) for name in survey.ring.nodes]
     shell.print(show.table(COLUMNS, rows, spare=("BYTES", "PUSHED", "PULLED", "LAST PASS")))
     shell.print()
-    if not lost and not gone:
+    if healing := healing_partitions(survey):
+        shell.print(
+            f"The repair of lost rows in {plural(len(healing), 'partition')} has not ended."
+        )
+    elif not lost and not gone:
         shell.print("Every key checked so far has an intact replica.")
     _print_corrupt(shell, lost)
     _print_losses(shell, gone)

@@ -1,0 +1,60 @@
+"""Simulated rings that lose more than their replicas can repair report it, and only then."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.safety.rollback import BEAT_ROUNDS
+from tests.sim.test_sim_faults import Ring
+
+pytestmark = pytest.mark.thorough
+
+KEYS = [ring.full_key(b"sim", b"key%d" % number) for number in range(20)]
+
+
+@pytest.mark.parametrize("wiped", [("n2",), ("n2", "n3")])
+@pytest.mark.parametrize("is_wiped_first", [True, False])
+def test_unreadable_rows_are_reported_only_if_no_replica_has_them(wiped, is_wiped_first) -> None:
+    cluster = Ring()
+    world = cluster.world
+    for key in KEYS:
+        cluster.put(key=key)
+    stored = [storage_key for storage_key, _ in cluster.disk("n1").scan(OBJECTS)]
+    for name in wiped if is_wiped_first else ("n2", "n3"):
+        world.kill(name)
+    world.block("n1", OBJECTS, stored[4], stored[12], "")
+    if not is_wiped_first:
+        world.hosts["n1"].node.scrub.read_all()
+        cluster.run(300)
+    for name in wiped:
+        world.wipe(name)
+    world.heal()
+    cluster.run(4_000)
+
+    views = [host.node.loss_outcomes.view() for host in world.hosts.values()]
+    lost = 8 if len(wiped) == 2 else 0
+    assert [view["gone"]["keys"] for view in views] == [lost, 0, 0]
+    assert not any(view["healing"]["arcs"] for view in views)
+    assert len(list(cluster.disk("n2").scan(OBJECTS))) == len(KEYS) - lost
+    assert bool(world.hosts["n1"].node.latest_loss_ms) == bool(lost)
+    assert world.unsettled() == ("", "")
+
+
+def test_wiped_nodes_that_start_first_are_accepted_by_the_one_that_kept_its_disk() -> None:
+    """They confirm each other, and do not know that it ignores their lower boot numbers."""
+    cluster = Ring()
+    world = cluster.world
+    for key in KEYS:
+        cluster.put(key=key)
+    cluster.run(BEAT_ROUNDS * world.config.gossip_ms)
+    world.kill("n1")
+    for name in "n2", "n3":
+        world.wipe(name)
+    for name in "n2", "n3", "n1":
+        world.start(name)
+        cluster.run(1_000)
+    cluster.run(20_000)
+    assert world.unsettled() == ("", "")
+    assert len(list(cluster.disk("n2").scan(OBJECTS))) == len(KEYS)
