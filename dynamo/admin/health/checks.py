@@ -332,8 +332,8 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
             )
         if (gaps := reply.get("gaps")) and (healing := gaps.get("healing")) and healing["arcs"]:
             yield Finding(
-                f"the disk of {name} has lost {describe_loss(healing)}, and is looking for them "
-                "on the other replicas",
+                f"the disk of {name} has lost {describe_loss(healing)}, and other replicas are "
+                "being searched for them",
                 f"{suggest.from_node(WAIT_COMMAND)}, then replace the disk of {name}",
                 "the replicas that have these keys serve reads of them",
                 RECOVERING,

@@ -261,7 +261,8 @@ class LossOutcomes:
 
     def _make_permanent(self, partition: int, loss: Loss) -> None:
         if not loss.uncovered:  # only the counts show this loss
-            loss.returned, loss.counted = loss.returned + loss.excused, not loss.excused
+            loss.returned += loss.excused
+            loss.counted = loss.counted and not loss.excused
         loss.excused = 0
         earlier = None if loss.inherited else self._ledger.own(partition, permanent=True)
         if earlier is None:
