@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from dynamo.bulk.records import BadLine, parse_name
+from dynamo.bulk.records import parse_name
 from dynamo.client.formatting import key_json
 
 START, END = "export_start", "export_end"
@@ -80,11 +80,11 @@ class MarkerCheck:
         self._lines += 1
         self._unfinished += START in fields
         summary = fields.get(END)
-        if type(summary) is dict and type(summary.get("keys")) is int:
-            with suppress(BadLine):
+        if type(summary) is dict:
+            with suppress(KeyError, TypeError, ValueError):  # an invalid marker is no end
+                self._expected += int(summary["keys"])
                 self.prefixes.add(parse_name(summary.get("prefix", "")))
                 self._unfinished -= 1
-                self._expected += summary["keys"]
                 self._is_incomplete |= "incomplete" in summary
 
     @property

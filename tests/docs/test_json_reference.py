@@ -35,6 +35,7 @@ NOT_SEEN = {
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
     r"(BackupManifest|NodeBackup|Restore)\.restored_ms": "it needs a backup of a restored node",
+    r"ExportEnd\.(prefix|incomplete)|ExportSummary\.gaps": "test_export_checks.py covers them",
     r"ExportedKey\.identical": "it needs a put that is repeated during a failure",
 }
 
