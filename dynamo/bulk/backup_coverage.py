@@ -82,19 +82,22 @@ def is_one_run(notes: Sequence[reports.BackupNote]) -> bool:
     return len({note.get("run") for note in notes}) == 1 and "run" in notes[0]
 
 
+def is_prepared_run(notes: Sequence[reports.BackupNote]) -> bool:
+    """Whether these are all the parts of one prepared run, which covers every partition."""
+    return is_one_run(notes) and all(x.get("prepared") for x in notes) and not absent_members(notes)
+
+
 def find_gaps(notes: Sequence[reports.BackupNote], states: States) -> list[str]:
     """Explain why the parts may lack acknowledged writes. `notes` is empty for data directories."""
     runs: dict[str, list[reports.BackupNote]] = {}
     for note in notes:
-        if "run" in note:
-            runs.setdefault(note["run"], []).append(note)
+        # Earlier releases advise completing a backup with --node, unless it is fetched.
+        if "run" in note or "files" in note:
+            runs.setdefault(note.get("run", ""), []).append(note)
     if len(runs) > 1:
         listed = "; ".join(map(_describe_run, runs.values()))
         return [f"the backup mixes parts of {len(runs)} runs ({listed})"]
-    is_prepared = is_one_run(notes) and all(note.get("prepared") for note in notes)
-    if is_prepared and len(notes) == len(states) and not absent_members(notes):
-        return []
-    return _partition_gaps(states)
+    return [] if is_prepared_run(notes) and len(notes) == len(states) else _partition_gaps(states)
 
 
 def _describe_run(notes: Sequence[reports.BackupNote]) -> str:

@@ -29,7 +29,7 @@ from dynamo.admin.survey import Survey
 from dynamo.admin.transport import Denied
 from dynamo.bulk import backup_directory as parts
 from dynamo.bulk.backup_check import check_files, check_node
-from dynamo.bulk.backup_coverage import absent_members, find_gaps
+from dynamo.bulk.backup_coverage import absent_members, find_gaps, is_one_run, is_prepared_run
 from dynamo.bulk.backup_sets import read_states
 from dynamo.bulk.progress import Advance, start_step
 from dynamo.core.base import reports
@@ -46,6 +46,7 @@ from dynamo.server.backup import (
     snapshot_ms,
 )
 from dynamo.server.backup_download import READ_BYTES_MAX
+from dynamo.storage import StoreError
 
 FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")
 READ_BYTES_MIN, READ_TRIES = 16 << 10, 3
@@ -151,8 +152,10 @@ class RunFetch:
     def run(self, timeout: float) -> FetchResult:
         """Resume or take the run, and fetch it."""
         directory, displaced = self._directory, None
-        existing = {} if self._node else parts.read_parts(directory)
-        is_finished = existing and not absent_members([*existing.values()])
+        existing = parts.read_parts(directory)
+        is_finished = bool(existing) and not absent_members([*existing.values()])
+        if self._node:  # it may be added to other single nodes, but would spoil a finished run
+            is_finished, existing = is_finished and is_one_run([*existing.values()]), {}
         others = [x for x in self._names if x not in existing and os.path.lexists(directory / x)]
         if is_finished or others:
             found = directory if is_finished else directory / others[0]
@@ -238,6 +241,8 @@ class RunFetch:
     def _check_coverage(self) -> None:
         """Check the directory as `verify` does, apart from what was checked for each part."""
         notes = [*parts.read_parts(self._directory).values()]
+        if is_prepared_run(notes):
+            return
         if absent := absent_members(notes):
             self._errors = dict.fromkeys(absent, "its backup is missing")
         elif gaps := find_gaps(notes, read_states(self._directory)):
@@ -295,7 +300,7 @@ def fetch_backups(
             return RunFetch(connection, survey, directory, node, progress).run(timeout)
     except Denied:
         raise
-    except BackupError as error:
+    except (BackupError, StoreError) as error:
         return FetchResult([], dict.fromkeys(names, str(error)))
     except OSError as error:
         return FetchResult([], dict.fromkeys(names, _cannot_write(error, directory)))

@@ -52,7 +52,7 @@ class StoredBackup:
         self.notes: list[reports.BackupNote] = [*parts.read_drafts(path).values()]
         self.notes += self.parts.values()
         names = {x.name for x in path.iterdir()} - {*self.parts, KEEP_FILE}
-        self.has_other_files = any(
+        self.has_other_files = any(x.is_symlink() for x in path.iterdir()) or any(
             not name.endswith(PART) and not name.startswith(parts.INCOMPLETE) for name in names
         )
 
@@ -135,7 +135,7 @@ def _why_exempt(backup: StoredBackup, newest: StoredBackup) -> str:
     if not all("files" in note for note in backup.notes):
         return "it was not fetched"
     if backup.has_other_files:
-        return f"it has files that are not part of a backup, or an unreadable {MANIFEST}"
+        return f"it has links or other files, or an unreadable {MANIFEST}"
     return "it is newer" if backup.taken_ms >= newest.taken_ms else ""
 
 

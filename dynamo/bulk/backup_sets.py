@@ -94,8 +94,8 @@ def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
             backup.add_damage([str(error)])
     backup.check_files(progress)
     notes = [*backup.notes.values()]
-    # On a node's machine, its own directory is all that there is to verify.
-    is_on_node = directory in backup.notes and "files" not in notes[0]
+    # On a node's machine, its own part is all that there is to verify.
+    is_on_node = len(notes) == 1 and "files" not in notes[0]
     if (absent := absent_members(notes)) and not is_on_node:
         backup.gaps.append(f"there is no backup of {join_words(absent)}")
     counts: Counter[bytes] = Counter()

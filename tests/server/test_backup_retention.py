@@ -53,10 +53,13 @@ def test_only_older_fetched_backups_of_the_ring_are_deleted(ring: Ring, capsys: 
     copy("1", "future", wall_ms=1 << 50)
     (copy("1", "annotated") / "notes.txt").touch()
     Path("link").symlink_to(copy("1", "../elsewhere"))
+    Path("linked-parts").mkdir()
+    for name in ring.nodes:
+        Path("linked-parts", name).symlink_to(Path("1", name).resolve())
     with locked(copy("1", "in-use")):
         deleted, kept = nightly(capsys, "2", keep=2)
     assert deleted == ["earlier-release", "incomplete"]
-    assert sorted(kept) == ["1", "annotated", "future", "in-use", "not-fetched", "other-ring"]
+    assert " ".join(sorted(kept)) == "1 annotated future in-use linked-parts not-fetched other-ring"
 
 
 def test_a_damaged_backup_does_not_count(ring: Ring, capsys: Out) -> None:

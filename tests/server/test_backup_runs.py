@@ -76,6 +76,9 @@ class TestRuns:
         shutil.copytree("a/n2", "b/n2")
         (problem,) = run_json(capsys, "verify", "b", code=5)["problems"]
         assert "mixes parts of 2 runs" in problem
+        shutil.rmtree("b/n2")
+        run_json(capsys, "backup", "b", "--fetch", "--node", "n2")
+        assert "mixes parts" in run_text(capsys, "verify", "b", code=5)[0]
 
     def test_a_run_is_not_resumed_without_a_node_that_has_left(
         self, ring: Ring, capsys: Out
@@ -91,7 +94,7 @@ class TestRuns:
         for command in commands:
             run_json(capsys, *command)
         ring.change([{"verb": "join", "node": ring.add_node()}])
-        for command in commands:
+        for command in (*commands, (*commands[0], "--node", "n4")):
             assert "SKIPPED" in run_text(capsys, *command, code=5)[0]
             assert sorted(os.listdir(command[1])) == ["n1", "n2", "n3"]
         Path("locked").mkdir()
