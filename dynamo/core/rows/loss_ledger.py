@@ -55,7 +55,7 @@ class Loss(msgspec.Struct, array_like=True):
     keys: int = 0
     counted: bool = False  # `keys` is exact rather than a lower bound
     returned: int = 0
-    excused: int = 0  # at most this many were overwritten or deleted instead of returning
+    excused: int = 0  # at most this many more have returned, or were overwritten or deleted
     rewritten: int = -1  # keys created since an operator began to restore them, or -1
     dead: int = 0  # the part of `keys` that was deleted or expired, which need not return
 
@@ -176,8 +176,12 @@ class LossLedger:
 
     # --- counts
 
-    def on_write(self, storage_key: bytes, old: bytes, new: bytes) -> None:
-        """Count a row that changes from the object `old` to `new`, if it is in a lost range."""
+    def on_write(self, storage_key: bytes, old: bytes, new: bytes, is_put: bool) -> None:
+        """Count a row that changes from the object `old` to `new`, if it is in a lost range.
+
+        `is_put` means that a client has just written it. Any other row may be a lost one even if
+        its values seem new, because clocks can be wrong.
+        """
         partition = partition_of_storage_key(storage_key)
         for loss in self.losses.get(partition, ()):
             if not includes(loss.ranges, storage_key):
@@ -191,7 +195,7 @@ class LossLedger:
                 loss.returned += 1
             elif not before and loss.rewritten >= 0:
                 loss.rewritten += 1
-            elif not loss.permanent and (earlier or _gains_history(before, after)):
+            elif not loss.permanent and _gains_history(before, after, is_put):
                 loss.excused += 1
             else:
                 continue
@@ -276,7 +280,9 @@ def _values_until(clock: dvv.Clock, until_ms: int) -> list[dvv.Value]:
     return [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] <= until_ms]
 
 
-def _gains_history(before: dvv.Clock, after: dvv.Clock) -> bool:
-    """Whether a row supersedes the writes of an actor that it did not have before."""
+def _gains_history(before: dvv.Clock, after: dvv.Clock, is_put: bool) -> bool:
+    """Whether a row gains an actor whose writes may be earlier than this change."""
     known = dvv.context_of(before)
-    return any(n > len(values) and actor not in known for actor, n, values in after)
+    return any(
+        actor not in known and (n > 1 or not values or not is_put) for actor, n, values in after
+    )

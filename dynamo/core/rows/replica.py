@@ -168,7 +168,7 @@ class Replica:
         merged = dvv.values_of(dvv.merge(mine, dvv.decode(obj)))
         return any(not value[dvv.FLAGS] & dvv.TOMBSTONE and value not in stored for value in merged)
 
-    def _write(self, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
+    def _write(self, storage_key: bytes, old: bytes, obj: bytes, is_put: bool = False) -> bytes:
         checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
         self._store.put(OBJECTS, storage_key, checksum + obj)
         self.turn.wrote = True
@@ -182,7 +182,7 @@ class Replica:
         if self.missing and self.missing.pop(storage_key, self) is None:
             self._store.delete(CORRUPT, storage_key)
         elif self.ledger.losses:
-            self.ledger.on_write(storage_key, old[CHECKSUM_BYTES:], obj)
+            self.ledger.on_write(storage_key, old[CHECKSUM_BYTES:], obj, is_put)
         if old:
             self.trees.change(storage_key, tree_delta(old, checksum), 0)
         else:
@@ -345,7 +345,7 @@ class Replica:
         index = self.expiry_index
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
             index.update(storage_key, clock, new, self.superseded_ids, self._now)
-        return new, self._write(storage_key, old, dvv.encode(new)), actor, n, superseded
+        return new, self._write(storage_key, old, dvv.encode(new), True), actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
@@ -429,7 +429,7 @@ class Replica:
             index = self.expiry_index
             if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
                 index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
-            return self._write(storage_key, old, dvv.encode(theirs)), 0
+            return self._write(storage_key, old, dvv.encode(theirs), actor != b""), 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
             if seen:
@@ -445,7 +445,7 @@ class Replica:
         if merged == mine:
             return stored, 0
         self.expiry_index.update(storage_key, mine, merged, self.superseded_ids, self._now)
-        return self._write(storage_key, old, dvv.encode(merged)), 0
+        return self._write(storage_key, old, dvv.encode(merged), actor != b""), 0
 
     def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
         """The index of the entry whose single new value replaces the whole row, or -1.

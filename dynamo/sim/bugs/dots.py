@@ -332,9 +332,11 @@ def tombstone_dropped_at_once(patcher: Patcher) -> None:
     """A delete leaves no tombstone, so a stale replica resurrects the value."""
     real = Replica._write
 
-    def write(self: Replica, storage_key: bytes, old: bytes, obj: bytes) -> bytes:
+    def write(
+        self: Replica, storage_key: bytes, old: bytes, obj: bytes, is_put: bool = False
+    ) -> bytes:
         if not all(value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(dvv.decode(obj))):
-            return real(self, storage_key, old, obj)
+            return real(self, storage_key, old, obj, is_put)
         if old:
             self._store.delete(OBJECTS, storage_key)
             self.trees.change(storage_key, tree_hash(old), -1)

@@ -246,6 +246,15 @@ def test_lost_keys_that_are_overwritten_or_deleted_during_the_repair_are_no_loss
     assert_repaired(hand)
 
 
+def test_rows_from_a_clock_that_was_ahead_are_no_loss():
+    hand = ManualRing(partitions=1, exchange_ms=400)
+    hand.ahead_ms["n2"] = 3_600_000
+    write(hand, KEYS, via="n2")
+    damage(hand, "n1")
+    discover(hand, "n1")
+    assert_repaired(hand)
+
+
 @pytest.mark.parametrize("how", [{"flags": m.DELETE}, {"ttl_ms": 50}])
 def test_rows_that_the_other_replicas_have_purged_are_no_loss(how):
     hand = filled(timeout_ms_max=200, background_timeout_ms=100)
