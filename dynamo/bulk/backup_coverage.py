@@ -19,7 +19,7 @@ from dynamo.core.base import reports, spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS, DesiredStatus
 from dynamo.core.cluster.ring import Ownership
-from dynamo.core.rows.identity import Incarnation
+from dynamo.core.rows.identity import BEGAN_EMPTY, Incarnation
 from dynamo.server.backup import period_of
 
 if TYPE_CHECKING:
@@ -34,6 +34,7 @@ class NodeState(NamedTuple):
     synced: bytes  # a bitmap of partitions
     incarnations: list[bytes]  # the current one first (see `identity`)
     boot: int
+    began_empty: bool = False  # the store replaced a member's lost one
 
     @classmethod
     def of(cls, store: SalvageReader) -> NodeState:
@@ -52,7 +53,8 @@ class NodeState(NamedTuple):
         with suppress(msgspec.MsgspecError):
             incarnations += [x for x, _ in msgspec.msgpack.decode(former, type=list[Incarnation])]
         owners = {int(partition): ownership for partition, ownership in items["r"].items()}
-        return cls(owners, items["w"], synced, incarnations, int.from_bytes(boot, "big"))
+        number, began_empty = int.from_bytes(boot, "big"), store.get(spaces.META, BEGAN_EMPTY)
+        return cls(owners, items["w"], synced, incarnations, number, began_empty is not None)
 
     def is_synced(self, partition: int) -> bool:
         """Whether the node's replica of a partition counted toward read quorums."""

@@ -275,6 +275,11 @@ def _cannot_write(error: OSError, path: Path) -> str:
     return f"cannot write {error.filename or path}: {error.strerror}"
 
 
+def _remove_if_empty(folder: Path) -> None:
+    with suppress(OSError):
+        folder.rmdir()
+
+
 def fetched(folder: Path) -> reports.Backup:
     """Describe a node's backup on this machine, as `dynamo backup` does. Raises BackupError."""
     return describe_backup(read_manifest(folder), folder)
@@ -297,6 +302,7 @@ def fetch_backups(
             if node is not None and not os.path.lexists(directory / node):
                 make_directory(draft := parts.draft_of(directory / node))
                 locks.enter_context(parts.locked(draft))
+                locks.callback(_remove_if_empty, draft)
             return RunFetch(connection, survey, directory, node, progress).run(timeout)
     except Denied:
         raise

@@ -1,8 +1,8 @@
 """Deletes the fetched backups that newer, verified ones have made unnecessary (`--keep`).
 
 A newer backup replaces an older one only if the ring kept its data in between. It did not if it
-reported a loss, or if most replicas of some partition lost their stores: those were emptied,
-restored, or removed by force. The older backup is then marked with `KEEP_FILE`, because later
+reported a loss, or if enough nodes for most replicas of a partition were emptied, restored or
+removed by force. The older backup is then marked with `KEEP_FILE`, because later
 backups may show no trace of that.
 """
 
@@ -92,13 +92,22 @@ def find_loss(old: StoredBackup, new: StoredBackup) -> str:
     continued = {name for name in old.states if _has_same_store(name, old, new)}
     if old.states and not continued:
         return "the ring was recreated or restored"
-    statuses = latest(state.statuses for state in new.states.values())
-    departed = {x for x, y in statuses.items() if y.status >= LEFT and not y.is_force_removed}
-    lost = set(old.states) - continued - departed
-    for ownership in latest(state.owners for state in old.states.values()).values():
-        if len(lost & {*ownership.readers}) > len(ownership.readers) // 2:
-            return f"{join_words(sorted(lost))} lost their data, or were removed by force"
+    lost = _find_lost_stores(old, new) - continued
+    states = *old.states.values(), *new.states.values()
+    replicas = [len(x.readers) for state in states for x in state.owners.values()]
+    if old.states and len(lost) > min(replicas, default=0) // 2:
+        return f"the data of {join_words(sorted(lost))} was lost or restored"
     return ""
+
+
+def _find_lost_stores(old: StoredBackup, new: StoredBackup) -> set[str]:
+    """The nodes that lost their data between two backups, unless they have the same store."""
+    before, after = (latest(x.statuses for x in each.states.values()) for each in (old, new))
+    forced = {name for name, x in after.items() if x.is_force_removed and x != before.get(name)}
+    departed = {name for name, x in after.items() if x.status >= LEFT}
+    emptied = {name for name, state in new.states.items() if state.began_empty}
+    restored = {name for name, note in new.parts.items() if "restored_ms" in note}
+    return (set(old.states) - departed) | forced | emptied | restored
 
 
 def _has_same_store(name: str, old: StoredBackup, new: StoredBackup) -> bool:

@@ -7,17 +7,19 @@ from pathlib import Path
 
 from dynamo.admin.errors import Refused
 from dynamo.bulk import records
+from dynamo.bulk.backup_coverage import absent_members, is_one_run
 from dynamo.bulk.backup_sets import BackupReader
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.export_markers import MarkerCheck
 from dynamo.bulk.progress import Advance
 from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
-from dynamo.client.formatting import join_words, key_text
+from dynamo.client.formatting import join_words, key_text, time_text
 from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
+from dynamo.server.backup import period_of
 
 BUCKETS_LISTED = 1_000
 
@@ -35,6 +37,7 @@ class RollbackSource:
         self._name = name
         self.selection = selection
         self.gaps: list[str] = []
+        self.warnings: list[str] = []  # limits that do not affect default writes
         self.buckets: set[bytes] = set()
         self.more_buckets = self.is_subset = False
         self.taken_ms: int | None = None
@@ -93,4 +96,14 @@ class RollbackSource:
             if self._selects(full):
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
                 yield full, SavedKey(stored, dvv.are_identical(values))
+        notes = [*backup.notes.values()]
+        absent = absent_members(notes)
+        if len(absent) > 1 and not self.gaps:  # a replica and a fallback node can acknowledge
+            self.gaps.append(f"the backup lacks {join_words(absent)}, so keys may be missing")
+        elif absent and not self.gaps:
+            self.warnings.append(f"the backup lacks {absent[0]}, and any write that only it had")
+        if len(notes) > 1 and not is_one_run(notes):
+            first, last = (time_text(at_ms / 1000) for at_ms in period_of(notes))
+            if first != last:
+                self.warnings.append(f"the backup has states from {first} to {last}")
         self.is_subset = len(backup.stores) == 1 and not backup.is_damaged

@@ -93,6 +93,17 @@ def test_the_last_backup_before_a_loss_stays(ring: Ring, capsys: Out) -> None:
     restart(*ring.nodes, backup="2")
     assert sorted(nightly(capsys, "5")[1]) == ["2", "4"]
     restart("n1", "n3")
-    assert "n1 and n3 lost their data" in nightly(capsys, "6")[1]["5"]
+    assert "the data of n1 and n3 was lost" in nightly(capsys, "6")[1]["5"]
     deleted, kept = nightly(capsys, "7")
     assert (deleted, sorted(kept)) == (["6"], ["2", "4", "5"])
+
+
+def test_a_loss_on_a_later_node_with_fewer_replicas_is_noticed(ring: Ring, capsys: Out) -> None:
+    nightly(capsys, "1")
+    ring.change([{"verb": "join", "node": ring.add_node()}])
+    ring.set_replicas(1)
+    ring.kill("n4")
+    shutil.rmtree(ring.path / "n4" / "data")
+    ring.start("n4")
+    deleted, kept = nightly(capsys, "2")
+    assert (deleted, "the data of n4 was lost" in kept["1"]) == ([], True)

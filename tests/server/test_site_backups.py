@@ -107,7 +107,7 @@ def test_a_backup_is_incomplete_without_a_write_quorum_of_any_site(
 ) -> None:
     shutil.copytree(ring.path / "saved", tmp_path / "saved", ignore=shutil.ignore_patterns(absent))
     command = "rollback", str(tmp_path / "saved"), "--bucket", "default", "--delete-new", "--yes"
-    run_text(capsys, *command, "--url", ring.url, code=code)
+    assert f"lacks {absent}" in run_text(capsys, *command, "--url", ring.url, code=code)[1]
 
 
 def test_salvage_reads_the_data_and_keeps_the_sites(

@@ -129,7 +129,7 @@ def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool, keep: int 
         f"{'' if fetch else ' with another directory'}."
     )
     if all(reports.BACKUP_EXISTS in why for why in missing.values()):
-        label, rest = "SKIPPED", ": the existing backups of these nodes were left unchanged."
+        label, rest = "SKIPPED", ": the existing backups were left unchanged."
     shell.print(show.text((label, "bold yellow"), rest))
     if keep:
         shell.print("No backup was deleted.")

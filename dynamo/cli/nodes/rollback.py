@@ -103,7 +103,7 @@ def rollback(
     with open_rollback(shell.connection, saved, delete_new, warn) as job:
         with shell.progress_callback() as progress:
             job.load(progress)
-        for gap in saved.gaps:
+        for gap in (*saved.gaps, *saved.warnings):
             shell.notify(f"Warning: {gap}.")
         with shell.progress_callback() as progress:
             plan = job.plan(progress)

@@ -36,6 +36,7 @@ from dynamo.core.rows.trust import DiskTrust
 
 PREFIX_BYTES = 6  # the part of an actor that identifies its store and partition
 FORMER_MAX = 8
+BEGAN_EMPTY = b"began empty"
 
 Incarnation = tuple[bytes, dict[int, int]]  # an incarnation, and its actor generation per partition
 
@@ -123,6 +124,10 @@ class ReplicaIdentity:
         """Recover from a rollback by replacing all actors and resyncing every partition."""
         self.reset()
         self._to_resync.update(dict.fromkeys(range(self._config.partitions)))
+
+    def record_empty_start(self) -> None:
+        """Record that this store replaced a member's lost one, for the retention of backups."""
+        self._store.put(META, BEGAN_EMPTY, b"")
 
     def set_boot(self, boot: int) -> None:
         """Raise and store the boot number (see `rollback`)."""

@@ -214,6 +214,7 @@ class RollbackDetector:
             self._empty_since_ms = -1
         elif self._empty_pending and cluster.is_member(cluster.name):
             self._empty_pending = False
+            self._replica.identity.record_empty_start()
             self._replica.events.append(("began empty", cluster.name))
 
     def began_empty(self, now_ms: int) -> bool:
