@@ -121,11 +121,12 @@ def _has_same_store(name: str, old: StoredBackup, new: StoredBackup) -> bool:
     )
 
 
-def _has_unsynced_partition(backup: StoredBackup) -> bool:
-    """Whether some partition had no synced replica, as while a loss is being determined."""
+def _was_repairing(backup: StoredBackup) -> bool:
+    """Whether a backup may lack keys whose loss the ring had yet to determine."""
     states = backup.states.values()
     partitions = latest(state.owners for state in states)
-    return not all(any(state.is_synced(x) for state in states) for x in partitions)
+    is_synced = all(any(state.is_synced(x) for state in states) for x in partitions)
+    return not is_synced or any(note.get("repairing") for note in backup.notes)
 
 
 def _find_backups(parent: Path) -> list[StoredBackup]:
@@ -165,8 +166,8 @@ class _Review:
             reason = f"it is from before {loss}"
         elif self._count < self._keep:
             reason = f"it is one of the newest {self._keep}"
-        elif _has_unsynced_partition(successor):
-            reason = f"some partitions had no synced replica in {successor.path.name}"
+        elif _was_repairing(successor):
+            reason = f"replicas were being repaired during {successor.path.name}"
         if not reason:
             return ""
         problems = backup.find_problems(self._progress) if backup.is_complete else ["incomplete"]

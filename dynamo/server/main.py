@@ -294,6 +294,7 @@ def _begin_backup(
         "ring_version": node.table.version,
         "members": [name for name in node.table.members if node.cluster.is_member(name)],
         "lost_ms": node.latest_loss_ms,
+        "repairing": bool(node.loss_outcomes.view()["healing"]["arcs"]),
     }
     return backup.begin(store, settings, path, order, contents)
 

@@ -633,6 +633,7 @@ class BackupContents(TypedDict):
     ring_version: int
     members: NotRequired[list[str]]
     lost_ms: NotRequired[int]
+    repairing: NotRequired[bool]
     restored_ms: NotRequired[int]
     run: NotRequired[str]
     prepared: NotRequired[bool]
