@@ -11,6 +11,7 @@ from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.rows.coverage import RANGES_MAX, intersection, parse_coverage, union
 from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import MovingRing
+from tests.support.site_ring import SiteRing
 
 KEYS = [f"key{number}" for number in range(30)]
 
@@ -266,6 +267,17 @@ def test_rows_that_the_other_replicas_have_purged_are_no_loss(how):
     damage(hand, "n1")
     discover(hand, "n1")
     assert_repaired(hand)
+
+
+@pytest.mark.parametrize("wiped", [("n2",), ("n2", "u1", "u2")])
+def test_other_site_repairs_a_loss_unless_its_disks_are_lost_too(wiped):
+    hand = SiteRing(2, n=2, partitions=1, exchange_ms=400)
+    hand.add_site("us", nodes=2, replicas=2)
+    write(hand, KEYS)
+    hand.settle()
+    damage(hand, "n1")
+    replace_disks(hand, *wiped)
+    assert gone(hand) == ({"n1": 10} if "u1" in wiped else {})
 
 
 # --- remedies -------------------------------------------------------------------------------------
