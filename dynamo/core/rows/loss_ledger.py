@@ -188,10 +188,9 @@ class LossLedger:
                 continue
             found_ms = loss.found_ms or self._turn.wall_ms
             before, after = dvv.decode(old), dvv.decode(new)
-            if _values_until(before, found_ms):
+            if _values_before(before, found_ms):
                 continue
-            earlier = _values_until(after, found_ms)
-            if any(x[dvv.STAMP_MS] < found_ms and not is_dead(x, found_ms) for x in earlier):
+            if not all(is_dead(value, found_ms) for value in _values_before(after, found_ms)):
                 loss.returned += 1
             elif not before and loss.rewritten >= 0:
                 loss.rewritten += 1
@@ -276,8 +275,8 @@ def _is_covered_by(loss: Loss, theirs: Coverage, peer_synced: bool) -> bool:
     return theirs.state == INTACT and (loss.inherited or not loss.permanent or loss.returned > 0)
 
 
-def _values_until(clock: dvv.Clock, until_ms: int) -> list[dvv.Value]:
-    return [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] <= until_ms]
+def _values_before(clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
+    return [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] < wall_ms]
 
 
 def _gains_history(before: dvv.Clock, after: dvv.Clock, is_put: bool) -> bool:

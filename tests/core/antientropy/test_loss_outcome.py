@@ -247,6 +247,12 @@ def test_lost_keys_that_are_overwritten_or_deleted_during_the_repair_are_no_loss
     assert_repaired(hand)
 
 
+def test_key_whose_blind_write_finds_the_damage_is_no_loss():
+    hand = filled()
+    write(hand, damage(hand, "n1")[:1], "blind", mode=m.BLIND)
+    assert_repaired(hand)
+
+
 def test_rows_from_a_clock_that_was_ahead_are_no_loss():
     hand = ManualRing(partitions=1, exchange_ms=400)
     hand.ahead_ms["n2"] = 3_600_000
