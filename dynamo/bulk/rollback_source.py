@@ -29,7 +29,7 @@ class RollbackSource:
 
     After `read`, `gaps` explains why keys may be missing, and `buckets` names its buckets: the
     selected one and the first `BUCKETS_LISTED`. `more_buckets` is true if it has others too.
-    `is_subset` is true if the only gap was chosen: one node's backup, or the export of a prefix.
+    `is_subset` is true if the only gap was chosen: the source is one node's backup.
     """
 
     def __init__(self, name: str, selection: KeySelection, size_max: int) -> None:
@@ -37,7 +37,7 @@ class RollbackSource:
         self._name = name
         self.selection = selection
         self.gaps: list[str] = []
-        self.warnings: list[str] = []  # limits that do not affect default writes
+        self.warnings: list[str] = []  # limits of the source that do not make it incomplete
         self.buckets: set[bytes] = set()
         self.more_buckets = self.is_subset = False
         self.taken_ms: int | None = None
@@ -85,8 +85,7 @@ class RollbackSource:
             self.gaps.append(markers.gap or "the export did not finish")
         elif markers.prefixes and not any(map(self.selection.is_within, markers.prefixes)):
             prefixes = join_words([*map(key_text, sorted(markers.prefixes))])
-            self.gaps.append(f"the export has only the keys with the prefix {prefixes}")
-            self.is_subset = True
+            self.warnings.append(f"the export has only the keys with the prefix {prefixes}")
 
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         backup = BackupReader(Path(self._name))

@@ -120,13 +120,16 @@ class TestCommands:
             assert not run_json(capsys, "rollback", "f", "--delete-new")["source_gaps"]
             assert "warnings" not in run_json(capsys, "import", "f")
 
-    def test_the_export_of_a_prefix_deletes_no_key_outside_it(self, capsys):
+    def test_a_rollback_beyond_the_prefix_of_its_export_warns(self, capsys):
+        def warns(*selection):
+            command = "rollback", "f", "--delete-new", "--dry-run", *selection
+            return "only the keys with the prefix user:" in run_text(capsys, *command)[1]
+
         run_json(capsys, "export", "f", "--prefix", "user:")
-        for outside in ([], ["--prefix", "use"], ["--key", "other"], ["--group", "g"]):
-            run_text(capsys, "rollback", "f", "--delete-new", "--yes", *outside, code=exits.REFUSED)
+        for outside in ([], ["--prefix", "use"], ["--key", "other"]):
+            assert warns(*outside)
         for inside in (["--prefix", "user:1"], ["--key", "user:1"]):
-            run_json(capsys, "rollback", "f", "--delete-new", *inside)
-        assert run_json(capsys, "rollback", "f")["source_gaps"]
+            assert not warns(*inside)
 
     def test_an_export_that_stopped_after_its_last_line_has_one_end(self, capsys, monkeypatch):
         self.stop_before_the_rename(capsys, monkeypatch)

@@ -115,7 +115,8 @@ def rollback(
             recovery = LossRecovery(shell.connection)
             _apply(shell, job)
             is_selected = shell.group is not None or prefix is not None or bool(keys)
-            recovery.finish(True, is_whole=not (is_selected or saved.gaps or saved.skipped_buckets))
+            is_limited = saved.gaps or saved.warnings or saved.skipped_buckets
+            recovery.finish(True, is_whole=not (is_selected or is_limited))
         head = {"bucket": name, "dry_run": dry_run, "plan": plan, "source_gaps": saved.gaps}
         head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
         head["all_replicas"] = job.compared_all_replicas
