@@ -1,6 +1,7 @@
 """A seeded, stateful test of backups, restores, retention and the reporting of losses.
 
-    scenario    draws the events of a seed: writes, ring changes, failures and backup commands
+    scenario    draws the events and the backups of a seed
+    events      ring changes, absent nodes and lost data
     ledger      the test's own record of the writes, and what a ring must therefore contain
     catalog     the test's own record of the backups, and the checks of each command's claims
     workload    the writes

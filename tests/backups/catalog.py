@@ -7,7 +7,7 @@ import json
 import random
 import shutil
 from collections import Counter, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +16,7 @@ from zlib import crc32
 
 from dynamo.cli.main import main
 from tests.backups.damage import damage_part, files_in
-from tests.backups.ledger import Contents, Ledger, Promise
+from tests.backups.ledger import Contents, Ledger, Promise, Write
 
 # The invariants, as a `Violation` names them.
 COMPLETE = "a good backup has every earlier write, and no deleted value"
@@ -103,6 +103,7 @@ class GoodBackup:
     directory: Path
     attempt: Attempt
     files: dict[Path, int]
+    values: set[int]  # those in the ring that was restored from it
 
     @property
     def is_intact(self) -> bool:
@@ -116,9 +117,11 @@ class Catalog:
         self.counts: Counter[str] = Counter()
         self.good: list[GoodBackup] = []  # oldest first
         self.unfinished: dict[Path, list[Attempt]] = defaultdict(list)
-        self.losses_ms: list[int] = []  # the times of reported losses and recreations
         self.risks = 0  # events for each of which retention may keep another backup
+        self.unsteady: set[Path] = set()  # so may each backup of a ring that was not at rest
         self._restore = restore
+        self._pruned: list[GoodBackup] = []  # deleted by retention while they were intact
+        self._losses_ms: list[int] = []  # the times of reported losses and recreations
 
     def back_up(
         self,
@@ -137,6 +140,7 @@ class Catalog:
         self.unfinished[directory].append(Attempt(began_ms, ring.wall_ms, ledger, promise))
         is_repeated = any(x.directory == directory for x in intact)
         self.counts[f"backup exits with {result.code}"] += 1
+        self.counts["corrupt snapshot"] += "failed verification" in result.out
         if is_repeated:
             require(result.code, ONE_RUN, f"{directory.name} was finished already")
             del self.unfinished[directory]
@@ -150,6 +154,7 @@ class Catalog:
         if keep and is_verified:
             others = [x for x in neighbours if x.directory != directory]
             self._check_retention(others, intact, keep, is_finished=not result.code)
+        self._pruned += [x for x in intact if not x.directory.exists()]
         self.good = [x for x in self.good if x.directory.exists()]
         for path in [path for path in self.unfinished if not path.exists()]:
             del self.unfinished[path]
@@ -166,9 +171,11 @@ class Catalog:
         self.good.sort(key=lambda backup: backup.attempt.began_ms)
 
     def _restore_and_compare(self, directory: Path, attempt: Attempt) -> GoodBackup:
-        backup, ledger = GoodBackup(directory, attempt, checksums(directory)), attempt.ledger
+        files, ledger = checksums(directory), attempt.ledger
+        contents, wall_ms = self._restore(directory, ledger)
+        backup = GoodBackup(directory, attempt, files, {x for y in contents.values() for x in y})
         promise = attempt.promise & ledger.promise  # without writes that were excused since
-        differences = ledger.compare(promise, *self._restore(directory, ledger))
+        differences = ledger.compare(promise, contents, wall_ms)
         require(not any(differences), COMPLETE, differences)
         require(backup.is_intact, USABLE, "restoring has changed the backup")
         self.counts["restored"] += 1
@@ -192,13 +199,30 @@ class Catalog:
         for backup in others[::-1][: keep - 1]:
             is_kept = backup not in intact or backup.is_intact
             require(is_kept, RETAINED, f"{backup.directory.name} is one of the {keep} newest")
-        for loss_ms in self.losses_ms:
+        for loss_ms in self._losses_ms:
             for backup in [x for x in intact if x.attempt.ended_ms <= loss_ms][-1:]:
                 name = backup.directory.name
                 require(backup.is_intact, RETAINED, f"{name} was the last from before a loss")
                 self.counts["kept from before a loss"] += backup not in others[::-1][: keep - 1]
         left = [backup.directory.name for backup in intact if backup.directory.exists()]
-        require(not is_finished or len(left) < keep + self.risks, PRUNED, left)
+        allowed = keep + self.risks + sum(path.exists() for path in self.unsteady)
+        require(not is_finished or len(left) < allowed, PRUNED, left)
+
+    def record_loss(self, began_ms: int, gone: Sequence[Write] = ()) -> None:
+        """Record a loss, and check what retention has done since its cause.
+
+        The loss dates from after any later backup that still has the values that are `gone`.
+        """
+        numbers = {write.number for write in gone}
+        later = [x for x in (*self.good, *self._pruned) if x.attempt.ended_ms > began_ms]
+        loss_ms = max([x.attempt.ended_ms for x in later if numbers <= x.values], default=began_ms)
+        self._losses_ms.append(loss_ms)
+        for backup in [x for x in self._pruned if x.attempt.ended_ms <= loss_ms]:
+            is_replaced = any(
+                backup.attempt.ended_ms < x.attempt.ended_ms <= loss_ms
+                for x in (*self.good, *self._pruned)
+            )
+            require(is_replaced, RETAINED, f"{backup.directory.name} was the last before a loss")
 
     def damage(self, ring: CommandTarget, rng: random.Random, machine: Path) -> str:
         """Damage a good backup, and check that it is refused on a new `machine`."""

@@ -24,10 +24,9 @@ def largest_table(data: Path) -> Path | None:
 
 def damage_store(data: Path, rng: random.Random) -> None:
     """Zero a sector of a table in place, so that a running node and its hard links are affected."""
-    share = rng.uniform(0.1, 0.9)
+    share, size = rng.uniform(0.1, 0.9), rng.choice((512, SECTOR_BYTES))
     if (table := largest_table(data)) is not None:
-        sector = int(table.stat().st_size * share) // SECTOR_BYTES
-        overwrite(table, sector * SECTOR_BYTES, SECTOR_BYTES)
+        overwrite(table, int(table.stat().st_size * share) // size * size, size)
 
 
 def damage_part(part: Path, rng: random.Random) -> str:

@@ -92,9 +92,14 @@ class Ledger:
             [self.writes[number] for number in sorted(present & (promise.removed | expired))],
         )
 
-    def excuse(self, surviving: Contents, wall_ms: int) -> None:
-        """Give up the writes that were only on disks that the test has destroyed or damaged."""
+    def excuse(self, surviving: Contents, exposed: Collection[bytes], wall_ms: int) -> None:
+        """Give up the writes that were only on disks that the test has destroyed or damaged.
+
+        A damaged store may return an older value of one of its keys, which are `exposed`. That is
+        excused if no other disk has the key.
+        """
         missing, resurrected = self.compare(self.promise, surviving, wall_ms)
+        resurrected += [x for x in self.writes if x.key in exposed and x.key not in surviving]
         self.promise = Promise(
             self.promise.stored - {write.number for write in missing},
             self.promise.removed - {write.number for write in resurrected},

@@ -38,6 +38,7 @@ class Machine:
         self.node: Node | None = None
         self.inbox: list[tuple[Any, m.Message, int]] = []
         self.is_damaged = False  # its store may have corruption that the node has not found yet
+        self.damaged_keys: list[bytes] = []  # those that it had at that time
         self._rows_when_stopped: Rows = []
 
     def start(self) -> None:
@@ -114,6 +115,12 @@ class Machine:
         self._download.handle(client, request, now_ms)
         for thread in set(threading.enumerate()) - others:
             thread.join()
+
+    def mark_damaged(self) -> None:
+        self.damaged_keys, self.is_damaged = [key for key, _ in self.rows()], True
+
+    def mark_repaired(self) -> None:
+        self.damaged_keys, self.is_damaged = [], False
 
     def is_readable(self) -> bool:
         """Read the whole store of the running node, which also reveals any remaining damage."""

@@ -39,7 +39,8 @@ class VirtualRing:
         self.folder, self.rng, self.now_ms = folder, rng, now_ms
         self.machines: dict[str, Machine] = {}
         self.isolated: set[str] = set()  # these nodes reach only each other, and clients
-        self.before_request: Callable[[m.Message], None] = lambda request: None  # of a command
+        self.late: set[str] = set()  # these receive a command's parallel requests last
+        self.before_request: Callable[[str, m.Message], None] = lambda name, request: None
         self._by_address: dict[str, Machine] = {}
         self._frames: list[tuple[int, int, str, Machine, bytes]] = []
         self._responses: dict[bytes, m.Message] = {}
@@ -156,18 +157,22 @@ class VirtualRing:
             for node in nodes
         )
 
+    def is_at_rest(self) -> bool:
+        """Whether the ring is stable, and every node has synced since it started."""
+        return self.is_stable() and all(self.nodes[name].ready for name in self.serving)
+
     def settle(self, ms: int = 8_000) -> bool:
         """Wait until the ring is stable and its replicas are equal. Return whether they are."""
 
         def has_converged() -> bool:
-            if not self.is_stable():
+            if not self.is_at_rest():
                 return False
             table = self.nodes[self.serving[0]].table
             progress = ConvergenceProgress(list(table.names))
             progress.learn_owners([table.owners(x) for x in range(table.partitions)])
             roots = {name: self.nodes[name].inspection.roots() for name in self.serving}
             progress.record_round(roots)  # the first round only looks for hints
-            return progress.record_round(roots) and all(self.nodes[x].ready for x in self.serving)
+            return progress.record_round(roots)
 
         self.run(POLL_MS)
         return self.run_until(has_converged, ms)
@@ -191,8 +196,9 @@ class VirtualRing:
     ) -> dict[str, m.Message]:
         """Deliver a command's parallel requests, each to its address. They arrive one by one."""
         clients = {}
-        for name in self.rng.sample(list(requests), len(requests)):
-            self.before_request(requests[name][1])
+        shuffled = self.rng.sample(list(requests), len(requests))
+        for name in sorted(shuffled, key=self.late.__contains__):
+            self.before_request(name, requests[name][1])
             clients[name] = self._submit(*requests[name])
             self.run(TICK_MS)
 

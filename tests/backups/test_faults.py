@@ -1,0 +1,100 @@
+"""Puts back each fault of release 0.6.0, and checks that a seed then fails for that reason.
+
+Any change to the scenario or the protocol can change what a seed does. A test then searches further
+seeds, which is slow: run it with `-s`, and name the seed that it has found.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo.bulk import backup_directory, backup_fetch, backup_retention, backup_sets, restore_job
+from dynamo.bulk.backup_check import NodeCheck
+from dynamo.core.antientropy.loss_outcome import LossOutcomes
+from dynamo.core.base.turn import Turn
+from dynamo.server.backup import read_manifest
+from tests.backups import catalog
+from tests.backups.seeds import run_seed
+
+pytestmark = [pytest.mark.thorough, pytest.mark.rocksdb, pytest.mark.timeout(900)]
+
+SEEDS_MAX = 60
+Fault = Callable[[pytest.MonkeyPatch], None]
+
+
+def _unchecked(folder: Path, progress: object) -> NodeCheck:
+    note = read_manifest(folder)
+    return NodeCheck(note, note["keys"], [])
+
+
+def data_moves_between_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Turn, "awaits_snapshot", False)
+    for module in (backup_fetch, backup_sets, backup_retention):
+        monkeypatch.setattr(module, "find_gaps", lambda *_: [])
+
+
+def fetch_keeps_existing_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    def publish(target: Path) -> None:
+        if target.exists():
+            shutil.rmtree(backup_directory.draft_of(target))
+        else:
+            backup_directory.publish(target)
+
+    unaware = vars(backup_directory) | {"read_parts": lambda _: {}, "publish": publish}
+    monkeypatch.setattr(backup_fetch, "parts", SimpleNamespace(**unaware))
+    paths = SimpleNamespace(lexists=lambda _: False)
+    monkeypatch.setattr(backup_fetch, "os", SimpleNamespace(path=paths))
+
+
+def retention_trusts_a_corrupt_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_fetch, "check_node", _unchecked)
+    monkeypatch.setattr(backup_retention.StoredBackup, "find_problems", lambda *_: [])
+
+
+def retention_ignores_losses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_retention, "find_loss", lambda *_: "")
+    monkeypatch.setattr(backup_retention, "_was_repairing", lambda _: False)
+
+
+def restore_ignores_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restore_job, "check_node", _unchecked)
+    monkeypatch.setattr("dynamo.server.restore.checksums_of", lambda _: {})
+
+
+def any_sync_counts_as_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    def is_repaired(outcomes: LossOutcomes, partition: int, loss: object) -> bool:
+        return bool(outcomes._other_replicas(partition)) and outcomes._sync_status.counts(partition)
+
+    monkeypatch.setattr(LossOutcomes, "_is_repaired", is_repaired)
+
+
+FAULTS: list[tuple[Fault, str, int]] = [
+    (data_moves_between_snapshots, catalog.COMPLETE, 1),
+    (fetch_keeps_existing_parts, catalog.ONE_RUN, 3),
+    (retention_trusts_a_corrupt_backup, catalog.RETAINED, 2),
+    (retention_ignores_losses, catalog.RETAINED, 10),
+    (restore_ignores_checksums, catalog.DAMAGE_FOUND, 5),
+    (any_sync_counts_as_a_repair, catalog.LOSS_REPORTED, 1),
+]
+
+
+@pytest.mark.parametrize(
+    ("fault", "invariant", "named"), FAULTS, ids=[fault.__name__ for fault, *_ in FAULTS]
+)
+def test_a_seed_finds_the_fault(
+    fault: Fault, invariant: str, named: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fault(monkeypatch)
+    for seed in dict.fromkeys([named, *range(SEEDS_MAX)]):
+        try:
+            run_seed(seed)
+        except catalog.Violation as violation:
+            if violation.invariant == invariant:
+                print(f"seed {seed} finds {fault.__name__}: {violation}")
+                return
+    pytest.fail(f"no seed violates: {invariant}")
