@@ -247,7 +247,7 @@ class LossLedger:
                     # The origin has the best count. If its disk was replaced, it names another.
                     loss.origin, loss.counted = theirs.origin, theirs.counted
                     loss.keys, loss.returned = theirs.keys, 0
-            elif _is_covered_by(loss, theirs, peer_synced):
+            elif _is_covered_by(partition, loss, theirs, peer_synced):
                 loss.uncovered = ()
         self.save(partition)
 
@@ -265,13 +265,16 @@ def _inherited(partition: int, theirs: Coverage) -> Loss:
     )
 
 
-def _is_covered_by(loss: Loss, theirs: Coverage, peer_synced: bool) -> bool:
+def _is_covered_by(partition: int, loss: Loss, theirs: Coverage, peer_synced: bool) -> bool:
     """Whether a peer that reports no loss had the lost ranges.
 
-    An earlier release neither reports nor inherits losses, so its word alone is not enough.
+    An earlier release neither reports nor inherits losses, so some rows must have returned. Only a
+    partition that was lost as a whole may well have been empty.
     """
     if theirs.state == UNREPORTED:
-        return not loss.inherited and (loss.returned > 0 or (peer_synced and not loss.permanent))
+        may_be_empty = peer_synced and loss.ranges == (partition_range(partition),)
+        is_plausible = not loss.permanent and (loss.excused > 0 or may_be_empty)
+        return not loss.inherited and (loss.returned > 0 or is_plausible)
     return theirs.state == INTACT and (loss.inherited or not loss.permanent or loss.returned > 0)
 
 

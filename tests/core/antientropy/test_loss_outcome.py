@@ -286,6 +286,19 @@ def test_other_site_repairs_a_loss_unless_its_disks_are_lost_too(wiped):
     assert gone(hand) == ({"n1": 10} if "u1" in wiped else {})
 
 
+@pytest.mark.parametrize("wiped", [("n2",), ("n2", "n3")])
+def test_replica_of_an_earlier_release_is_believed_only_if_rows_return(wiped):
+    hand = filled()
+    damage(hand, "n1")
+    restart(hand, "n1")
+    replace_disks(hand, *wiped)
+    for name in "n2", "n3":
+        hand.nodes[name].replica.coverage = lambda partitions: None
+    hand.hold = lambda src, dst, message: src == "n1" and isinstance(message, m.Roots)
+    hand.run(1_500)
+    assert gone(hand) == ({"n1": None} if "n3" in wiped else {})
+
+
 # --- remedies -------------------------------------------------------------------------------------
 
 
