@@ -520,6 +520,8 @@ def describe_loss(gap: reports.Loss) -> str:
     keys = plural(gap["keys"], "key") if gap["keys"] else "an unknown number of keys"
     if gap["keys"] and not gap["counted"]:
         keys = f"at least {keys}"
+    if "estimate" in gap:
+        keys = f"an estimated {plural(gap['estimate'], 'key')}"
     shown = [*map(str, gap["arcs"][:PARTITIONS_SHOWN])]
     if more := len(gap["arcs"]) - len(shown):
         shown.append(f"{more:,} more")

@@ -110,7 +110,7 @@ groups:
       - alert: DynamoKeysLost
         expr: dynamo_lost_keys{state="gone"} > 0
         annotations:
-          summary: "{{ $labels.instance }} reports at least {{ $value }} lost keys that no replica has"
+          summary: "{{ $labels.instance }} reports about {{ $value }} lost keys that no replica has"
           action: "bring them back with dynamo import, rollback or restore, or run dynamo repair accept"
       - alert: DynamoDiskReadErrors
         expr: increase(dynamo_unreadable_ranges_total[1h]) > 0

@@ -360,8 +360,8 @@ def descriptor_limit() -> int:
 
 
 def _lost_keys(loss: reports.Loss) -> int:
-    """Return the number of lost keys, which is 1 for a loss that could not be counted."""
-    return max(1, loss["keys"]) if loss["arcs"] else 0
+    """Return the number of lost keys, or else an estimate, or else 1."""
+    return max(1, loss.get("estimate", loss["keys"])) if loss["arcs"] else 0
 
 
 def _gauge(name: str, text: str, value: Any) -> Family:

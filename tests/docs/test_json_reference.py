@@ -30,6 +30,7 @@ from tests.support.ports import port_ranges
 NOT_SEEN = {
     r"Demo\w*\..*": "tests/demo/test_demo.py checks them",
     r"(CorruptKey|UnreadableRange|StoredKey)\..*": "they need a corrupt disk",
+    r"Loss\.estimate": "it needs a corrupt disk",
     r"Duplicate\..*": "they need a duplicate process",
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",

@@ -25,7 +25,7 @@ from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.ring import partition_range
-from dynamo.core.rows.coverage import includes
+from dynamo.core.rows.coverage import includes, share
 from dynamo.core.rows.expiry_index import PURGED_KINDS, Queue
 from dynamo.core.rows.loss_ledger import Loss
 from dynamo.core.rows.replica import Replica
@@ -37,6 +37,7 @@ CORRUPT_MAX = 256
 DEAD_ROWS_MAX = 10_000  # expiry index entries read per partition and kind
 SHOWN_MAX = 8  # maximum partitions listed in one log line
 UNCOUNTED = -1
+READABLE_MIN = 0.5  # partitions from which to estimate a loss
 DECIDE_MS = 50  # the shortest pause between decisions without a new sync
 
 
@@ -321,10 +322,20 @@ class LossOutcomes:
 
     def view(self) -> reports.Losses:
         """Report the lost keys that are being repaired, and those that cannot be."""
-        return {
-            "healing": _loss_report(list(self._reported(permanent=False))),
-            "gone": _loss_report(list(self._reported(permanent=True))),
-        }
+        permanent = list(self._reported(permanent=True))
+        gone = _loss_report(permanent)
+        if not gone["counted"] and (estimate := self._estimate(permanent)) > gone["keys"]:
+            gone["estimate"] = estimate
+        return {"healing": _loss_report(list(self._reported(permanent=False))), "gone": gone}
+
+    def _estimate(self, losses: PartitionLosses) -> int:
+        """Estimate how many keys the lost ranges held, since keys are spread evenly by hash."""
+        table, trees = self._cluster.table, self._replica.trees
+        lost = sum(share(partition, loss.uncovered) for partition, loss in losses)
+        owned = [x for x in range(table.partitions) if self._me in table.owners(x)]
+        if len(owned) - lost < READABLE_MIN or not all(map(trees.known, owned)):
+            return 0
+        return round(sum(map(trees.rows_of, owned)) * lost / (len(owned) - lost))
 
 
 def _loss_report(losses: PartitionLosses) -> reports.Loss:

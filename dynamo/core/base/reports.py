@@ -104,6 +104,7 @@ class Loss(TypedDict):
     keys: int
     counted: bool
     arcs: list[int]
+    estimate: NotRequired[int]  # the keys that the lost ranges held, if they were not counted
 
 
 class Losses(TypedDict):

@@ -13,6 +13,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from dynamo.core.base.messages import Malformed
+from dynamo.core.cluster.ring import LEAVES, partition_range
 
 RANGES_MAX = 32  # per partition; more are replaced by one that spans them
 
@@ -76,3 +77,13 @@ def intersection(ranges: Iterable[KeyRange], others: Iterable[KeyRange]) -> tupl
 def includes(ranges: Iterable[KeyRange], storage_key: bytes) -> bool:
     """Return whether a key is in one of the ranges."""
     return any(start <= storage_key < end for start, end in ranges)
+
+
+def share(partition: int, ranges: Iterable[KeyRange]) -> float:
+    """Return the fraction of a partition's Merkle leaves that its ranges span."""
+
+    def leaf(key: bytes) -> int:
+        is_beyond = key >= partition_range(partition)[1]
+        return LEAVES if is_beyond else min(LEAVES, int.from_bytes(key[2:4].ljust(2, b"\0"), "big"))
+
+    return sum(leaf(end) - leaf(start) for start, end in ranges) / LEAVES

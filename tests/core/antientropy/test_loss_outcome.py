@@ -99,6 +99,13 @@ def test_replicas_refilled_from_a_damaged_disk_do_not_repair_it(counted):
     assert not kinds & {"rows back", "rows synced"}
 
 
+def test_a_loss_without_a_count_is_estimated():
+    hand, lost = with_permanent_loss(counted=False)
+    assert (
+        len(lost) / 2 <= hand.nodes["n1"].loss_outcomes.view()["gone"]["estimate"] <= 2 * len(lost)
+    )
+
+
 def test_disks_lost_before_a_known_loss_is_repaired():
     hand = filled()
     hand.isolate("n1")
