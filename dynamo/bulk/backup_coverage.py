@@ -99,6 +99,9 @@ def find_gaps(notes: Sequence[reports.BackupNote], states: States) -> list[str]:
     if len(runs) > 1:
         listed = "; ".join(map(_describe_run, runs.values()))
         return [f"the backup mixes parts of {len(runs)} runs ({listed})"]
+    # A fetch discards such a part, unless an earlier release's command has resumed one.
+    if late := [x["node"] for x in notes if x.get("prepared") is False and "files" not in x]:
+        return [f"{join_words(late)} restarted or stalled during the run, so keys may be missing"]
     return [] if is_prepared_run(notes) and len(notes) == len(states) else _partition_gaps(states)
 
 

@@ -118,6 +118,7 @@ class TestRuns:
 
         monkeypatch.setattr(runs, "_prepare", prepare_and_restart)
         assert "restarted" in run_json(capsys, "backup", "a", code=5)["missing"]["n2"]
+        assert "n2 restarted" in run_json(capsys, "verify", "a", code=5)["problems"][0]
         restarts.append("n2")
         assert all(note["prepared"] for note in run_json(capsys, "backup", "b", "--fetch")["nodes"])
 
