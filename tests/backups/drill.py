@@ -14,6 +14,7 @@ from tests.backups.ledger import Contents
 from tests.backups.ring import VirtualRing
 
 CLONE_PORT = 22_000
+SETTLE_MS = 60_000  # after concurrent commits, a ring can wait 100 gossip rounds before it replans
 WAYS = ("with its own secret", "with the current secret", "as a clone")
 
 
@@ -38,7 +39,7 @@ def restore_and_read(
         for name in names:
             ring.add(name)
         ring.start(names)
-        if not ring.settle():
+        if not ring.settle(SETTLE_MS):
             raise Violation(USABLE, f"the ring does not converge: {ring.command('health')}")
         return ring.read(keys), ring.wall_ms
 
