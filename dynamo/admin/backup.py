@@ -106,7 +106,8 @@ def take_snapshots(
             skipped = dict.fromkeys(names, f"skipped because of {name} ({why})")
             return BackupRun(run, {}, skipped | conflicts)
         errors |= silent
-    request = {"path": into, "id": run} if into else {"action": reports.TAKE, "id": run}
+    request = {"path": into} if into else {"action": reports.TAKE}
+    request |= {"id": run, "file": " ".join(names)}
     requests = {name: request for name in names if name not in errors}
     bodies, failed = ask_nodes(connection, requests, addresses, timeout)
     notes = {name: json.loads(body) for name, body in bodies.items()}

@@ -75,7 +75,7 @@ class BackupReader:
 
 
 def _states(readers: Mapping[str, SalvageReader]) -> dict[str, NodeState]:
-    return {store.identity.get("node", ""): NodeState.of(store) for store in readers.values()}
+    return {x.identity.get("node", name): NodeState.of(x) for name, x in readers.items()}
 
 
 def read_states(directory: Path) -> dict[str, NodeState]:
@@ -94,9 +94,9 @@ def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
             backup.add_damage([str(error)])
     backup.check_files(progress)
     notes = [*backup.notes.values()]
-    # On a node's machine, its own part is all that there is to verify.
-    is_on_node = len(notes) == 1 and "files" not in notes[0]
-    if (absent := absent_members(notes)) and not is_on_node:
+    # Unless it was fetched, the backup of one node is judged by its partitions alone.
+    is_one_node = len(notes) == 1 and (directory in backup.notes or "run" not in notes[0])
+    if (absent := absent_members(notes)) and not (is_one_node and "files" not in notes[0]):
         backup.gaps.append(f"there is no backup of {join_words(absent)}")
     counts: Counter[bytes] = Counter()
     try:

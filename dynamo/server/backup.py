@@ -73,6 +73,7 @@ class BackupOrder(NamedTuple):
     into: str
     run: str = ""  # the id of the run, if the backup is part of one
     is_prepared: bool = False  # the node has removed no data since the run began
+    nodes: Sequence[str] = ()  # all nodes of the run
     is_fetched: bool = False  # the caller copies the backup, and verifies its copy
 
 
@@ -218,6 +219,7 @@ def _describe(
         note["prepared"] = order.is_prepared
     if order.is_prepared:
         note["run"] = order.run
+        note["members"] = list(dict.fromkeys([*order.nodes, *note.get("members", ())]))
     if order.is_fetched:
         note["files"] = files
     else:

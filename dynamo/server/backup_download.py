@@ -10,6 +10,8 @@
     READ      responds with part of a file
     RELEASE   deletes the backup. So does a restart, or `HOLD_MS` without a request
 
+In a request for a run's snapshot, `file` lists the run's nodes.
+
 A node prepares one run and holds one backup. READ looks a file up in its list, so it can reach no
 other.
 """
@@ -66,7 +68,7 @@ class BackupDownload:
                 self._runner.respond(client, request.req, {})
             elif not request.action:
                 is_prepared = self._end_preparation(request.id, now_ms)
-                order = BackupOrder(request.path, request.id, is_prepared)
+                order = BackupOrder(request.path, request.id, is_prepared, request.file.split())
                 self._runner.start(client, request.req, order)
             elif self._held is not None and self._held["id"] == request.id:
                 self._runner.respond(client, request.req, self._serve(self._held, request, now_ms))
@@ -127,7 +129,7 @@ class BackupDownload:
             return self._held
 
         into = str(self._settings.data_dir / DIRECTORY / ident)
-        order = BackupOrder(into, request.id, is_prepared, is_fetched=True)
+        order = BackupOrder(into, request.id, is_prepared, request.file.split(), is_fetched=True)
         self._runner.start(client, request.req, order, hold)
 
     def _serve(self, held: reports.HeldBackup, request: m.Backup, now_ms: int) -> object:

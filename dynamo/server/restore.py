@@ -66,14 +66,15 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
     """
     from dynamo.server import separate_ring
 
-    if read_manifest(backup)["cluster"] == settings.label:
+    note = read_manifest(backup)
+    if note["cluster"] == settings.label:
         return None  # whatever the state of the backup's own secret file
     secret = settings.secret_file
     try:
         own = separate_ring.secret_of_copy(settings, secret, backup / SECRET, backup / CONFIG_FILE)
         if own is None:
             return None
-        layout = separate_ring.layout_of(settings)
+        layout = separate_ring.layout_of(settings)._replace(saved=note.get("members", ()))
         separate_ring.check(backup / DATA, settings.name, layout)
     except (separate_ring.RestoreError, StoreError) as error:
         raise BackupError(str(error)) from None

@@ -164,6 +164,7 @@ class RingLayout(NamedTuple):
     partitions: int
     n: int
     first_site: str = DEFAULT_SITE
+    saved: Sequence[str] = ()  # the nodes that have a part in the backup
 
 
 def layout_of(settings: Settings) -> RingLayout:

@@ -10,7 +10,7 @@ Ownership is recorded by node name, so the copy must have exactly the same node 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -46,13 +46,14 @@ def detach(
     partitions: int,
     n: int,
     first_site: str = DEFAULT_SITE,
+    saved: Collection[str] = (),
 ) -> dict[bytes, bytes | None]:
     """Return the updates to the RING space of node `me`, with None for a deletion.
 
-    `rows` is the current content. The other arguments come from the new ring's configuration.
-    Raises CloneMismatch.
+    `rows` is the current content, and `saved` names the nodes that were backed up with it. The
+    other arguments come from the new ring's configuration. Raises CloneMismatch.
     """
-    _check(rows, members, partitions, n)
+    _check(rows, members, partitions, n, saved)
     changes: dict[bytes, bytes | None] = {
         key: None for key in rows if key[1:2] == b"/" and chr(key[0]) in DROPPED
     }
@@ -71,6 +72,8 @@ def detach(
         if name != me:  # each node writes its own record
             record = NodeRecord(0, host, client_port, peer_port, zone)
             changes[f"n/{name}".encode()] = _encode(record)
+        if f"w/{name}".encode() not in rows and name in saved and name != me:
+            continue  # it had just joined, and gossip will supply its site
         site = "" if sites.get(name, first_site) == first_site else sites[name]
         changes[f"w/{name}".encode()] = _encode(DesiredStatus(1, IN, weight, 0, site).fields)
     return changes
@@ -81,7 +84,13 @@ def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:
     return {name: desired.weight for name, desired in _items(rows, "w").items()}
 
 
-def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: int, n: int) -> None:
+def _check(
+    rows: Mapping[bytes, bytes],
+    members: Sequence[Member],
+    partitions: int,
+    n: int,
+    saved: Collection[str],
+) -> None:
     ownerships, goals, statuses = (_items(rows, kind) for kind in "rgw")
     if len(ownerships) != partitions:
         raise CloneMismatch(
@@ -98,8 +107,8 @@ def _check(rows: Mapping[bytes, bytes], members: Sequence[Member], partitions: i
     needed = {name for names in owners for name in names}
     known = needed | {name for name, desired in statuses.items() if desired.status in (IN, LEAVING)}
     given = {member.name for member in members}
-    # A node that was joining or leaving has a backup, whatever the others recorded about it.
-    if not needed <= given <= known | set(statuses):
+    known |= set(saved)  # one that was joining or leaving, whatever this node recorded about it
+    if not needed <= given <= known:
         raise CloneMismatch(
             f"the source ring has the nodes {_listed(known)}, but this one has {_listed(given)}: "
             "list the same names in every node's configuration file"
