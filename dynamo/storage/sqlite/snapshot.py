@@ -7,7 +7,7 @@ write-ahead log, so that file grows with every write.
 from __future__ import annotations
 
 import shutil
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 from dynamo.fsync import sync, write_synced
@@ -23,9 +23,11 @@ class Snapshot:
     def __init__(self, path: Path) -> None:
         self._path = path
         try:
-            self._source = database.connect(path, "mode=ro")
-            self._source.execute("BEGIN")
-            self._commits = database.stored_commits(self._source)
+            with ExitStack() as undo:
+                self._source = undo.enter_context(closing(database.connect(path, "mode=ro")))
+                self._source.execute("BEGIN")
+                self._commits = database.stored_commits(self._source)
+                undo.pop_all()
         except database.ERRORS as error:
             raise StoreError(f"cannot read {path}: {database.describe(error)}") from error
 
