@@ -84,7 +84,7 @@ def rollback(
 
     One run restores one bucket, --bucket or else the URL's, and names the other buckets in SOURCE.
     Stop other writers of the selected keys first. If keys still differ afterwards, lists them and
-    exits with 6. If SOURCE is damaged or incomplete, restores what it has and exits with 5, but
+    exits with 6. If SOURCE is corrupt or incomplete, restores what it has and exits with 5, but
     refuses --delete-new. To replace a node's data directory instead, use `dynamo restore`.
     """
     if prefix is not None and keys:

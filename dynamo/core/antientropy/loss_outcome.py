@@ -67,6 +67,7 @@ class LossOutcomes:
         self._replica = context.component(Replica)
         self._sync_status = context.component(Exchange).sync_status
         self._ledger = self._replica.ledger
+        self._ledger.open_partitions(self._cluster.table)
         # When the latest permanent loss was found, in wall-clock time, or 0.
         self.latest_ms = int.from_bytes(store.get(META, LATEST_KEY) or b"", "big")
         self._counting: dict[int, bool] = {}  # partition -> whether its count will be exact

@@ -102,13 +102,16 @@ class LossLedger:
         self.compared: dict[int, set[str]] = {}
         self.has_changed = True  # in more than its counts; `loss_outcome` clears it
         # One bit per partition that has been received. An earlier release may have run since.
-        table, stored = context.component(OwnershipTable), store.get(META, _FILLED_KEY)
+        stored = store.get(META, _FILLED_KEY)
         filled = -(identity.boot > 1) if stored is None else int.from_bytes(stored, "little")
-        filled |= int.from_bytes(identity.synced_partitions, "little")
+        self._filled = filled | int.from_bytes(identity.synced_partitions, "little")
+
+    def open_partitions(self, table: OwnershipTable) -> None:
+        """At startup, count only the partitions that this node still holds as received."""
         held = [
             x for x in range(table.partitions) if self._me in table.writers(x) or x in self.losses
         ]
-        self._set_filled(filled & sum(1 << partition for partition in held))
+        self._set_filled(self._filled & sum(1 << partition for partition in held))
 
     def _set_filled(self, filled: int) -> None:
         self._filled = filled
