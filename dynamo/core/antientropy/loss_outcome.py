@@ -163,6 +163,8 @@ class LossOutcomes:
 
     def run(self, now_ms: int) -> None:
         """Update the counts, and decide the losses for which there is enough evidence."""
+        if self._ledger.unsourced and self._replica.identity.began_empty:
+            self._lose_unsourced()
         if self._newly_corrupt:
             self._decide_corrupt_keys()
         if self._counting:
@@ -174,6 +176,15 @@ class LossOutcomes:
             self._save_summary()
             self._ledger.has_changed = False
         self._replica.trees.missing_rows.clear()
+
+    def _lose_unsourced(self) -> None:
+        """Record the partitions that no replica could refill after this node lost its disk."""
+        for partition in sorted(self._ledger.unsourced):
+            if partition not in self._ledger.losses:
+                self._ledger.open(partition, *partition_range(partition)).counted = False
+                self._ledger.save(partition)
+        self._ledger.unsourced.clear()
+        self.date_new_losses()
 
     def _decide_corrupt_keys(self) -> None:
         waiting = []

@@ -82,6 +82,7 @@ class ReplicaIdentity:
         )
         # A persistent store that started empty.
         self.is_new = not self._incarnation and self._store.durability != "memory"
+        self.began_empty = get(META, BEGAN_EMPTY) is not None
         if not self._incarnation or self._store.unclean:
             self.reset()
         elif self._store.may_have_lost_unsynced or self._store.undeleted:
@@ -126,7 +127,8 @@ class ReplicaIdentity:
         self._to_resync.update(dict.fromkeys(range(self._config.partitions)))
 
     def record_empty_start(self) -> None:
-        """Record that this store replaced a member's lost one, for the retention of backups."""
+        """Record that this store replaced a member's lost one, rather than being a first one."""
+        self.began_empty = True
         self._store.put(META, BEGAN_EMPTY, b"")
 
     def set_boot(self, boot: int) -> None:

@@ -94,12 +94,14 @@ class LossLedger:
         self._me = context.name
         self._turn = context.turn
         self._corrupt = corrupt
+        self._identity = identity
         self.losses: dict[int, list[Loss]] = {
             partition_of_storage_key(key[len(_PREFIX) :]): _decode(value)
             for key, value in store.scan(META, _PREFIX, _PREFIX_END)
         }
         # Partition with a loss -> the peers that it has synced with since.
         self.compared: dict[int, set[str]] = {}
+        self.unsourced: set[int] = set()  # partitions that began empty on all their replicas
         self.has_changed = True  # in more than its counts; `loss_outcome` clears it
         # One bit per partition that has been received. An earlier release may have run since.
         stored = store.get(META, _FILLED_KEY)
@@ -125,8 +127,15 @@ class LossLedger:
         if not self._is_filled(partition):
             self._set_filled(self._filled | 1 << partition)
 
+    def mark_synced(self, partition: int) -> None:
+        """Record that a partition has synced, possibly only with replicas that were empty too."""
+        if not self._is_filled(partition):
+            self.unsourced.add(partition)
+            self.mark_filled(partition)
+
     def mark_empty(self, partition: int) -> None:
         """Record that a partition's rows were removed on purpose."""
+        self.unsourced.discard(partition)
         if self._is_filled(partition):
             self._set_filled(self._filled & ~(1 << partition))
 
@@ -215,7 +224,8 @@ class LossLedger:
         return [row for row in rows if row[1] is not None]
 
     def _coverage(self, partition: int, corrupt: list[KeyRange]) -> Coverage | None:
-        if not self._is_filled(partition):
+        is_about_to_open = partition in self.unsourced and self._identity.began_empty
+        if not self._is_filled(partition) or is_about_to_open:
             return Coverage(EMPTY)
         losses = [loss for loss in self.losses.get(partition, ()) if loss.uncovered]
         if not losses and not corrupt:

@@ -117,7 +117,7 @@ class SyncStatus:
         if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
             del self.unsynced[partition], self._ballots_from[partition]
             self._replica.identity.set_synced(partition, True)
-            self._replica.ledger.mark_filled(partition)
+            self._replica.ledger.mark_synced(partition)
             self.stats["arcs_synced"] += 1
 
     def follow(self, partition: int, before: Ownership, ownership: Ownership) -> None:

@@ -9,6 +9,7 @@ from dynamo.core.antientropy.loss_outcome import KEY
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.rows.coverage import RANGES_MAX, intersection, parse_coverage, union
+from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import MovingRing
 from tests.support.site_ring import SiteRing
@@ -104,6 +105,23 @@ def test_a_loss_without_a_count_is_estimated():
     assert (
         len(lost) / 2 <= hand.nodes["n1"].loss_outcomes.view()["gone"]["estimate"] <= 2 * len(lost)
     )
+
+
+@pytest.mark.parametrize(("n", "pause_s"), [(1, 0), (3, 0), (3, 0.7)])
+def test_partitions_whose_replicas_all_restart_empty_are_lost(n, pause_s):
+    with Ring(nodes=5, n=n, partitions=16, seed=1) as ring:
+        ring.client().put_many(dict.fromkeys(KEYS, 1), w="all").check()
+        wiped, owners = {"n1", "n2", "n3"}, ring.world.table.owners
+        expected = {x for x in range(16) if set(owners(x)) <= wiped}
+        for name in sorted(wiped):
+            ring.kill(name)
+            ring.world.wipe(name)
+        for name in sorted(wiped):
+            ring.start(name)
+            ring.advance(pause_s)
+        ring.advance(30)
+        views = [host.node.loss_outcomes.view() for host in ring.world.hosts.values()]
+        assert {x for view in views for x in view["gone"]["arcs"]} == expected != set()
 
 
 def test_disks_lost_before_a_known_loss_is_repaired():
