@@ -12,7 +12,13 @@ from dynamo.admin.changes import check_member
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
-from dynamo.admin.survey import Survey, collect_survey, permanent_loss, query_responding
+from dynamo.admin.survey import (
+    Survey,
+    collect_survey,
+    permanent_loss,
+    query_responding,
+    survey_live_nodes,
+)
 from dynamo.admin.transport import Denied
 from dynamo.core.base import reports
 
@@ -121,10 +127,7 @@ class LossRecovery:
         self._connection = connection
         self._survey: Survey | None = None
         with suppress(Denied):  # an access key without the admin role leaves the report as it is
-            nodes = connection.ring().nodes
-            replies = connection.transport.status(nodes, reports.STATUS, connection.first_timeout)
-            if any(map(permanent_loss, replies.values())):
-                survey = collect_survey(connection)
+            if permanent_losses(survey := survey_live_nodes(connection)):
                 self._send(survey, {"do": "restoring"})
                 self._survey = survey
 

@@ -422,6 +422,14 @@ def collect_survey(connection: AdminConnection) -> Survey:
     return _separate_duplicates(connection, survey._replace(replies=ordered))
 
 
+def survey_live_nodes(connection: AdminConnection) -> Survey:
+    """Ask the members that are not reported down, so that one that is causes no wait."""
+    ring = connection.ring()
+    down = connection.reported_down(ring.nodes)
+    live = {name: address for name, address in ring.nodes.items() if name not in down}
+    return _with_replies(connection, Survey(ring, {}), live, connection.query_timeout)
+
+
 def _with_replies(
     connection: AdminConnection, survey: Survey, nodes: dict[str, Address], wait_s: float
 ) -> Survey:

@@ -16,7 +16,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.repair import corrupt_keys, permanent_losses
-from dynamo.admin.survey import collect_survey, describe_loss, query_responding
+from dynamo.admin.survey import describe_loss, query_responding, survey_live_nodes
 from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
 from dynamo.bulk.export_markers import MarkedOutput
 from dynamo.bulk.progress import Advance
@@ -127,7 +127,7 @@ def _ring_gaps(connection: AdminConnection) -> list[str]:
     """Describe acknowledged writes that a scan cannot see, according to the nodes' status."""
     gaps = []
     with suppress(AccessDenied):  # reading keys does not require access to the status
-        survey = collect_survey(connection)
+        survey = survey_live_nodes(connection)
         for name, loss in permanent_losses(survey).items():
             gaps.append(f"{name} has lost {describe_loss(loss)}")
         # A write that is on fewer than W replicas has hints for more than N-W.
