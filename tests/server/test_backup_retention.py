@@ -9,7 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from dynamo.admin.progress import wait_until
 from dynamo.bulk.backup_directory import locked
+from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring, local
 from tests.support.commands import Out, run_json, run_text
 
@@ -105,5 +107,12 @@ def test_a_loss_on_a_later_node_with_fewer_replicas_is_noticed(ring: Ring, capsy
     ring.kill("n4")
     shutil.rmtree(ring.path / "n4" / "data")
     ring.start("n4")
-    deleted, kept = nightly(capsys, "2")
-    assert (deleted, "the data of n4 was lost" in kept["1"]) == ([], True)
+
+    def is_reported() -> bool:
+        main(["health"])
+        return "no other node has them" in capsys.readouterr().out
+
+    assert wait_until(is_reported, 60, 0.1)
+    report = run_json(capsys, "backup", "2", "--fetch", "--keep", "1")
+    assert report["deleted"] == []
+    assert "from before the ring reported lost keys" in report["kept"][str(Path("1").resolve())]
