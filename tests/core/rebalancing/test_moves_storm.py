@@ -201,10 +201,11 @@ def play(seed: int, ms: int = 4_000, **config) -> Storm:
     return storm
 
 
-@pytest.mark.parametrize("seed", slow_after(2, [0, 7, 1, 2, 4, 5, 6, *range(8, 12), 15]))
+@pytest.mark.parametrize("seed", slow_after(2, [0, 3, 1, 2, *range(4, 12)]))
 def test_acknowledged_writes_are_readable_while_partitions_move(seed):
     levels = ({}, {}, {"r": 1, "w": 3}, {"r": 3, "w": 1})[seed % 4]
-    storm = play(seed, **levels)
+    # Fewer reads succeed when they need every replica.
+    storm = play(seed, 6_000 if levels.get("r") == 3 else 4_000, **levels)
     assert storm.reads > 60
 
 
