@@ -78,9 +78,8 @@ class _NameScan:
         self.found |= {name: keys[0] for name, keys in new.items() if results.found[name]}
 
     def _has_value(self, storage_keys: list[bytes]) -> Flow[bool]:
-        calls = self._view._calls
         for storage_key in storage_keys:
-            op = yield calls.get_op(full_key_of(storage_key), calls.deadline_ms())
+            op = yield from self.walk.read_key(storage_key)
             if response_of(op).values:
                 return True
         return False
@@ -116,6 +115,7 @@ async def list_buckets(call: Call) -> Response:
         return name if name > last and name.startswith(prefix) else b""
 
     scan = _NameScan(call, b"", start, lambda full: selected(groups.split(full).bucket))
+    scan.walk.uses_bucket_w = False  # a bucket with properties is listed anyway
     await scan.run(lambda: end is not None and scan.position >= end)
     configured = [] if start else await call.view._driver.run(bucket_calls.names(call.view._calls))
     names = nsmallest(limit + 1, {*scan.found, *filter(selected, configured)})

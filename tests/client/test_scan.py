@@ -1079,3 +1079,53 @@ def test_partial_results_require_partial_true() -> None:
         scan = kv.scan(partial=True)
         assert {entry.key for entry in scan} == {f"k{number}" for number in range(30)}
         assert scan.missing == {"n1", "n3"}
+
+
+# --- low consistency levels ---------------------------------------------------------------------
+
+KEYS = {f"k{number}": number for number in range(40)}
+
+
+@pytest.mark.parametrize("where", ["ring", "bucket", "client"])
+@pytest.mark.parametrize("size", [1, VALUE_BYTES])
+def test_scan_and_delete_all_at_r_1_cover_the_writes_that_a_replica_missed(where, size) -> None:
+    with SimRing(nodes=3, seed=1, partitions=8, r=1 if where == "ring" else 2) as ring:
+        kv = ring.client(r=1) if where == "client" else ring.client()
+        if where == "bucket":
+            kv.set_properties(r=1)
+        kv.put_many(dict.fromkeys(list(KEYS)[::2], "old")).check()
+        ring.wait_converged()
+        items = dict.fromkeys(KEYS, "x" * size)
+        writer = ring.client(via="n1")
+        writer.get_many(KEYS)
+        ring.partition(["n3"])
+        writer.put_many(items, pw=2, sloppy=False).check()
+        assert {entry.key: entry.value for entry in kv.scan()} == items
+        assert {entry.key: entry.value for entry in kv.scan(partial=True)} == items
+        assert kv.delete_all() == len(KEYS)
+        ring.heal()
+        ring.wait_converged()
+        assert not list(kv.scan())
+
+
+@pytest.mark.parametrize("where", ["ring", "bucket"])
+def test_scan_at_a_default_of_w_1_needs_every_replica(where) -> None:
+    with SimRing(nodes=3, seed=1, partitions=8, w=1 if where == "ring" else 2) as ring:
+        kv = ring.client()
+        if where == "bucket":
+            kv.set_properties(w=1)
+        ring.wait_converged()
+        ring.partition(["n3"])
+        ring.client(via="n3").put_many(KEYS, sloppy=False).check()
+        with pytest.raises(ScanUnavailable):  # n3 lists the keys, but no read reaches all replicas
+            list(kv.scan())
+        scan = kv.scan(partial=True)
+        assert len(list(scan)) == len(KEYS) or scan.missing
+        ring.kill("n3")
+        with pytest.raises(ScanUnavailable):
+            list(kv.scan())
+        with pytest.raises(ScanUnavailable):
+            kv.delete_all()
+        if where == "bucket":
+            assert not list(kv.scan(r="quorum"))
+            assert not list(kv.bucket("other").scan())

@@ -17,7 +17,7 @@ from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
 from dynamo.client.calls.responses import response_of
-from dynamo.client.calls.scan import ScannedKey
+from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -49,6 +49,7 @@ def delete_all(
                 yield from _pause(calls, next_ms)
                 if rate is not None:
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
+                group = [scanned._replace(pr=walk.covering_pr(scanned.full)) for scanned in group]
                 flows = ((scanned.full, delete_scanned(calls, scanned)) for scanned in group)
                 results = yield from batch(flows, False, calls.options)
                 deleted += sum(results.found.values())
@@ -99,7 +100,7 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
             payloads, maybe_applied = [], True  # the next read shows whether it was such a copy
         maybe_applied |= op.maybe_applied
         if op.error is None:
-            op = calls.get_op(full, calls.deadline_ms())
+            op = with_pr(calls.get_op(full, calls.deadline_ms()), scanned.pr)
             yield op
             latest = op.response or latest
         if op.error is not None and not getattr(op.error, "retryable", False):

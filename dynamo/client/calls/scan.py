@@ -1,16 +1,18 @@
 """The state machine of a scan over all keys of the ring. It does no I/O.
 
     list    each replica of a partition lists its keys, page by page in storage order
-    read    each key that any replica lists is read at r, and yielded if it has a value
+    read    each key that any replica lists is read, and yielded if it has a value
 
 The lists include checksums, and each replica adds a share of the small values. If all replicas list
 a key with the same checksum, that value is the result of its read, and no get is sent.
 
 Keys are visited by partition and then by storage key, not alphabetically, so a position is one
 storage key. A range is complete once max(R, N-W+1) synced replicas have listed it: a write
-acknowledged at the ring's W is on W of N replicas, so one of them has it or its successor. During
-rebalancing, only replicas with the same ownership record count together. If too few agree, the scan
-refreshes the ring and continues with the new replicas. Therefore:
+acknowledged at W is on W of N replicas, so one of them has it or its successor. A read needs as
+many replicas, or a stale one could hide a listed key. W is the lowest default of the ring and the
+scanned buckets; a scan with r="quorum" uses the ring's. During rebalancing, only replicas with the
+same ownership record count together. If too few agree, the scan refreshes the ring and continues
+with the new replicas. Therefore:
 
   * A key acknowledged before the scan, and not deleted during it, is yielded exactly once if at
     most N - max(R, N-W+1) of its replicas are down: one, with N=3 and R=W=2.
@@ -47,6 +49,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 import msgspec
+from msgspec.structs import replace
 
 from dynamo.client.calls.batch import BatchFlow, Flow, batch
 from dynamo.client.calls.results import Results
@@ -73,7 +76,7 @@ from dynamo.core.base.storage_keys import (
     partition_of_storage_key,
 )
 from dynamo.core.cluster import ring as rings
-from dynamo.core.quorum.levels import resolve_level
+from dynamo.core.quorum.levels import quorum, resolve_level
 
 PAGE_ROWS = 256  # per request, which a node handles in one step
 PACE_MIN, PACE_MAX, PACE_GROWTH = 16, 2_048, 4  # keys read, and rows listed, per fetch
@@ -94,6 +97,7 @@ class ScannedKey(NamedTuple):
     full: bytes
     op: Op
     began: int
+    pr: int = 0  # for reading the key again; see `ScanWalk.covering_pr`
 
     @property
     def response(self) -> m.GetOk:
@@ -113,6 +117,12 @@ class _Listing(NamedTuple):
     name: str
     page: Op  # the first request
     began: int  # the logical time before it
+
+
+def with_pr(op: Op, pr: int) -> Op:
+    """Make a get that has not started wait for `pr` replicas. 0 leaves it unchanged."""
+    op.params = replace(op.params, pr=pr or op.params.pr)
+    return op
 
 
 def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
@@ -156,6 +166,7 @@ class ScanWalk:
         self.missing: set[str] = set()  # replicas that the scan skipped
         self.lost = 0  # partitions with no remaining replica
         self.match = match
+        self.uses_bucket_w = level != m.QUORUM
         self._level = level
         self._options = options
         self._until = until
@@ -176,6 +187,7 @@ class ScanWalk:
         self._keys: deque[bytes] = deque()  # listed and not read, as storage keys
         self._agreed: dict[bytes, Agreed] = {}  # those among them that need no get
         self._with_values = False
+        self._bucket_w = 0  # see `ScanIs`
         self._storage_keys: dict[int, dict[bytes, bytes]] = {}  # of the current lists, by partition
         self._ready: deque[tuple[bytes, Agreed | Op]] = deque()  # storage key, and its read
         self._began = 0  # the logical time before those gets
@@ -297,7 +309,17 @@ class ScanWalk:
         assert self._ring is not None, "the ring is fetched first"
         n = owners or len(self._ring.owners[partition])
         r, w = self._ring.configured
-        return max(resolve_level(self._level, r, n), n - resolve_level(m.DEFAULT, w, n) + 1)
+        w = min(resolve_level(m.DEFAULT, w, n), self._bucket_w or n)
+        return max(resolve_level(self._level, r, n), n - w + 1)
+
+    def covering_pr(self, full: bytes) -> int:
+        """Return the PR of a read that covers every acknowledged write, and meets the caller's."""
+        assert self._ring is not None, "the ring is fetched first"
+        partition = rings.partition_of(full, self._partitions)
+        n, own = len(self._ring.owners[partition]), self._get(full, None).params.pr
+        count = max(self._needed(partition), own and resolve_level(own, 0, n))
+        # A named level remains valid if the replication factor changes.
+        return m.ALL if count == n else m.QUORUM if count == quorum(n) else count
 
     # --- listing ------------------------------------------------------------------------------
 
@@ -406,6 +428,8 @@ class ScanWalk:
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
                     "an older one: upgrade the nodes, or connect without via="
                 )
+            if page.bucket_w > 0 and self.uses_bucket_w:
+                self._bucket_w = page.bucket_w
             listed, first = self._checked(page.keys, partition), first or op
             keys.update(zip(listed, chain(page.checks, repeat(b"")), strict=False))
             values |= {key: row for key, row in zip(listed, page.rows, strict=False) if row}
@@ -502,9 +526,11 @@ class ScanWalk:
             counted += listings is not None and listings.stamp > 0
             state = "no response" if listings is None else "ok" if listings.stamp else "not synced"
             reasons.append(f"{name} {state}")
+        text = f"{needed} replicas must list their keys, but {counted} did ({'; '.join(reasons)})"
+        if self._bucket_w and needed == len(reasons) - self._bucket_w + 1:
+            text += f"; a bucket has w={self._bucket_w}, which a scan with r=quorum ignores"
         return ScanUnavailable(
-            f"the scan stopped at partition {partition} of {self._partitions}: {needed} replicas "
-            f"must list their keys, but {counted} did ({'; '.join(reasons)})",
+            f"the scan stopped at partition {partition} of {self._partitions}: {text}",
             hint="Resume with after=error.cursor when the replicas are available",
             arc=partition,
             cursor=self.cursor,
@@ -531,7 +557,7 @@ class ScanWalk:
         if unread:
             ahead = len(self._keys) < self._pace and self._front[0] < self._partitions
             spots = self._next_positions() if ahead else []
-            reads = ((storage_key, self._get_one(storage_key)) for storage_key in unread)
+            reads = ((storage_key, self.read_key(storage_key)) for storage_key in unread)
             heard: Listings = {}
             results = yield from self._run(chain(self._ask(spots, heard), reads), spots, heard)
             if ahead:
@@ -557,17 +583,41 @@ class ScanWalk:
         if unread and read is not None:
             self._value_bytes = max(size // len(unread), 1)
 
-    def _get_one(self, storage_key: bytes) -> Flow[Op]:
-        op = self._get(full_key_of(storage_key), self._count(partition_of_storage_key(storage_key)))
-        yield op
+    def read_key(self, storage_key: bytes) -> Flow[Op]:
+        """Read a listed key from as many replicas as had to list it, or raise the error."""
+        partition, full = partition_of_storage_key(storage_key), full_key_of(storage_key)
+        op = self._get(full, self._count(partition))
+        if partition in self._few:
+            yield op
+        else:
+            op = yield from self._read_covering(op, partition)
         if op.error is not None:
             raise op.error
+        return op
+
+    def _read_covering(self, op: Op, partition: int) -> Flow[Op]:
+        """Run a get, and use PR only if R is not enough, because PR rules out a direct read."""
+        assert self._ring is not None, "the ring is fetched first"
+        owners, needed = self._owners(partition), self._needed(partition)
+        if resolve_level(op.params.r, self._ring.r, len(owners)) >= needed:
+            yield op
+            # The bucket may have a lower R, and fallback nodes count toward it.
+            if op.error is not None or len({*owners} & {*op.response.acked}) >= needed:
+                return op
+        strict = with_pr(self._get(op.key, self._count(partition)), self.covering_pr(op.key))
+        yield strict
+        if not self._partial or not isinstance(strict.error, OperationError):
+            return strict
+        op = self._get(op.key, self._count(partition))
+        yield op
+        if op.error is None:  # the others listed the key, but the coordinator cannot reach them
+            self.missing |= {*owners} - {*op.response.acked}
         return op
 
     def _count(self, partition: int) -> int | None:
         """Return the number of replicas to read, or None for the caller's consistency level.
 
-        A partial scan reads all remaining replicas, or the ring's R if none is down.
+        A partial scan reads all remaining replicas, or at least the ring's R if none is down.
         """
         assert self._ring is not None, "the ring is fetched first"
         r = min(self._ring.r, len(self._ring.owners[partition]))

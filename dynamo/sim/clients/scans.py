@@ -45,8 +45,6 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     if client.habit.always_available or client.habit.via:  # the default R must not degrade
         calls = SimulatedBucket(client, can_vary=False).calls
         walk = calls.scan_full_keys(prefix, None, None, False)
-        if not client.overlaps(0, client.copies):
-            due = []  # with a ring's default of r=1, a read may miss an acknowledged write
     scanned: list[bytes] = []
     try:
         while not walk.complete:
