@@ -132,7 +132,7 @@ class RingOperations:
         """Stage removing a node that is permanently down. Its replicas are rebuilt from the others.
 
         `force` removes it even if too few replicas remain, which may lose acknowledged writes.
-        `discard` ignores its data if it ever comes back.
+        If it ever comes back, it quarantines its data, or with `discard` drops it.
         """
         _check_names(name)
         _check_flags(force=force, discard=discard)

@@ -325,6 +325,12 @@ def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> N
     assert "Next: dynamo tasks c3-9f21 --wait" in text
 
 
+def test_commit_of_a_removal_prints_its_warnings(ring: FakeRing, capsys: Out) -> None:
+    ring.staged = [{"verb": "remove", "node": "n2", "force": False, "discard": False}]
+    ring.extra = {"warnings": ["n2 may hold the only copies"]}
+    assert "n2 may hold the only copies" in command_text(capsys, "cluster", "commit", "--yes")
+
+
 def test_commit_with_a_stale_plan_id_is_refused(ring: FakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = command_text(capsys, "cluster", "commit", "0000", code=exits.REFUSED)

@@ -48,7 +48,9 @@ FORCE = click.option(
     "permanently.",
 )
 DISCARD = click.option(
-    "--discard", is_flag=True, help="Ignore the removed node's data if it ever comes back."
+    "--discard",
+    is_flag=True,
+    help="If the removed node ever comes back, discard its data instead of quarantining it.",
 )
 IF_NEEDED = click.option(
     "--if-needed", is_flag=True, help="Succeed without a change if there is nothing to do."
@@ -177,8 +179,8 @@ def remove(
 ) -> None:
     """Stage removing NODE, or a whole site, which is permanently down.
 
-    Its replicas are rebuilt from the remaining ones. Only a node with an empty data directory can
-    reuse its name. For a node that is up, use `leave`.
+    Its replicas are rebuilt from the remaining ones. If it comes back, it quarantines its data.
+    Only a node with an empty data directory can reuse its name. For a node that is up, use `leave`.
     """
     if bool(node) == bool(site):
         raise click.UsageError("specify either NODE or --site")
@@ -483,8 +485,8 @@ def commit(
     if not shell.json and (dry_run or (not yes and (not plan or is_risky))):
         planview.draw(shell, report)
         shell.print()
-    elif not shell.json and report.get("lowered"):
-        shell.notify(show.notes(planview.lowered_notes(report)))
+    elif not shell.json and (notes := planview.commit_notes(report)):
+        shell.notify(show.notes(notes))
     if dry_run:
         summary = {"would_commit": report["plan"], "arcs": report["arcs"], "moves": report["moves"]}
         shell.print_result(summary, "Nothing was changed: this was a dry run.", "")

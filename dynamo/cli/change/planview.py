@@ -46,10 +46,20 @@ def lowered_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
     return [(("lowered", "bold yellow"), text) for text in plan.get("lowered", ())]
 
 
+def commit_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
+    """Return the notes that a commit prints even if it does not show the plan."""
+    removes = any(change["verb"] in ("remove", "replace") for change in plan["staged"])
+    return (_warning_notes(plan) if removes else []) + lowered_notes(plan)
+
+
+def _warning_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
+    return [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
+
+
 def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     """Yield the styled label and text of each risk, warning and violation."""
     notes = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
-    notes += [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
+    notes += _warning_notes(plan)
     notes += [(("broken", "bold red"), text) for text in plan["violations"]]
     notes += lowered_notes(plan)
     yield from notes

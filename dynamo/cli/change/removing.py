@@ -40,7 +40,7 @@ def preview(shell: Shell, node: str, force: bool, discard: bool) -> None:
     if force:
         shell.print("  With --force, any data stored only on this node is abandoned.")
     if discard:
-        shell.print("  With --discard, its data is ignored if it ever comes back.")
+        shell.print("  With --discard, its data cannot be restored if it ever comes back.")
     shell.print()
 
 

@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
+from dynamo.core.admin.stranded_writes import stranded_write_warnings
 from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -67,6 +68,7 @@ class Preview:
         decision, config = self._decision, self._config
         size = self._sample.rows_per_partition * self._sample.bytes_per_row
         sites, scatter = self._sites(), self._scatter()
+        stranded = stranded_write_warnings(self._cluster, config, decision)
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
@@ -81,8 +83,8 @@ class Preview:
             "nodes": self._nodes(),
             "risks": _shortened(self._risks()),
             "violations": _shortened([*_too_wide(scatter), *self._violations()]),
-            "warnings": _shortened([*notes, *self._warnings()]),
-            "loss": self._loss(),
+            "warnings": stranded + _shortened([*notes, *self._warnings()]),
+            "loss": self._loss(bool(stranded)),
             "sites": sites,
             "bytes_between_sites": round(self._moves_between_sites() * size),
             "lowered": [self._lowered(site) for site in sites if site["n_after"] < site["n_now"]],
@@ -335,7 +337,7 @@ class Preview:
             f"{quota.zone_cap} replicas of a key"
         ]
 
-    def _loss(self) -> str:
+    def _loss(self, may_strand_writes: bool) -> str:
         """Describe the data that forced removals may lose; "" if there are none."""
         names = [
             name
@@ -357,6 +359,8 @@ class Preview:
             ):
                 some += 1
         who = ", ".join(names)
+        if not every and not some and may_strand_writes:
+            return "the writes that only removed nodes hold; each partition keeps enough replicas"
         if not every and not some:
             return f"no acknowledged writes: no partition had a write quorum on {who} alone"
         parts = []
