@@ -59,6 +59,7 @@ class Outcome:
     profile: str = "default"
     bug: str = ""
     features: list[str] = field(default_factory=list)  # those that took effect, in table order
+    exemptions: dict[str, int] = field(default_factory=dict)  # the violations that each excused
 
     @property
     def numbers(self) -> list[str]:

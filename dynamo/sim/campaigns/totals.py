@@ -14,6 +14,7 @@ from itertools import combinations
 from typing import Any
 
 from dynamo.sim.campaigns.jobs import Outcome
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.runs.features import ILLEGAL, Pair, legal_pairs
 
 RARE_STATES_FROM = 500
@@ -36,6 +37,7 @@ class CampaignTotals:
         self._require_pairs = require_pairs  # whether a missed pair of features does
         self.features: Counter[str] = Counter()  # the seeds that exercised each
         self.pairs: dict[Pair, int] = dict.fromkeys(legal_pairs(), 0)  # likewise
+        self.exemptions = Counter({exemption.name.lower(): 0 for exemption in Exemption})
         self.seeds = 0
         self.twice = 0
         self.failed: list[Outcome] = []
@@ -53,6 +55,7 @@ class CampaignTotals:
             self.failed.append(outcome)
         self.violations += len(outcome.violations)
         self.features.update(outcome.features)
+        self.exemptions.update(outcome.exemptions)
         for pair in combinations(outcome.features, 2):
             self.pairs[pair] += 1
         self.steps += outcome.steps
@@ -150,6 +153,7 @@ class CampaignTotals:
             "pairs_illegal": {_label(pair): reason for pair, reason in ILLEGAL.items()},
             "ran_twice": self.twice,
             "retry_siblings": self.retry_siblings,
+            "exemptions": dict(self.exemptions),
             "failed": [
                 {
                     "seed": outcome.seed,
@@ -177,12 +181,17 @@ class CampaignTotals:
             ("speed", speed),
             ("operations", f"{self.ops_checked:,} checked: {ops}"),
             ("faults", f"{sum(self.faults.values()):,} injected: {faults}"),
+            ("exemptions", self._excused()),
         ]
         if self.rare_states:
             rows.append(("rare states", self._reached()))
         if self.features:
             rows.append(("feature pairs", self._covered()))
         return rows
+
+    def _excused(self) -> str:
+        used = [f"{name} {count:,}" for name, count in self.exemptions.most_common() if count]
+        return f"{self.exemptions.total():,} used: {', '.join(used)}" if used else "none used"
 
     def _covered(self) -> str:
         missed = self.missed_pairs

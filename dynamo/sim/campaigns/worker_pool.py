@@ -78,6 +78,7 @@ def perform(job: Job) -> Outcome:
             profile=job.profile,
             bug=job.bug,
             features=exercised(report.draw.features, report.marks),
+            exemptions=dict(report.world.oracle.exemptions),
         )
 
 

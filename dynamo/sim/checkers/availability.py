@@ -38,6 +38,7 @@ from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.checker import Checker
 from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.degraded import may_degrade
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.world_view import EngineEndpoint, WorldView
 
 VALID_ERRORS = (
@@ -96,8 +97,6 @@ class AvailabilityChecker(Checker):
             return
         if isinstance(op.error, errors.WrongType) and op.flags & m.EDIT:
             return  # the client makes the change itself
-        if op.maybe_applied and has_tiny_tables(world.config):
-            return
         if started_ms < world.thawed_ms + CLOCK_RECOVERY_MS:
             return  # the thawed node's frames look old for a while, and are dropped as expired
         if not world.is_clear or any(what.startswith("forced") for what in world.marks):
@@ -109,14 +108,10 @@ class AvailabilityChecker(Checker):
         reachable = self._within_reach(client.name, hosts)
         if reachable is None or (is_spanning and reachable != hosts):
             return
-        is_pinned = op.at_most_once and (op.maybe_applied or not may_degrade(op))
-        if is_pinned and len(reachable) < len(hosts):
-            return  # an update waits only for the node that it was sent to (T4)
+        exemption = self._exemption(op, started_ms, len(reachable) < len(hosts))
         reachable = [name for name in reachable if world.census.inside(name)]
-        if op.pin and (op.pin not in reachable or op.pin in world.clones.fronts):
+        if op.pin and op.pin not in reachable:
             return
-        if world.clones.ended_ms.get(op.pin, -1) >= started_ms:
-            return  # it may ask only one node, and may have had the address of that node's clone
         if self._had_time(op, started_ms, len(hosts) - len(reachable), is_spanning) and all(
             self._are_enough(op, is_write, site, world.network.in_site(site, reachable))
             for site in dict.fromkeys([client.home, *map(world.network.site_of, hosts)])
@@ -126,7 +121,18 @@ class AvailabilityChecker(Checker):
                 op.key,
                 f"{client.name} could reach {', '.join(reachable)} throughout, "
                 f"but failed: {op.error}",
+                unless=exemption,
             )
+
+    def _exemption(self, op: Op, started_ms: int, is_any_silent: bool) -> Exemption | None:
+        clones = self.world.clones
+        if op.maybe_applied and has_tiny_tables(self.world.config):
+            return Exemption.OVERLOAD
+        if op.at_most_once and op.maybe_applied and is_any_silent:
+            return Exemption.STALLED_INCREMENT  # it waits only for the node that has it (T4)
+        # It may ask only one node, and may have had the address of that node's clone.
+        has_clone = op.pin in clones.fronts or clones.ended_ms.get(op.pin, -1) >= started_ms
+        return Exemption.CLONE.when(has_clone)
 
     def _within_reach(self, client: str, hosts: list[str]) -> list[str] | None:
         """Return the nodes on the client's side of a clean partition; None if it is not clean."""

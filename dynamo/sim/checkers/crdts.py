@@ -25,6 +25,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, LOCAL, OK, Scope, Write
 from dynamo.sim.checkers.world_view import WorldView
 
@@ -125,40 +126,35 @@ class CrdtChecker(Checker):
     def settled(self, key: bytes, answers: Iterable[tuple[str, Any]]) -> None:
         """Check the number, elements or fields that each node returned at rest."""
         updates = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
-        loss_ms = self.oracle.loss_ms
-
-        def sure(write: Write) -> bool:
-            return write.status == OK and (not write.frail or loss_ms < write.begun_ms)
-
         for node, value in answers:
             where = f"at rest, to {node}"
             if kind_of(key) == cv.COUNTER:
-                self._check_sum(key, value, updates, sure, where)
+                self._check_sum(key, value, updates, where)
             else:
-                self._check_elements(key, value, updates, sure, where)
+                self._check_elements(
+                    key, value, updates, lambda x: x.status == OK, where, self.oracle.loss_exemption
+                )
 
-    def _check_sum(
-        self,
-        key: bytes,
-        value: int,
-        updates: list[RecordedUpdate],
-        sure: Callable[[Write], bool],
-        where: str,
-    ) -> None:
-        known = sum(change.amount for change in updates if sure(change.write))
-        open_ = [change.amount for change in updates if not sure(change.write)]
-        open_ += [change.amount for change in updates if sure(change.write) and change.copied()]
-        low = known + sum(amount for amount in open_ if amount < 0)
-        sums = 1  # bit i is set if some subset of the unknown updates sums to `low` + i
-        for amount in open_:
-            sums |= sums << abs(amount)
-        if value < low or not sums >> (value - low) & 1:
-            self.oracle.accuse(
-                "I7",
-                key,
-                f"the counter is {value} {where}, which is not the acknowledged {known} plus "
-                f"any subset of {open_}",
-            )
+    def _check_sum(self, key: bytes, value: int, updates: list[RecordedUpdate], where: str) -> None:
+        acknowledged = [change for change in updates if change.write.status == OK]
+        known = sum(change.amount for change in acknowledged)
+        open_ = [change.amount for change in updates if change.write.status != OK]
+        if _is_subset_sum(value - known, open_):
+            return
+        excused: list[tuple[int, Exemption]] = []  # by how much the sum may differ, and why
+        for change in acknowledged:
+            if exemption := self.oracle.loss_exemption(change.write):
+                excused.append((-change.amount, exemption))
+            elif change.copied():
+                excused.append((change.amount, Exemption.CLONE))
+        is_excused = _is_subset_sum(value - known, open_ + [amount for amount, _ in excused])
+        self.oracle.accuse(
+            "I7",
+            key,
+            f"the counter is {value} {where}, which is not the acknowledged {known} plus "
+            f"any subset of {open_}",
+            unless=excused[0][1] if is_excused else None,
+        )
 
     def _check_elements(
         self,
@@ -167,6 +163,7 @@ class CrdtChecker(Checker):
         updates: list[RecordedUpdate],
         sure: Callable[[Write], bool],
         where: str,
+        loss_exemption: Callable[[Write], Exemption | None] = lambda _: None,
     ) -> None:
         if isinstance(value, dict):
             total = value.get(INNER, {}).get(TOTAL, 0)
@@ -180,18 +177,30 @@ class CrdtChecker(Checker):
                 )
         held = dict.fromkeys(value)
         added = {change.element: change for change in updates if change.amount > 0}
-        taken: dict[str, bool] = {}  # element -> whether it is certain
+        removals: dict[str, list[Write]] = {}
         for change in updates:
             if change.amount < 0:
-                taken[change.element] = taken.get(change.element, False) or sure(change.write)
+                removals.setdefault(change.element, []).append(change.write)
         for element, add in added.items():
-            if element not in held and sure(add.write) and element not in taken:
-                self.oracle.accuse("I8", key, f"{element} is missing {where}: {add.write}")
+            if element not in held and sure(add.write) and element not in removals:
+                text = f"{element} is missing {where}: {add.write}"
+                self.oracle.accuse("I8", key, text, unless=loss_exemption(add.write))
         for element in held:
             if element not in added:
                 self.oracle.accuse("I8", key, f"{element} is present {where}, but was never added")
-            elif taken.get(element) and not added[element].twice():
-                self.oracle.accuse("I8", key, f"{element} was removed, but is present {where}")
+            elif lost := [loss_exemption(x) for x in removals.get(element, ()) if sure(x)]:
+                late = Exemption.LATE_SET_ADDITION.when(added[element].twice())
+                text = f"{element} was removed, but is present {where}"
+                self.oracle.accuse("I8", key, text, unless=lost[0] if all(lost) else late)
+
+
+def _is_subset_sum(total: int, amounts: list[int]) -> bool:
+    """Whether some of the amounts add up to `total`."""
+    low = sum(amount for amount in amounts if amount < 0)
+    sums = 1  # bit i is set if some subset sums to `low` + i
+    for amount in amounts:
+        sums |= sums << abs(amount)
+    return total >= low and bool(sums >> (total - low) & 1)
 
 
 def crdt_checker(world: WorldView) -> CrdtChecker:

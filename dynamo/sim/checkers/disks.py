@@ -124,7 +124,7 @@ class DotChecker(Checker):
         self._of: dict[bytes, dict[tuple[bytes, int], None]] = {}  # put id -> its dots
         self._known: dict[bytes, None] = {}  # objects already checked
         self._records: dict[bytes, None] = {}  # likewise records, whose checksums cover their keys
-        self._few_ids = world.config.ids_max < FEW_IDS
+        self.oracle.has_few_ids = world.config.ids_max < FEW_IDS
 
     def of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
         """The dots under which any node has ever stored a put, if only within a step."""
@@ -197,7 +197,7 @@ class DotChecker(Checker):
         write = self.oracle.writes.get(self._named(put_id))
         if write is None or write.attempts > 1:
             return
-        if self._few_ids:
+        if self.oracle.has_few_ids:
             write.attempts = 2
         elif self.oracle.loss_ms < 0:
             write.anew = True

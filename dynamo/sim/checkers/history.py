@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from dynamo.core.base import groups
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.hardware.machine import NEVER_MS
 
 OPEN, OK, FAIL, INFO = "open", "ok", "fail", "info"
@@ -59,6 +60,7 @@ class Write:
         "change",
         "delete",
         "ended_ms",
+        "exemption",
         "frail",
         "kept",
         "key",
@@ -92,6 +94,7 @@ class Write:
         self.strict = False  # W replicas acknowledged it
         self.scope = LOCAL
         self.frail = False  # it requested or reached too few disks to survive the loss of one
+        self.exemption: Exemption | None = None  # permits its absence at rest
         self.mortal = False  # it carries a time to live
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it

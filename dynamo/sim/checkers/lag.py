@@ -17,6 +17,7 @@ from dynamo.core.cluster.ring import partition_of
 from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import UNSENT, Acknowledged
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import NEVER_MS, Host
@@ -44,27 +45,26 @@ class LagChecker(Checker):
                 self._check(names, source, target, asked_ms - lag_ms)
 
     def _check(self, reporters: list[str], source: str, target: str, since_ms: int) -> None:
-        if since_ms <= self.world.thawed_ms:
-            return  # a node cannot measure the time for which its clock was stopped
         acknowledged = self.world.acks.acknowledged
         at = self._checked.get((source, target), 0)
         while at < len(acknowledged) and (ack := acknowledged[at]).at_ms < since_ms:
-            at += 1
             if ack.site == source and self._is_missing(ack, target):
                 text = (
                     f"at {self.world.now_ms}, {', '.join(reporters)} report that {target} has "
                     f"every write from {source} before {since_ms}, but it lacks {ack.write}"
                 )
-                self.oracle.accuse("I26", ack.write.key, text)
+                exemption = self._exemption(ack)
+                if not exemption and since_ms <= self.world.thawed_ms:
+                    # A node cannot measure the time for which its clock was stopped.
+                    self.oracle.excuse(Exemption.LAG_OMISSION)
+                    break  # a later report must be right
+                self.oracle.accuse("I26", ack.write.key, text, unless=exemption)
+            at += 1
         self._checked[source, target] = at
 
     def _is_missing(self, ack: Acknowledged, target: str) -> bool:
         """Whether too few disks of a site have a write. One that lost data is assumed to."""
         world, write, in_site = self.world, ack.write, self.world.network.in_site
-        if write.scope is UNSENT or (write.frail and self.oracle.loss_ms >= write.begun_ms):
-            return False
-        if self._is_outside(ack):
-            return False
         world.mark("write covered by the reported lag")
         ownership = world.table.ownerships[partition_of(write.key, world.config.partitions)]
         replicas = in_site(target, ownership.readers)
@@ -77,6 +77,11 @@ class LagChecker(Checker):
             and (world.hosts[x].lost_ms >= write.begun_ms or world.clones.serve(x))
         ]
         return bool(replicas) and len(holders) < quorum(len(replicas))
+
+    def _exemption(self, ack: Acknowledged) -> Exemption | None:
+        write = ack.write
+        is_lost = write.scope is UNSENT or self.oracle.loss_exemption(write)
+        return Exemption.LAG_OMISSION.when(is_lost or self._is_outside(ack))
 
     def _is_outside(self, ack: Acknowledged) -> bool:
         """Whether a write was only on a clone, a removed node or a disk that has lost it."""

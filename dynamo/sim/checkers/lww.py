@@ -8,7 +8,7 @@ By design, only one of several concurrent writes survives. These guarantees rema
 - All nodes return the same value after convergence (I5).
 
 A node that lost its disk and has contacted only other such nodes does not know the bucket's
-properties, so it keeps siblings and returns CONFLICT. That loses nothing and is tolerated until it
+properties, so it keeps siblings and returns CONFLICT. That loses nothing and is excused until it
 receives the properties.
 """
 
@@ -20,6 +20,7 @@ from typing import Any
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.checkers.checker import Checker
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import LOCAL, OK, Scope, Seen, Write
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
@@ -80,51 +81,54 @@ class LwwChecker(Checker):
 
         where = f"in a read from {begun_ms} to {self.world.now_ms}"
         uids = self.oracle.payloads(key, values, where)
-        if not self.excuses(begun_ms):
-            self._check(key, uids, sure, where)
+        self._check(key, uids, sure, where, Exemption.RECREATED_RING.when(self.excuses(begun_ms)))
         return self.oracle.shown(key, uids, self.world.now_ms)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
-        oracle, loss_ms = self.oracle, self.oracle.loss_ms
-
-        def sure(write: Write) -> bool:
-            return write.status == OK and (not write.frail or loss_ms < write.begun_ms)
-
+        oracle = self.oracle
         views: dict[str, list[str]] = {}
         for node, values in answers:
             views[node] = oracle.payloads(key, values, f"to {node} at rest")
-            self._check(key, views[node], sure, f"at rest, to {node}")
+            self._check(
+                key, views[node], lambda x: x.status == OK, f"at rest, to {node}", at_rest=True
+            )
             oracle.shown(key, views[node], self.world.now_ms)
         uids = dict.fromkeys(uid for view in views.values() for uid in view)
-        # As elsewhere, some nodes know a put's second dot to be superseded and hide it, and a value
-        # expires by the clock of the node that is asked.
-        excused = any(map(oracle.may_return, uids)) or any(w.mortal for w in oracle.writes_of(key))
-        if len(dict.fromkeys(map(tuple, views.values()))) > 1 and not excused:
-            oracle.accuse("I5", key, f"nodes do not agree on the last write: {views}")
+        if len(dict.fromkeys(map(tuple, views.values()))) > 1:
+            # Any expiring write may be the last one for some nodes, and hide the others.
+            mortal = [write.uid for write in oracle.writes_of(key) if write.mortal]
+            exemptions = filter(None, map(oracle.disagreement_exemption, [*uids, *mortal]))
+            text = f"nodes do not agree on the last write: {views}"
+            oracle.accuse("I5", key, text, unless=next(exemptions, None))
 
     def _check(
-        self, key: bytes, uids: Sequence[str], sure: Callable[[Write], bool], where: str
+        self,
+        key: bytes,
+        uids: Sequence[str],
+        sure: Callable[[Write], bool],
+        where: str,
+        exemption: Exemption | None = None,
+        at_rest: bool = False,
     ) -> None:
         oracle = self.oracle
+
+        def all_lost(writes: list[Write]) -> Exemption | None:
+            exemptions = [oracle.loss_exemption(write) for write in writes]
+            return exemptions[0] if at_rest and all(exemptions) else None
+
         if len(uids) > 1:
-            oracle.accuse("I4", key, f"{uids} are returned as siblings {where}")
+            oracle.accuse("I4", key, f"{uids} are returned as siblings {where}", unless=exemption)
         known = [write for write in oracle.writes_of(key) if sure(write)]
         if known and not uids and not oracle.of(key).deleted:
-            oracle.accuse(
-                "I1", key, f"no value is returned {where}, but {known[-1]} was acknowledged"
-            )
+            text = f"no value is returned {where}, but {known[-1]} was acknowledged"
+            oracle.accuse("I1", key, text, unless=exemption or all_lost(known))
         for uid in uids:
             returned = oracle.writes.get(uid)
-            later = next((write for write in known if returned and returned.bit & write.past), None)
-            if later is None:
-                continue
-            if oracle.may_return(uid):
-                oracle.retry_siblings += 1
-            else:
-                oracle.accuse(
-                    "I4", key, f"{returned} is returned {where}, but {later} had replaced it"
-                )
+            if later := [write for write in known if returned and returned.bit & write.past]:
+                resent = Exemption.RESENT_PUT.when(oracle.may_return(uid, at_rest))
+                text = f"{returned} is returned {where}, but {later[0]} had replaced it"
+                oracle.accuse("I4", key, text, unless=exemption or all_lost(later) or resent)
 
 
 def lww_checker(world: WorldView) -> LwwChecker:

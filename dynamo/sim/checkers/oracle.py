@@ -81,17 +81,16 @@ Violations are reported under these ids, each checked in whole or in part:
 With several sites, a strict read is checked against the strict writes of its own site, and against
 those of other sites if their `sites` add up to more than the number of sites (`must_see`).
 
-A retried put may be stored under two dots, and a copy isolated by a network partition may reappear
-after the other was superseded. This is unavoidable, so it is counted instead of reported. The
-exemption applies only to writes with several attempts, and only when messages can be lost or held
-(`cuts`) or once a host serves clients but cannot reach its peers (`liveness`).
+A violation that the manual lists as a limit is counted instead of reported (`exemptions`).
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from dynamo.core.base.messages import UNREAD
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import (
     FAIL,
     INFO,
@@ -137,11 +136,12 @@ class Oracle:
     """
 
     def __init__(self, cuts: bool = True, brief: bool = False) -> None:
-        self._cuts = cuts  # whether messages may be lost or held; see above
+        self._cuts = cuts  # whether messages may be lost or held
         self.unheard_ms = NEVER_MS  # since when a running host's messages have been lost
         self._brief = brief
         self.violations: list[Violation] = []
-        self.retry_siblings = 0
+        self.exemptions: Counter[str] = Counter()  # the violations that each has excused
+        self.has_few_ids = False  # nodes exceed `ids_max`, and forget superseded puts
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
         self._shown: dict[str, int] = {}  # uid -> when a read first returned it
@@ -163,8 +163,20 @@ class Oracle:
         """Return a key's history, which is empty if it was never written."""
         return self._keys.get(key, _EMPTY)
 
-    def accuse(self, number: str, key: bytes, text: str) -> None:
-        if self.two_serve and number in READ_INVARIANTS:
+    @property
+    def retry_siblings(self) -> int:
+        """How often a resent put has reappeared."""
+        return self.exemptions[Exemption.RESENT_PUT.name.lower()]
+
+    def excuse(self, exemption: Exemption) -> None:
+        """Count a violation that the manual permits."""
+        self.exemptions[exemption.name.lower()] += 1
+
+    def accuse(self, number: str, key: bytes, text: str, unless: Exemption | None = None) -> None:
+        """Report a violation of an invariant, unless an exemption applies."""
+        exemption = unless or Exemption.CLONE.when(self.two_serve and number in READ_INVARIANTS)
+        if exemption:
+            self.excuse(exemption)
             return
         self.violations.append(Violation(number, key, text))
         if self._brief:
@@ -177,6 +189,16 @@ class Oracle:
     def note_unsent(self, write: Write) -> None:
         """Record that a write's site lost its disks before another site had the write."""
         write.frail, write.scope = True, UNSENT
+
+    def loss_exemption(self, write: Write) -> Exemption | None:
+        """Return the exemption that permits an acknowledged write to be absent at rest, if any."""
+        if write.frail and self.loss_ms >= write.begun_ms:
+            return Exemption.LOST_SITE if write.scope is UNSENT else Exemption.LOW_W
+        return write.exemption
+
+    def absence_exemption(self) -> Exemption:
+        """Return the exemption for a version that a client has seen, but that no member has."""
+        return Exemption.LOW_W if self.loss_ms >= 0 else Exemption.ONLY_ON_REMOVED_NODES
 
     def must_see(self, write: Write, scope: Scope, begun_ms: int) -> bool:
         """Whether a strict read must include a write, or one that covers it."""
@@ -336,40 +358,37 @@ class Oracle:
         bits = 0
         for write in writes:
             if bits & write.bit:
-                self._report_unless_retry("I4", write, f"{write} was shown twice at {now_ms}", few)
+                text = f"{write} was shown twice at {now_ms}"
+                self.accuse(
+                    "I4", key, text, self._resent(write, few) if write.attempts > 1 else None
+                )
             bits |= write.bit
         for write in writes:
             if not bits & write.past:
                 continue
             for other in writes:
                 if other.bit & write.past:
-                    self._resurrected(
-                        "I4",
-                        other,
-                        f"{other} was returned at {now_ms} as a sibling of {write}, which covers "
-                        "it",
-                        few,
+                    text = (
+                        f"{other} was returned at {now_ms} as a sibling of {write}, which covers it"
                     )
+                    self.accuse("I4", key, text, unless=self._resent(other, few))
 
-    def may_return(self, uid: str) -> bool:
-        """Return whether a duplicate of this put is tolerated."""
+    def may_return(self, uid: str, at_rest: bool = False) -> bool:
+        """Whether a put was resent, so that another dot of it may outlive its replacement.
+
+        Nodes remember the ids of superseded puts and remove such dots when they sync (D5). At rest,
+        one can remain only if the id was lost.
+        """
         write = self.writes.get(uid)
-        if write is None or write.attempts < 2:
+        if write is None or (write.attempts < 2 and not write.anew):
+            return False
+        if at_rest and not self.has_few_ids and self.loss_ms < write.begun_ms:
             return False
         return self._cuts or write.ended_ms > self.unheard_ms
 
-    def _resurrected(self, number: str, write: Write, text: str, few: bool = False) -> None:
-        """Handle a returned value that another write covers."""
-        if self._cuts and write.anew:
-            self.retry_siblings += 1
-        else:
-            self._report_unless_retry(number, write, text, few)
-
-    def _report_unless_retry(self, number: str, write: Write, text: str, few: bool = False) -> None:
-        if self.may_return(write.uid) or (few and write.attempts > 1):
-            self.retry_siblings += 1
-        else:
-            self.accuse(number, write.key, text)
+    def _resent(self, write: Write, few: bool = False) -> Exemption | None:
+        """Return the exemption for a superseded value in a read before the ring is at rest."""
+        return Exemption.RESENT_PUT.when(self.may_return(write.uid) or (few and write.attempts > 1))
 
     def strict_read(
         self, key: bytes, uids: Iterable[str], begun_ms: int, now_ms: int, scope: Scope = LOCAL
@@ -392,10 +411,11 @@ class Oracle:
         history = self.of(write.key)
         for later in history.of(history.strict):
             if write.bit & later.past and self.must_see(later, scope, begun_ms):
-                self._resurrected(
+                self.accuse(
                     "I3" if later.delete else "I6",
-                    write,
+                    write.key,
                     f"a strict read at {now_ms} shows {write}, and {later} covers it",
+                    unless=self._resent(write),
                 )
                 return
 
@@ -404,22 +424,21 @@ class Oracle:
     ) -> None:
         """Check a read through the coordinator that gave this session all of `before` (I6)."""
         for write in self.of(key).uncovered(before, self.seen(key, uids)):
-            if self.may_return(write.uid):
-                continue  # a duplicate, hidden because it is known to be superseded
             self.accuse(
                 "I6",
                 key,
                 f"{who} has read or written {write} through the same node before, "
                 f"and misses it at {now_ms}",
+                unless=self._resent(write),  # it had reappeared, and is now hidden
             )
 
     def set_read(self, key: bytes, elements: Iterable[str], begun_ms: int, now_ms: int) -> None:
         """Check a strict or final read of a set that its clients merge (I8)."""
         present = dict.fromkeys(elements)
         for write in self.of(key).writes:
-            due = write.status == OK and write.ended_ms < begun_ms and self._must_stay(write)
-            if due and write.uid not in present:
-                self.accuse("I8", key, f"the element of {write} is missing at {now_ms}")
+            if write.status == OK and write.ended_ms < begun_ms and write.uid not in present:
+                text = f"the element of {write} is missing at {now_ms}"
+                self.accuse("I8", key, text, unless=self.loss_exemption(write))
         tries: dict[str, str] = {}
         for uid in present:
             change = self.writes[uid].change if uid in self.writes else ""
@@ -451,22 +470,16 @@ class Oracle:
 
         Only its own writes with unknown outcomes may appear as siblings (I4).
         """
-        if any(write.scope is UNSENT for write in self.writes_of(key)):
-            return
         if not self._shares_a_site(self.writes[last], scope):
             return  # the client failed over to a site that the write need not have reached
+        lost = Exemption.LOST_SITE.when(any(x.scope is UNSENT for x in self.writes_of(key)))
+        text = f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"
         if last not in uids:
-            self.accuse(
-                "I6", key, f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}"
-            )
+            self.accuse("I6", key, text, unless=lost)
         for uid in uids:
             write = self.writes.get(uid)
             if write is not None and uid != last and write.status == OK:
-                self._resurrected(
-                    "I4",
-                    write,
-                    f"the key's only writer last wrote {last}, but reads {uids} at {now_ms}",
-                )
+                self.accuse("I4", key, text, unless=lost or self._resent(write))
 
     def covers(self, uids: Sequence[str], write: Write) -> bool:
         """Whether a disk that holds these values has, or once had, that write."""
@@ -491,18 +504,24 @@ class Oracle:
         present = self._present(key, shown, held)
         self._nothing_missing(key, present)
         self._nothing_extra(key, shown, present)
-        # Some nodes remember that a put was superseded under another dot, and hide this one. Also,
-        # a value expires by the clock of the node that is asked.
-        same = [uid for uid in shown if not self.may_return(uid) and not self._expires(uid)]
-        views = {node: [uid for uid in same if uid in uids] for node, uids in answers.items()}
+        views = {node: [uid for uid in shown if uid in uids] for node, uids in answers.items()}
         first = next(iter(views), "")
         for node, view in views.items():
-            if view != views[first]:
-                self.accuse("I5", key, f"{node} shows {view}, {first} shows {views[first]}")
+            differing = [uid for uid in shown if (uid in view) != (uid in views[first])]
+            exemptions = [self.disagreement_exemption(uid) for uid in differing]
+            if exemptions:
+                text = f"{node} shows {view}, {first} shows {views[first]}"
+                self.accuse("I5", key, text, unless=exemptions[0] if all(exemptions) else None)
 
-    def _expires(self, uid: str) -> bool:
-        write = self.writes.get(uid)
-        return write is not None and write.mortal
+    def disagreement_exemption(self, uid: str) -> Exemption | None:
+        """Return the exemption that permits only some nodes to return a value at rest, if any.
+
+        It expires by the clock of the node that is asked, and only nodes that remember a resent put
+        as superseded hide its other dot.
+        """
+        if uid in self.writes and self.writes[uid].mortal:
+            return Exemption.EXPIRY_CLOCKS
+        return Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
 
     def _present(self, key: bytes, shown: Iterable[str], held: Sequence[str]) -> list[Write]:
         present: dict[str, Write] = {}
@@ -519,36 +538,30 @@ class Oracle:
     def _nothing_missing(self, key: bytes, present: list[Write]) -> None:
         history = self.of(key)
         for write in history.uncovered((1 << len(history.writes)) - 1, bits_of(present)):
-            if self._must_stay(write):
-                there = ", ".join(map(repr, present)) or "nothing"
-                self.accuse("I1", key, f"{write} is lost; at rest: {there}")
-
-    def _must_stay(self, write: Write) -> bool:
-        if write.status == OK:
-            return not write.frail or self.loss_ms < write.begun_ms
-        return write.kept and write.status != FAIL and self.loss_ms < 0
+            # A write with an unknown outcome is not promised to survive the loss of a disk.
+            if write.status == OK or (write.kept and write.status != FAIL and self.loss_ms < 0):
+                text = f"{write} is lost; at rest: {', '.join(map(repr, present)) or 'nothing'}"
+                self.accuse("I1", key, text, unless=self.loss_exemption(write))
 
     def _nothing_extra(self, key: bytes, shown: Iterable[str], present: list[Write]) -> None:
-        history = self.of(key)
-        happened = {write.uid: write for write in present}
-        # A write with too few replicas to survive a loss may be gone, exposing what it covered.
-        happened.update(
-            (write.uid, write)
-            for write in history.writes
-            if write.status == OK and self._must_stay(write)
-        )
+        happened = [*present, *(write for write in self.of(key).writes if write.status == OK)]
         covered = 0
-        for write in happened.values():
+        for write in happened:
             covered |= write.past
         for uid in shown:
             returned = self.writes.get(uid)
             if returned is None or not returned.bit & covered:
                 continue
-            other = next(write for write in happened.values() if returned.bit & write.past)
-            self._resurrected(
+            later = [write for write in happened if returned.bit & write.past]
+            # A write that may be absent exposes what it covered.
+            firm = [write for write in later if write in present or not self.loss_exemption(write)]
+            other = (firm or later)[0]
+            resent = Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
+            self.accuse(
                 "I3" if other.delete else "I4",
-                returned,
+                key,
                 f"{returned} is shown at rest; {other} covers it",
+                unless=resent if firm else self.loss_exemption(other),
             )
 
     def rows_at_rest(self, owned: Mapping[str, Mapping[str, Mapping[bytes, bytes]]]) -> None:

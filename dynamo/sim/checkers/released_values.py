@@ -14,6 +14,7 @@ from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -73,13 +74,17 @@ class ReleaseChecker(Checker):
 
 def unreleased_value(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Report an expired value that one of these running nodes has not released."""
-    for name in names if len(names) > 1 else ():  # a node that is alone lacks a second clock
+    for name in names:
         host = world.hosts[name]
         wall_ms = host.node.turn.wall_ms if host.node is not None else 0
         for storage_key in host.disk.skeys():
             for obj in host.disk.held(storage_key):
                 for put_id, _, _, expires_ms, payload in dvv.values_of(dvv.decode(obj)):
-                    if payload and 0 < expires_ms <= wall_ms:
-                        uid, ago_ms = world.uids[put_id], wall_ms - expires_ms
-                        return "I34", f"{name} keeps {uid}, which expired {ago_ms} ms ago"
+                    if not payload or not 0 < expires_ms <= wall_ms:
+                        continue
+                    if len(names) == 1:
+                        world.oracle.excuse(Exemption.SINGLE_CLOCK)
+                        return "", ""
+                    uid, ago_ms = world.uids[put_id], wall_ms - expires_ms
+                    return "I34", f"{name} keeps {uid}, which expired {ago_ms} ms ago"
     return "", ""

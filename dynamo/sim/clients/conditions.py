@@ -26,6 +26,7 @@ from dynamo.client.options import Level, Options
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, OK, Write
 from dynamo.sim.clients.call_contexts import SimulatedCalls, StrictReadCalls
 from dynamo.sim.clients.modifying import SimulatedBucket
@@ -138,8 +139,8 @@ class Call(SimulatedBucket):
             client.oracle.of(op.key).note_mortal(write)
         return write
 
-    def accuse(self, key: bytes, text: str) -> None:
-        self._client.oracle.accuse("I17", key, f"{self.verb} by {self._client.name} {text}")
+    def accuse(self, key: bytes, text: str, unless: Exemption | None = None) -> None:
+        self._client.oracle.accuse("I17", key, f"{self.verb} by {self._client.name} {text}", unless)
 
 
 def _concurrently(lanes: Sequence[Generator[list[Op], None, Any]]) -> Steps:
@@ -202,9 +203,11 @@ def _check_race(client: SimClient, key: bytes, entry: KnownState, calls: list[Ca
             if write.status != OK:
                 call.accuse(key, f"reported success after {write}")
             # A forwarded put that got no response may have been applied, so it cannot be declined.
-            if op.sent == write.attempts == 1 and op.coordinator in replicas:
-                if (op.coordinator, op.context) in winners:
-                    call.accuse(key, f"is the second to replace one version on {op.coordinator}")
+            is_direct = op.sent == write.attempts == 1 and op.coordinator in replicas
+            if (op.coordinator, op.context) in winners:
+                text = f"is the second to replace one version on {op.coordinator}"
+                call.accuse(key, text, unless=Exemption.NOT_A_LOCK.when(not is_direct))
+            if is_direct:
                 winners.append((op.coordinator, op.context))
 
 

@@ -23,6 +23,7 @@ from dynamo.core.values.context import peek
 from dynamo.core.values.dvv import Context as Versions
 from dynamo.core.values.dvv import counter
 from dynamo.sim.checkers.disks import clock_of
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import OK
 from dynamo.sim.clients.call_contexts import StrictReadCalls
 from dynamo.sim.clients.conditions import STRICT
@@ -72,9 +73,10 @@ def rewrite(client: SimClient) -> Lane:
         client.world.mark(f"rewritten key is {kind}")
         ttl_ms = expiry[0] - stamp_ms if expiry else 0
         has_jumped = any(client.world.marks.get(f"fault {x}") for x in CLOCKS)
-        if not low_ms <= ttl_ms <= high_ms and not (kind == "explicit" and has_jumped and expiry):
+        if not low_ms <= ttl_ms <= high_ms:
             text = f"{elements(payload)[0]} has a TTL of {ttl_ms} ms, but the key's was {kind}"
-            client.oracle.accuse("I20", key, text)
+            exemption = Exemption.EXPIRY_CLOCKS.when(kind == "explicit" and has_jumped and expiry)
+            client.oracle.accuse("I20", key, text, unless=exemption)
 
 
 def cycle(client: SimClient) -> Lane:
@@ -153,12 +155,18 @@ def _read_in_session(client: SimClient, key: bytes, required: Versions) -> Lane:
         missing = uncovered(required, peek(stop.value.op.response.context))
         if missing:
             world.mark("session read a purged key")
-        if lacking := _on_members(client, key, _unpurged(client, key, missing)):
-            client.oracle.accuse("I21", key, f"a session accepted a read without {lacking}")
+        if lacking := _unpurged(client, key, missing):
+            exemption = (
+                None if _on_members(client, key, lacking) else client.oracle.absence_exemption()
+            )
+            text = f"a session accepted a read without {lacking}"
+            client.oracle.accuse("I21", key, text, unless=exemption)
     except StaleRead as error:
         world.mark("session raised StaleRead")
-        if was_purged and _has_all_records(client) and _was_served(client, requests):
-            client.oracle.accuse("I21", key, f"the key was purged, but a session raised: {error}")
+        if was_purged and _was_served(client, requests):
+            text = f"the key was purged, but a session raised: {error}"
+            exemption = Exemption.FORGOTTEN_PURGE.when(not _has_all_records(client))
+            client.oracle.accuse("I21", key, text, unless=exemption)
 
 
 def _was_served(client: SimClient, requests: list[Op]) -> bool:

@@ -17,6 +17,7 @@ from dynamo.client.calls.results import etag_of
 from dynamo.client.causality.context import AUTO
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import lww
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.conditions import Call
 from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify
@@ -74,8 +75,8 @@ def discard(client: SimClient) -> Lane:
     key = ring.full_key(bucket, client.new_uid().encode())
     checker.look()
     yield from add_by_modify(client, key, view)
-    if bucket != lww.BUCKET or not checker.excuses(began_ms):
-        _check(client, key, view, "modify")
+    lacks_properties = bucket == lww.BUCKET and checker.excuses(began_ms)
+    _check(client, key, view, "modify", Exemption.RECREATED_RING.when(lacks_properties))
 
 
 def revise(client: SimClient) -> Lane:
@@ -87,8 +88,12 @@ def revise(client: SimClient) -> Lane:
     _check(client, key, view, "modify")
 
 
-def _check(client: SimClient, key: bytes, view: SimulatedBucket, verb: str) -> None:
+def _check(
+    client: SimClient, key: bytes, view: SimulatedBucket, verb: str, unless: Exemption | None = None
+) -> None:
     """Check that no request was degraded, and that none followed a failed one."""
     ops = view.ops
     if any(getattr(op.response, "degraded", 0) for op in ops) or any(op.error for op in ops[:-1]):
-        client.oracle.accuse("I22", key, f"{verb} by {client.name} continued without a quorum")
+        client.oracle.accuse(
+            "I22", key, f"{verb} by {client.name} continued without a quorum", unless
+        )

@@ -28,7 +28,7 @@ from dynamo.sim.checkers.crdts import (
     merged_of,
     shown,
 )
-from dynamo.sim.checkers.disks import FEW_IDS
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import INFO, Write
 from dynamo.sim.clients.workload import (
     BLANK,
@@ -89,7 +89,7 @@ def _update(
     payload = msgspec.msgpack.encode([kind, steps])
     op.params = msgspec.structs.replace(op.params, payload=payload, ttl_ms=ttl_ms)
     op.at_most_once = not cv.repeatable(steps)
-    few_ids = client.world.config.ids_max < FEW_IDS
+    few_ids = client.oracle.has_few_ids
 
     def twice() -> bool:
         # Attempts beyond the client's own come from nodes that forwarded the update. A node that
@@ -183,5 +183,7 @@ def last(client: SimClient) -> Lane:
     checker.look()
     begun_ms = client.world.now_ms
     put = yield from client.put(key, known, mode, delete=delete, levels=levels)
-    if put.conflict and not checker.excuses(begun_ms):
-        client.oracle.accuse("I4", key, f"{put.write} got a conflict in a last-write-wins bucket")
+    if put.conflict:
+        text = f"{put.write} got a conflict in a last-write-wins bucket"
+        exemption = Exemption.RECREATED_RING.when(checker.excuses(begun_ms))
+        client.oracle.accuse("I4", key, text, unless=exemption)

@@ -25,7 +25,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
-from dynamo.sim.checkers.history import Seen
+from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.history import OK, Seen, Write
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller
@@ -148,18 +149,27 @@ class WatchClient(Caller):
         before = last.response
         if before and (before.context, before.values) == (response.context, response.values):
             oracle.accuse("I19", key, f"{what} repeats the state {uids}")
-        if oracle.loss_ms >= 0:
-            return  # a delivered write may have been lost with its only disk
         history = oracle.of(key)
-        restored = [x for x in history.of(last.seen) if x.uid in uids and x.uid not in last.uids]
-        # A write may also have been delivered by a node that was then removed with its only copy.
-        members = [name for name in self.world.hosts if self.world.census.inside(name)]
-        lacking = history.uncovered(last.seen, seen)
-        lacking = [write for write in lacking if self.world.acks.holders(write, members)]
-        for verb, writes in (("restores", restored), ("lacks", lacking)):
-            for write in writes:
-                if write.attempts < 2 and not write.anew:  # otherwise it may have two dots
-                    oracle.accuse("I19", key, f"{what} {verb} {write}: {last.uids}, then {uids}")
+        for write in history.of(last.seen):
+            if write.uid in uids and write.uid not in last.uids:
+                later = [x for x in history.writes if x.kept and write.bit & x.past]
+                text = f"{what} restores {write}: {last.uids}, then {uids}"
+                oracle.accuse("I19", key, text, unless=self._exemption(write, later))
+        for write in history.uncovered(last.seen, seen):
+            text = f"{what} lacks {write}: {last.uids}, then {uids}"
+            oracle.accuse("I19", key, text, unless=self._exemption(write, [write]))
+
+    def _exemption(self, write: Write, missing: list[Write]) -> Exemption | None:
+        """Return the exemption for restoring or lacking a write, if `missing` may be gone."""
+        world, oracle = self.world, self.world.oracle
+        if write.attempts > 1 or write.anew:
+            return Exemption.RESENT_PUT
+        members = [name for name in world.hosts if world.census.inside(name)]
+        for other in missing:
+            is_lost = oracle.loss_ms >= other.begun_ms and (other.frail or other.status != OK)
+            if is_lost or not world.acks.holders(other, members):
+                return oracle.absence_exemption()
+        return None
 
 
 class WatchClients:

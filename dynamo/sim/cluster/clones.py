@@ -20,6 +20,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
 from dynamo.sim.checkers.checker import split_drafts
 from dynamo.sim.checkers.disks import held_by
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import UNSENT
 from dynamo.sim.cluster.world_control import WorldControl
 from dynamo.sim.hardware.machine import Change, Disk, Host, Snapshot
@@ -123,11 +124,11 @@ class Clones:
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):
-            if write.scope is UNSENT and write.ended_ms < self._started_ms[host.name]:
-                continue  # copied with the disk, then lost with its whole site
             if write.key.hex() not in listed:
                 text = f"{write} exists only on the disk of {host.name}, which does not list it"
-                world.oracle.accuse("I1", write.key, text)
+                # It may have been copied with the disk, and then lost with its whole site.
+                is_lost = write.scope is UNSENT and write.ended_ms < self._started_ms[host.name]
+                world.oracle.accuse("I1", write.key, text, unless=Exemption.LOST_SITE.when(is_lost))
 
     def end_all(self) -> None:
         """Stop all clones."""

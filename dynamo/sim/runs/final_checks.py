@@ -25,6 +25,7 @@ from dynamo.sim.admin.operator_checks import run_admin_checks
 from dynamo.sim.checkers import crdts, edits, lww
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
 from dynamo.sim.checkers.disks import clock_of
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.clients.actions import SET_PREFIX
 from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.modifying import elements
@@ -64,9 +65,9 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     began_ms, before = world.now_ms, _ring_times(world, world.now_ms)
     readers = _read(world, keys, read_ms)
     for reader in readers:
-        for key, text in reader.failures.items():
-            if not _is_named_lost(world, key):
-                oracle.accuse("I13", key, f"a healed ring did not respond to {reader.name}: {text}")
+        for key, error in reader.failures.items():
+            text = f"a healed ring did not respond to {reader.name}: {error}"
+            oracle.accuse("I13", key, text, unless=Exemption.LOW_W.when(_is_named_lost(world, key)))
     rest()
     rows = {name: dict(world.hosts[name].disk.scan(OBJECTS)) for name in world.running}
     superseded_at = cache(partial(_superseded_ids, world))
@@ -210,7 +211,7 @@ def _check_key(
     ends: dict[str, int] = {}  # uid -> when it expires
     set_elements: dict[str, None] = {}  # elements of a set
     superseded: dict[bytes, None] = {}
-    if any(write.attempts > 1 for write in oracle.writes_of(key)):
+    if any(write.attempts > 1 or write.anew for write in oracle.writes_of(key)):
         superseded = superseded_at(owners)
     for name in owners:
         record = rows.get(name, {}).get(storage_key)
@@ -238,8 +239,7 @@ def _check_key(
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
                 set_elements.update(dict.fromkeys(elements(payload)))
-    if not quarantined:
-        oracle.at_rest(key, views, list(held))
+    oracle.at_rest(key, views, list(held))
     if key.startswith(SET_PREFIX) and any(key in reader.answers for reader in readers):
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 

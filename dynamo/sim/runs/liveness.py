@@ -28,6 +28,7 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS, has_tiny_tables
 from dynamo.sim.checkers.convergence import unsettled
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, INFO
 from dynamo.sim.clients.actions import choose
 from dynamo.sim.clients.workload import ClientProfile, SimClient
@@ -185,12 +186,10 @@ class LivenessPhase:
         hard = tiny_tables or not world.network.is_clear()
         hasty = hard and config.timeout_ms_max < SERVE_MS // 4
         for client in clients:
-            if (client.counts[FAIL] and not (tiny_tables or hasty)) or (
-                client.counts[INFO] and not hasty
-            ):
-                world.oracle.accuse(
-                    "I13", b"", f"{self} did not serve {client.name}: {client.counts}"
-                )
+            if (client.counts[FAIL] or client.counts[INFO]) and not hasty:
+                text = f"{self} did not serve {client.name}: {client.counts}"
+                overload = Exemption.OVERLOAD.when(tiny_tables and not client.counts[INFO])
+                world.oracle.accuse("I13", b"", text, unless=overload)
 
     def end(self) -> None:
         """End the phase and heal the world."""

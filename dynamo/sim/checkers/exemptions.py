@@ -1,0 +1,63 @@
+"""The outcomes that checkers excuse, each with the sentence of the manual that permits it.
+
+A checker finds a violation first, and then names the exemption whose conditions hold, if any:
+
+    oracle.accuse("I1", key, text, unless=Exemption.LOW_W.when(is_only_copy_lost))
+
+The oracle counts the exemption instead of reporting the violation. A test checks that each sentence
+is in `reference/guarantees.md` or `reference/limits.md`, without its emphasis and link targets.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, unique
+
+
+@unique
+class Exemption(Enum):
+    """A documented limit. Reports use its name in lower case."""
+
+    CLONE = "While a clone runs undetected, calls can fail, read stale values or increment twice."
+    EXPIRY_CLOCKS = (
+        "Conflict detection never depends on the time of day. Expiry does, and so does the winner "
+        "among concurrent writes in last-write-wins buckets, registers and `merge.newest`."
+    )
+    FORGOTTEN_PURGE = (
+        "Nodes remember only their latest purges. A session or watch that saw an older purged "
+        "value may raise `StaleRead` while a node is down."
+    )
+    LAG_OMISSION = (
+        "The reported lag omits writes that only removed nodes, clones or lost disks had, and time "
+        "that a node spent suspended."
+    )
+    LATE_SET_ADDITION = (
+        "A removed set element may reappear if an isolated node delivers its addition later."
+    )
+    LOST_SITE = "A lost site loses the writes that had not left it."
+    LOW_W = (
+        "A write with a lower `w` than the ring's default can be missed by reads and scans until "
+        "it is replicated, and lost with a disk."
+    )
+    NOT_A_LOCK = (
+        "During a node failure, network partition or rebalance, and at any time in different "
+        "sites, two calls can both succeed and create siblings."
+    )
+    ONLY_ON_REMOVED_NODES = (
+        "A write that only removed nodes hold is absent from the ring until "
+        "`dynamo quarantine --restore` restores it."
+    )
+    OVERLOAD = "| requests in flight per node | 20,000 | `Overloaded` |"
+    RECREATED_RING = "Initial members that lose their disks together create the original ring again"
+    RESENT_PUT = (
+        "A put that had to be resent may reappear after it was replaced or deleted: until the "
+        "replicas converge after a failure, or permanently if a disk is lost first or `ids_max` is "
+        "exceeded."
+    )
+    SINGLE_CLOCK = "Freeing an expired value during an outage needs the clocks of two nodes."
+    STALLED_INCREMENT = (
+        "An increment that was sent to a node as it stalled still has an unknown outcome."
+    )
+
+    def when(self, condition: object) -> Exemption | None:
+        """Return this exemption if the condition holds."""
+        return self if condition else None

@@ -1,0 +1,34 @@
+"""The exemptions of the checkers quote the manual, and campaigns count their use."""
+
+import pytest
+
+from dynamo.sim.campaigns.jobs import Outcome
+from dynamo.sim.campaigns.totals import CampaignTotals
+from dynamo.sim.checkers.exemptions import Exemption
+from tests.docs.test_guarantee_tests import unwrapped
+from tests.support.pages import DOCS, ROOT
+
+PAGES = [(DOCS / "reference" / name).read_text("utf-8") for name in ("guarantees.md", "limits.md")]
+MANUAL = unwrapped(" ".join(PAGES).replace("*", ""))
+
+
+@pytest.mark.parametrize("exemption", Exemption, ids=lambda exemption: exemption.name)
+def test_exemption_quotes_the_manual(exemption: Exemption) -> None:
+    is_quoted = exemption.value in MANUAL
+    assert is_quoted, f"the manual no longer says: {exemption.value}"
+
+
+def test_every_exemption_is_used_by_a_checker() -> None:
+    paths = [x for x in (ROOT / "dynamo" / "sim").rglob("*.py") if x.name != "exemptions.py"]
+    source = "".join(path.read_text("utf-8") for path in paths)
+    assert [x.name for x in Exemption if f"Exemption.{x.name}" not in source] == []
+
+
+def test_campaign_counts_each_exemption() -> None:
+    totals = CampaignTotals()
+    assert dict(totals.rows())["exemptions"] == "none used"
+    totals.add(Outcome(1, exemptions={"low_w": 2}))
+    totals.add(Outcome(2, exemptions={"low_w": 1, "clone": 1}))
+    unused = {exemption.name.lower(): 0 for exemption in Exemption}
+    assert totals.plain()["exemptions"] == unused | {"low_w": 3, "clone": 1}
+    assert dict(totals.rows())["exemptions"] == "4 used: low_w 3, clone 1"
