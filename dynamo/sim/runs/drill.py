@@ -10,13 +10,15 @@ the production health checks on the nodes' status reports, and tests each claim 
     lag                  every put that the bound covers is in the target site (I26)
 
 The last two are also polled throughout each recovery, which must end with a healthy ring. A drill
-may destroy more disks than the ring tolerates, so the other checkers are off. It reads the ring
-once, so it reports nothing after a late replan or commit has moved a partition.
+may destroy more disks than the ring tolerates, so the other checkers are off. A late replan or
+commit may move a partition. The drill then reads the ring again, and skips only the claims that
+depend on a partition while it is moving.
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Sequence
 from itertools import count
 from typing import Any, NamedTuple
 
@@ -65,10 +67,10 @@ class Drill:
         self._rng = random.Random(f"{world.seed}/drill")
         self._numbers = count()
         self._written: list[tuple[int, str, bytes]] = []  # when, in which site, and the key
-        request = Op(m.Ring, b"", world.now_ms + limit_ms, RingParams(site=m.ALL_SITES))
-        self._submit([("", request)])
-        self._ring = Topology.of(request.response)
-        self._first_owners = self._owners()
+        ring = self._read_ring(limit_ms)
+        assert ring is not None, "a converged ring responds"
+        self._ring = ring
+        self._has_changed = False
 
     def run(self) -> None:
         """Inject the faults, check the claims after each, and then recover."""
@@ -83,7 +85,8 @@ class Drill:
         self._check_stop_guard(self._rng.choice(list(self._ring.nodes)))
         world.heal()
         if not self._poll(self._limit_ms, until_recovered=True):
-            self._accuse("I31", f"a healed ring reports: {self._health(self._survey()).sentence}")
+            sentence = self._health(self._survey()).sentence
+            self._accuse("I31", f"a healed ring reports: {sentence}", partitions=())
 
     def _inject_fault(self) -> None:
         world, network = self._world, self._world.network
@@ -108,6 +111,23 @@ class Drill:
             for each in names:
                 world.start(each)
         self._poll(settle_ms(world.config))
+
+    def _read_ring(self, timeout_ms: int) -> Topology | None:
+        request = Op(m.Ring, b"", self._world.now_ms + timeout_ms, RingParams(site=m.ALL_SITES))
+        self._submit([("", request)])
+        return request.response and Topology.of(request.response)
+
+    def _follow_ring(self) -> None:
+        """Read the ring again if it has ever changed, since members depart after the last move."""
+        self._has_changed |= any(map(self._is_moving, range(self._ring.partitions)))
+        if self._has_changed:
+            self._ring = self._read_ring(CALL_MS) or self._ring
+
+    def _is_moving(self, partition: int) -> bool:
+        """Whether a partition is being transferred, or has moved since the ring was last read."""
+        ownership = self._world.census.table.ownerships[partition]
+        known = self._ring.owners[partition]
+        return bool(ownership.next) or sorted(ownership.current) != sorted(known)
 
     # --- claims -----------------------------------------------------------------------------------
 
@@ -140,6 +160,7 @@ class Drill:
 
     def _check_calls(self) -> None:
         """Compare the claims with real calls, unless a replica syncs in the meantime."""
+        self._follow_ring()
         survey = self._survey()
         claims, health = self._claims(survey), self._health(survey)
         results = self._call(claims)
@@ -148,7 +169,8 @@ class Drill:
         self._world.mark("availability claim checked" if all(claims.values()) else "alarm checked")
         for call, claim in claims.items():
             if claim != results[call]:
-                self._accuse("I29", f"{call} is predicted to {'succeed' if claim else 'fail'}")
+                text = f"{call} is predicted to {'succeed' if claim else 'fail'}"
+                self._accuse("I29", text, [call.partition])
         is_served = all(results.values())
         if ALL_SERVED in health.sentence and not is_served:
             self._accuse("I29", f"calls fail, but health reports: {health.sentence}")
@@ -159,6 +181,7 @@ class Drill:
 
     def _check_stop_guard(self, name: str) -> None:
         """Stop a node. The guard must have refused exactly if that makes calls fail."""
+        self._follow_ring()
         survey, refusal = self._survey(), ""
         claims = self._claims(survey)
         try:
@@ -170,11 +193,15 @@ class Drill:
         if name not in survey.replies or survey.unsynced() != self._survey().unsynced():
             return
         self._world.kill(name)
+        owners = self._ring.owners
         self._poll(settle_ms(self._world.config))
+        if self._ring.owners != owners:
+            return  # the guard judged another ring
         broken = [call for call, is_ok in self._call(working).items() if not is_ok]
         self._world.mark("unsafe stop checked" if refusal else "safe stop checked")
         if broken and not refusal:
-            self._accuse("I30", f"{name} is reported safe to stop, but then {broken[0]} fails")
+            text = f"{name} is reported safe to stop, but then {broken[0]} fails"
+            self._accuse("I30", text, [broken[0].partition])
         elif refusal and not broken and self._ring.partitions <= PARTITIONS_MAX:
             self._accuse("I30", f"no call fails without {name}, but the guard says: {refusal}")
 
@@ -184,6 +211,7 @@ class Drill:
         until_ms = world.now_ms + for_ms
         while world.now_ms < until_ms:
             world.run_until(world.now_ms + POLL_MS)
+            self._follow_ring()
             survey = self._survey()
             health = self._health(survey)
             self._check_replicas(health.level == HEALTHY, lag_reports.combined(survey.replies))
@@ -198,25 +226,26 @@ class Drill:
         world = self._world
         for at_ms, site, key in self._written if is_healthy or bounds else ():
             age_ms, row = world.now_ms - at_ms, storage_key(key, self._ring.partitions)
-            replicas = self._ring.owners[partition_of(key, self._ring.partitions)]
+            partition = partition_of(key, self._ring.partitions)
+            replicas = self._ring.owners[partition]
             holders = [x for x in replicas if world.hosts[x].disk.peek(OBJECTS, row)]
             text = f"{key!r}, written in {site or 'the ring'} at {at_ms}, is only on {holders}"
             if is_healthy and holders and age_ms > CALL_MS and len(holders) < len(replicas):
-                self._accuse("I31", f"the ring is reported healthy, but {text}")
+                self._accuse("I31", f"the ring is reported healthy, but {text}", [partition])
             for (source, target), bound_ms in bounds.items():
                 there, wanted = (world.network.in_site(target, x) for x in (holders, replicas))
                 is_due = (
                     source == site and age_ms > bound_ms and world.network.in_site(site, holders)
                 )
                 if is_due and len(there) < quorum(len(wanted)):
-                    self._accuse("I26", f"the lag to {target} is {bound_ms} ms, but {text}")
+                    claim = f"the lag to {target} is {bound_ms} ms"
+                    self._accuse("I26", f"{claim}, but {text}", [partition])
 
-    def _accuse(self, number: str, text: str) -> None:
-        if self._owners() == self._first_owners:
+    def _accuse(self, number: str, text: str, partitions: Sequence[int] | None = None) -> None:
+        """Report a wrong claim about these partitions, or about all, unless one is moving."""
+        partitions = range(self._ring.partitions) if partitions is None else partitions
+        if not any(map(self._is_moving, partitions)):
             self._world.oracle.accuse(number, b"", f"at {self._world.now_ms} in the drill, {text}")
-
-    def _owners(self) -> list[tuple[str, ...]]:
-        return [x.next or x.current for x in self._world.census.table.ownerships]
 
     # --- calls ------------------------------------------------------------------------------------
 
