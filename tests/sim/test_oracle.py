@@ -348,6 +348,33 @@ def test_duplicate_of_a_retried_put_is_counted_but_allowed():
     assert history.oracle.retry_siblings == 1
 
 
+@pytest.mark.parametrize(("delete", "number"), [(True, "I3"), (False, "I4")])
+@pytest.mark.parametrize("cause", ["", "earlier loss", "loss", "few ids"])
+def test_retried_put_may_be_back_at_rest_only_if_its_id_was_lost(delete, number, cause):
+    history = History()
+    if cause == "earlier loss":
+        history.oracle.note_loss(history.now_ms)
+    history.put("b1", history.put("a1"), delete=delete)
+    history.retried("a1")
+    if cause == "loss":
+        history.oracle.note_loss(history.now_ms)
+    history.oracle.has_few_ids = cause == "few ids"
+    is_excused = cause in ("loss", "few ids")
+    assert history.rest("a1", held=("b1",)) == ([] if is_excused else [number])
+    assert history.oracle.exemptions == ({"resent_put": 1} if is_excused else {})
+
+
+def test_exemption_counts_only_if_it_excuses_a_violation():
+    for shown, exemptions in ((["a1"], {}), ([], {"low_w": 1})):
+        history = History()
+        history.put("a1")
+        history.retried("a1")
+        history.oracle.writes["a1"].frail = True
+        history.oracle.note_loss(history.now_ms)
+        assert history.rest(*shown) == []
+        assert history.oracle.exemptions == exemptions
+
+
 def test_retry_duplicate_is_reported_if_no_message_was_lost():
     history = History(cuts=False)
     history.put("b1", history.put("a1"))
