@@ -698,6 +698,15 @@ def test_put_ids_are_kept_while_a_node_is_down(monkeypatch):
     assert hand.read(hand.owners()[1]) == ["x", "y"]
 
 
+def test_put_ids_are_kept_while_a_backlog_of_hints_drains():
+    """D5: the first coordinator is up again, but its hint arrives after the ids would expire."""
+    hand = retried_put(timeout_ms_max=1000)
+    hand.lose = kinds(m.Replicate, m.Roots, m.Keys)
+    hand.run(3 * hand.config.id_memory_ms)
+    hand.settle(3000)
+    assert [hand.values(name) for name in hand.owners()] == [["y"]] * 3
+
+
 def late_first_attempt(hand: ManualRing) -> None:
     """A first attempt is delayed until its retry has been applied and overwritten."""
     a, b, c = hand.owners()

@@ -1,7 +1,7 @@
 """Remembers superseded put ids, so that retries and duplicate dots do not restore old values (D5).
 
 An id is stored in the transaction of the row that superseded it. It is kept for twice the longest
-deadline, and longer while a node is down or a row still contains it.
+deadline, and longer while a node is down, hints are pending or a row still contains it.
 """
 
 from __future__ import annotations
@@ -244,7 +244,7 @@ class PutIds:
                 self._store.put(IDS, put_id, partition_prefix_of(storage_key) + storage_key)
 
     def extend_retention(self) -> None:
-        """Extend retention while a node is down, because it may return with a superseded put."""
+        """Extend retention while a node is down or behind, since it may have a superseded put."""
         self._hold_ids_ms = self._now + self._memory_ms
 
     def expire(self) -> None:

@@ -49,9 +49,9 @@ class Exemption(Enum):
     OVERLOAD = "| requests in flight per node | 20,000 | `Overloaded` |"
     RECREATED_RING = "Initial members that lose their disks together create the original ring again"
     RESENT_PUT = (
-        "A put that had to be resent may reappear after it was replaced or deleted: until the "
-        "replicas converge after a failure, or permanently if a disk is lost first or `ids_max` is "
-        "exceeded."
+        "A resent put may reappear after it was replaced or deleted: until the replicas converge, "
+        "or permanently if nodes forget its id first (with a disk, beyond `ids_max`, or 20 seconds "
+        "after hinted handoff)."
     )
     SINGLE_CLOCK = "Freeing an expired value during an outage needs the clocks of two nodes."
     STALLED_INCREMENT = (
