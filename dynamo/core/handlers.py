@@ -58,28 +58,6 @@ _REQUESTS = {
     m.Pong,
 }
 
-# Messages about rows. They are held back until the node knows whether its disk is outdated (Y5).
-ROW_MESSAGES = {
-    m.Replicate,
-    m.Fetch,
-    m.AskId,
-    m.State,
-    m.StateIs,
-    m.Roots,
-    m.RootsAre,
-    m.Parents,
-    m.Leaves,
-    m.Keys,
-    m.KeysAre,
-    m.Offer,
-    m.Sweep,
-    m.Bury,
-    m.AskDeleted,
-    m.RelayScan,
-    m.ListRange,
-    m.AskLag,
-}
-
 # For a message kind: its handler, whether it has a timeout, and whether it wakes the background
 # components.
 HandlerEntry = tuple[Handler | None, bool, bool]

@@ -274,6 +274,7 @@ class Items(Message, tag=49):
     buckets: list[Any]  # [[bucket, hash], ...]
     level: int = 0
     grouped: int = 0  # 1: the ring has groups (see `groups.mark_in_use`)
+    purged_ms: int = 0  # the wall-clock time of the latest purge (see `marks`); 0 before 0.7.0
 
 
 class Origin(Message, tag=88):
@@ -460,3 +461,30 @@ FROM_STRANGER: Kinds = _BOOTSTRAP.union(
 # Messages accepted from an earlier boot than the latest one seen. The sender may have an old disk,
 # and must be told so (see `rollback`).
 FROM_GHOST: Kinds = frozenset((Buckets, Claim))
+# Messages about rows. They pass only between members that have compared marks (see `row_gate`).
+ROW_MESSAGES: Kinds = frozenset(
+    (
+        Replicate,
+        Fetch,
+        AskId,
+        State,
+        StateIs,
+        Roots,
+        RootsAre,
+        Parents,
+        Leaves,
+        Keys,
+        KeysAre,
+        Offer,
+        Sweep,
+        Bury,
+        AskDeleted,
+        RelayScan,
+        ListRange,
+        AskLag,
+        ReplicateOk,
+        Fetched,
+        IdIs,
+        RangeListed,
+    )
+)

@@ -42,7 +42,7 @@ Source: Demers et al. 1987 (anti-entropy and rumours).
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -131,6 +131,9 @@ class Gossip:
         # Whether this node is querying all peers (see `rollback`), and which have fully replied.
         self.querying_all = False
         self.replied: dict[str, None] = {}
+        # Set by `marks`: a listener for merged ITEMS, and the time of the latest known purge.
+        self.on_state: Callable[[str, m.Items, int], None] = lambda sender, message, at_ms: None
+        self.purged_ms = 0
 
     # --- schedule ---------------------------------------------------------------------------------
 
@@ -169,6 +172,18 @@ class Gossip:
         self.hurry(reachable)
         self._cluster.turn.awake = True
         return reachable == names
+
+    def request_state(self, name: str) -> None:
+        """Ask a peer for its state now."""
+        self._send_hashes(name)
+
+    def is_complete(self, message: m.Items) -> bool:
+        """Return whether ITEMS have given this run everything that their sender had."""
+        return message.step == LAST and message.heard == self._run_id
+
+    def forget_exchanges(self) -> None:
+        """Count no exchange as complete that has already begun."""
+        self._run_id = self._rng.getrandbits(32)
 
     def set_seeds(self, seeds: Sequence[str]) -> None:
         """Replace the seed addresses with the result of a DNS lookup."""
@@ -378,7 +393,8 @@ class Gossip:
             self._send_back(sender, wanted, items, NEWS if continues else message.step)
         if continues:
             self._send_hashes(sender)
-        if message.step == LAST and message.heard == self._run_id:
+        self.on_state(sender, message, sent_at_ms)
+        if self.is_complete(message):
             self._peer_records[sender].same = not refused
             if self._cluster.is_member(sender):
                 # G5. A sender that has lost its disk too may know only that it is a member.
@@ -548,6 +564,7 @@ class Gossip:
         heard = peer.run_id if peer is not None else 0
         grouped = int(self._cluster.turn.grouped)
         message = m.Items(self._settings, self._run_id, heard, step, items, buckets, LEVEL, grouped)
+        message.purged_ms = self.purged_ms if items else 0
         self._send(receiver, message)
 
     def _send_hashes(self, receiver: str) -> None:

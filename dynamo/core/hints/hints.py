@@ -38,7 +38,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.rows.bucket_summary import BucketSummary
-from dynamo.core.rows.quarantine import quarantine_row
+from dynamo.core.rows.quarantine import EntryTest, quarantine_row, split_outdated
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, encode_record, intact
@@ -341,16 +341,21 @@ class Hints:
         """Whether this node is known to have no hints."""
         return not self.pending and not self.uncounted
 
-    def quarantine_partition(self, partition: int) -> int:
-        """Move a partition's hints aside for operator review and return their number."""
+    def quarantine_partition(self, partition: int, is_recent: EntryTest = lambda _: False) -> int:
+        """Move a partition's hints aside for review, except recent entries. Return their number."""
         count = 0
         for storage_key, _ in self._store.scan(HINTS, *ring.partition_range(partition)):
-            count += 1
             row = self.row(storage_key)
-            if row is None:
+            if row is None or (not row.obj and self._replica.obj(storage_key)):
+                continue  # the local row that it refers to has stayed in service
+            kept, outdated = split_outdated(dvv.decode(row.obj), is_recent)
+            if outdated:
+                record = encode_record(storage_key, dvv.encode(outdated))
+                quarantine_row(self._store, storage_key, record)
+            count += bool(outdated or not kept)
+            if kept:
+                self.write(storage_key, row._replace(obj=dvv.encode(kept)))
                 continue
-            if row.obj:  # otherwise it refers to the local row, which is also kept
-                quarantine_row(self._store, storage_key, encode_record(storage_key, row.obj))
             self.set_targets(storage_key, row, [])
             self.stats["hints_discarded"] += len(row.hint_targets)
         return count

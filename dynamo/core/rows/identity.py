@@ -64,6 +64,7 @@ class ReplicaIdentity:
         # Unsynced partitions that count toward R at an operator's request (see `sync_status`).
         self.served_unsynced: set[int] = set()
         self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
+        self._new_incarnations = 0  # begun in this run
         self.retired_actors = RetiredActors(context.store)
         self._open()
 
@@ -107,6 +108,7 @@ class ReplicaIdentity:
         if self._incarnation:
             self._remember([(self._incarnation, self._retired), *self._former][:FORMER_MAX])
         self._incarnation = self._rng.randbytes(16)
+        self._new_incarnations += 1
         self._ids.mark_incomplete()
         self._retired = {}
         self._prefixes.clear()
@@ -151,9 +153,17 @@ class ReplicaIdentity:
 
     def is_own(self, partition: int, actor: bytes) -> bool:
         """Return whether an actor, current or retired, belongs to this store for the partition."""
-        return any(
-            actor.startswith(_prefix(incarnation, partition, generation))
-            for incarnation, retired in [(self._incarnation, self._retired), *self._former]
+        return actor.startswith(self._own_prefixes(partition, 1 + FORMER_MAX))
+
+    def new_prefixes(self, partition: int) -> tuple[bytes, ...]:
+        """The prefixes of a partition's actors that cannot have written before this run."""
+        return self._own_prefixes(partition, self._new_incarnations)
+
+    def _own_prefixes(self, partition: int, incarnations: int) -> tuple[bytes, ...]:
+        latest = [(self._incarnation, self._retired), *self._former][:incarnations]
+        return tuple(
+            _prefix(incarnation, partition, generation)
+            for incarnation, retired in latest
             for generation in range(retired.get(partition, 0) + 1)
         )
 

@@ -5,6 +5,8 @@ Records use the object format, or the hint format in older stores. Records for o
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from dynamo.core.base.messages import Malformed
@@ -12,6 +14,8 @@ from dynamo.core.base.spaces import ASIDE
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, encode_record, intact
+
+EntryTest = Callable[[dvv.Entry], bool]
 
 
 def clock_of(storage_key: bytes, record: bytes) -> dvv.Clock:
@@ -37,6 +41,27 @@ def quarantine_row(store: Store, storage_key: bytes, record: bytes) -> bool:
         record = encode_record(storage_key, dvv.encode(merged))
     store.put(ASIDE, storage_key, record)
     return stored is None
+
+
+def split_outdated(clock: dvv.Clock, is_recent: EntryTest) -> tuple[dvv.Clock, dvv.Clock]:
+    """Split a clock into the part that stays in service and the part to quarantine.
+
+    The first does not supersede the values of the second, which other replicas may still serve.
+    Either is empty if it would have no value.
+    """
+    kept: dvv.Clock = []
+    outdated: dvv.Clock = []
+    for entry in clock:
+        actor, n, values = entry
+        if values and is_recent(entry):
+            kept.append(entry)
+            continue
+        outdated.append(entry)
+        if n > len(values):
+            kept.append((actor, n - len(values), []))
+    if not dvv.values_of(kept):
+        return [], outdated
+    return kept, outdated if dvv.values_of(outdated) else []
 
 
 def without_covered(clock: dvv.Clock, known: dvv.Clock) -> dvv.Clock:

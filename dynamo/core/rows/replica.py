@@ -24,11 +24,19 @@ from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.loss_ledger import LossLedger
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
-from dynamo.core.rows.quarantine import quarantine_row
+from dynamo.core.rows.quarantine import EntryTest, clock_of, quarantine_row, split_outdated
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES, digest, intact, seed, tree_delta, tree_hash
+from dynamo.core.values.records import (
+    CHECKSUM_BYTES,
+    digest,
+    encode_record,
+    intact,
+    seed,
+    tree_delta,
+    tree_hash,
+)
 
 # Objects up to this size, notably tombstones, are accepted even when the disk is nearly full.
 SMALL_BYTES = 512
@@ -215,15 +223,30 @@ class Replica:
         self.net_bytes -= len(storage_key) + len(record)
         self.trees.change(storage_key, tree_hash(record), -1)
 
-    def quarantine_partition(self, partition: int) -> int:
-        """Move a partition's rows aside for review, schedule a resync and return their number."""
-        rows = 0
-        for storage_key, record in self._store.scan(OBJECTS, *ring.partition_range(partition)):
-            quarantine_row(self._store, storage_key, record)
-            self._remove(storage_key, record)
+    def quarantine_partition(self, partition: int, is_recent: EntryTest = lambda _: False) -> int:
+        """Move a partition's rows aside for review, schedule a resync and return their number.
+
+        The recent entries of a row stay in service.
+        """
+        rows, (start, end) = 0, ring.partition_range(partition)
+        for storage_key, record in self._store.scan(OBJECTS, start, end):
+            kept, outdated = split_outdated(clock_of(storage_key, record), is_recent)
+            if kept and not outdated:
+                continue
             rows += 1
+            if kept:
+                aside = encode_record(storage_key, dvv.encode(outdated))
+                quarantine_row(self._store, storage_key, aside)
+                self._write(storage_key, record, dvv.encode(kept))
+            else:
+                quarantine_row(self._store, storage_key, record)
+                self._remove(storage_key, record)
         self.trees.drop(partition)
         self.expiry_index.drop_partition(partition)
+        for storage_key, record in self._store.scan(OBJECTS, start, end):
+            self.trees.change(storage_key, tree_hash(record), 1)
+            clock = clock_of(storage_key, record)
+            self.expiry_index.update(storage_key, [], clock, self.superseded_ids, self._now)
         self.ids.mark_incomplete(partition)
         # The recorded final counters are as old as the rows.
         self.identity.begin_generation(partition)

@@ -15,7 +15,6 @@ class DiskTrust:
 
     def __init__(self) -> None:
         self.confirmed = True  # this node may serve and count in quorums
-        self.lacks_quorum = False  # it started serving although too few peers had responded
         self.has_new_actors = False  # its actors are new, so no dot from an old disk can be reused
         self.may_have_missed_gc = False  # its rows may have been purged while it was down
         self.has_new_data = False  # data was stored since the boot number last increased
@@ -25,12 +24,8 @@ class DiskTrust:
         self.confirmed = False
 
     def confirm(self) -> None:
-        """Record that enough peers confirmed it, or that there are none."""
+        """Start serving, because enough peers have responded or the wait has ended."""
         self.confirmed = True
-
-    def serve_alone(self) -> None:
-        """Start serving without confirmation, because too few peers responded."""
-        self.confirmed = self.lacks_quorum = True
 
     @property
     def in_doubt(self) -> bool:

@@ -111,11 +111,8 @@ class RollbackDetector:
             for names in (others, near if len(near) > 1 else ())
         )
 
-    def _begin_to_serve(self, alone: bool = False) -> None:
-        if alone:
-            self._trust.serve_alone()
-        else:
-            self._trust.confirm()
+    def _begin_to_serve(self) -> None:
+        self._trust.confirm()
         self._cluster.set_boot_verified(True)
 
     def _on_verified(self) -> None:
@@ -157,7 +154,7 @@ class RollbackDetector:
             elif not self._trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
                 self._replica.identity.new_incarnation()
-                self._begin_to_serve(alone=True)
+                self._begin_to_serve()
         if self._duplicates.rival_claim is not None:
             self._supersede(self._duplicates.rival_claim, now_ms)
             self._duplicates.rival_claim = None

@@ -359,7 +359,7 @@ class TombstoneGC:
         if message.people != self._members_hash():
             blocked = [[row[0], OTHER_MEMBERSHIP, 0] for row in message.arcs]
             for partition, _, _, mark in message.arcs:  # this response also completes the sweep
-                if mark > self._marks.floor(partition):
+                if mark > self._marks.floor(partition) and not self._marks.is_comparing:
                     self._marks.record_sweep(partition, mark)
         else:
             blocked = self._check_partitions(sender, message.req, message.arcs)
@@ -379,7 +379,9 @@ class TombstoneGC:
             why = self._why_blocked(partition, ver, phase, partition in busy)
             if self._cold_start.token and not why and not self._was_settled(partition):
                 why = BUSY
-            if asked > mark or (asked == mark and not again):
+            if self._marks.is_comparing:
+                why = why or UNSYNCED
+            elif asked > mark or (asked == mark and not again):
                 why = MARKED
             elif asked < mark:
                 self._marks.record_sweep(partition, mark)
@@ -577,7 +579,7 @@ class TombstoneGC:
         return records
 
     def _purge(self, partition: int, records: dict[bytes, bytes], mark: int) -> None:
-        self._cluster.merge(f"c/{partition}", [mark])  # Y5
+        self._marks.record_purge(partition, mark)  # Y5
         self._marks.record_completed(partition, mark)
         for storage_key, record in records.items():
             self._deletions.record_purge(storage_key, record[CHECKSUM_BYTES:])

@@ -29,9 +29,15 @@ sweep.
 A sole replica keeps its rows because it cannot be refilled; it may have lost only its marks to
 corruption.
 
-A store that has taken part in a sweep, or may have lost recent writes, checks with its peers at
-startup before handling any rows (see `Node`). If too few respond within `rollback.WAIT_MS`, it
-favours availability and serves the partitions of which no other replica has responded.
+A node may learn of a missed collection at any time, so it exchanges rows only with peers whose
+marks it has seen (see `row_gate`). Until that is true of every member, it blocks sweeps and does
+not record them: among outdated disks, their marks could hide the collection. An empty disk is
+treated alike, because it may have been filled from an outdated one.
+
+The values that were written since the node started stay in service. Those of its own new actors are
+known for certain. Others, including those from before a further restart, are recognised by their
+timestamps. These must also be later than the latest purge, whose time spreads with the marks,
+because the image may have been taken while the node was comparing.
 """
 
 from __future__ import annotations
@@ -41,12 +47,17 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import META
+from dynamo.core.base.spaces import META, OBJECTS
+from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.quarantine import EntryTest
+from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.tombstones.deletions import DeletionLog, collected
+from dynamo.core.tombstones.row_gate import RowGate
+from dynamo.core.values import dvv
 
 AHEAD = 1_000
 REMOVAL_GAP = 10 * AHEAD
@@ -56,6 +67,7 @@ COMPLETED = b"sweep completed/"
 HAS_COMPLETED = b"sweep completed"  # absent in stores of releases up to 0.5.0
 AFTER_REMOVAL = b"swept after removal"
 BEFORE = b"swept before"
+PURGED_AT = b"last purge"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
@@ -71,6 +83,10 @@ class SweepMarks:
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._gossip = context.component(Gossip)
+        self._gossip.on_state = self._on_state
+        self._gossip.purged_ms = int.from_bytes(context.store.get(META, PURGED_AT) or b"", "big")
+        self._gate = context.component(RowGate)
+        self._operations = context.component(Operations)
         self._swept = self._load(KEY)
         self._completed = self._load(COMPLETED)
         if context.store.get(META, HAS_COMPLETED) is None:
@@ -86,7 +102,10 @@ class SweepMarks:
         self._new = not self._base  # the disk was empty when this process started
         if context.store.undeleted:
             self._forget_all()
-        self._settled = False  # collections from before this boot have been checked
+        # Earlier releases did not record the collections from before this disk's first sweep.
+        for partition in list(self._cluster.newly_collected):
+            if self._cluster.collected[str(partition)].number <= self._base:
+                del self._cluster.newly_collected[partition]
         self._gone = False
         self.has_work = False  # rows were quarantined or discarded
         # On a removed node: partition -> mark of the latest collection that it missed. These
@@ -127,6 +146,27 @@ class SweepMarks:
         self._swept[partition] = mark
         self._save(KEY, partition, mark)
 
+    @property
+    def is_comparing(self) -> bool:
+        """Whether a member may still reveal a missed collection, so that no sweep may count."""
+        return self._gate.is_comparing
+
+    def record_purge(self, partition: int, mark: int) -> None:
+        """Publish that this replica has purged rows after the sweep `mark`."""
+        if self._cluster.merge(f"c/{partition}", [mark]):
+            self._set_purge_time(self._cluster.turn.wall_ms)
+
+    def _on_state(self, sender: str, message: m.Items, sent_at_ms: int) -> None:
+        self._gate.on_state(sender, message, sent_at_ms)
+        is_earlier = message.purged_ms <= self._gossip.purged_ms
+        if self._cluster.newly_collected and not (is_earlier and self.is_comparing):
+            self._set_purge_time(message.purged_ms)
+
+    def _set_purge_time(self, wall_ms: int) -> None:
+        if wall_ms > 0:  # it may decrease, so that a wrong clock has no lasting effect
+            self._gossip.purged_ms = wall_ms
+            self._store.put(META, PURGED_AT, wall_ms.to_bytes(8, "big"))
+
     def record_completed(self, partition: int, mark: int) -> None:
         """Persist that this disk has missed no collection up to a mark."""
         if mark > self._completed.get(partition, 0):
@@ -162,8 +202,9 @@ class SweepMarks:
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
 
     def run(self) -> None:
-        """Withdraw partitions that missed a collection, after startup checks or removal."""
-        cluster, replica = self._cluster, self._replica
+        """Withdraw partitions that missed a collection."""
+        cluster = self._cluster
+        self._gate.begin()
         if self._deletions.follow():
             self._skip_marks()
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
@@ -181,14 +222,19 @@ class SweepMarks:
         elif self._gone and not cluster.has_departed(cluster.name):  # an empty node reuses the name
             self._gone = False
             self.missed.clear()
-        if not cluster.newly_collected or not replica.trust.confirmed:
+        # A store that has forgotten its sweeps serves its rows until it meets a peer.
+        is_alone = not self._gate.has_heard and len(cluster.member_names) > 1 and not self._gone
+        if not cluster.newly_collected or (is_alone and self.is_comparing):
             return
+        has_missed = False
         for partition in cluster.newly_collected:
             mark = cluster.collected[str(partition)].number
-            if mark > (self.last_sweep(partition) if self._gone else self.floor(partition)):
-                self._on_missed_collection(partition, mark)
+            known = self.last_sweep(partition) if self._gone else self._swept.get(partition, 0)
+            if mark > known:
+                has_missed |= self._on_missed_collection(partition, mark)
         cluster.newly_collected.clear()
-        self._settled = True
+        if has_missed:
+            self._gate.close()
 
     def _skip_marks(self) -> None:
         """Make later sweeps exceed any that a removed node may have started."""
@@ -201,34 +247,28 @@ class SweepMarks:
         self._before = {int(partition): mark.number for partition, mark in marks}
         self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
 
-    def _on_missed_collection(self, partition: int, mark: int) -> None:
-        """Handle a collection whose sweep this disk did not take part in."""
-        self._deletions.forget(partition)
+    def _on_missed_collection(self, partition: int, mark: int) -> bool:
+        """Handle a collection whose sweep this disk missed. Return whether rows may be outdated."""
+        if self._gone or mark > self._base:
+            self._deletions.forget(partition)
         if self._gone:
             self.missed[partition] = mark
-            return
-        if self._new and partition not in self._swept:
-            # All rows arrived after the disk was empty, so none is outdated. A replaced disk may
-            # receive rows before it learns of a collection.
-            self.raise_floor(partition, mark + AHEAD)
-        elif not self._settled and self._has_others(partition):
+            return False
+        # Once a disk that began empty has met every member, only a collection that was already
+        # under way can be new to it.
+        may_be_outdated = self.is_comparing or not (self._new or mark <= self._base)
+        if may_be_outdated and self._has_others(partition):
             self._quarantine(partition)
             self.record_completed(partition, mark)
-        elif self._settled and not self._replica.trust.lacks_quorum:
-            return  # a running member took part in the sweep; check again next time
         self.record_sweep(partition, mark)
         self._cluster.turn.sync = True
+        return may_be_outdated
 
     def _has_others(self, partition: int) -> bool:
         """Return whether another replica could refill the partition after a quarantine."""
         cluster = self._cluster
         writers = cluster.table.writers(partition)
-        others = [
-            name for name in writers if name != cluster.name and not cluster.has_departed(name)
-        ]
-        if self._replica.trust.lacks_quorum:
-            return any(name in self._gossip.replied for name in others)
-        return bool(others)
+        return any(name != cluster.name and not cluster.has_departed(name) for name in writers)
 
     def on_collection(self, partition: int, mark: int) -> None:
         """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
@@ -240,11 +280,25 @@ class SweepMarks:
         self.record_completed(partition, self.missed.pop(partition))
         self._cluster.turn.sync = True
 
+    def _recent_entries(self, partition: int) -> EntryTest:
+        """A test for the clock entries that have a value from after this node started."""
+        identity = self._replica.identity
+        own = identity.new_prefixes(partition) + identity.new_prefixes(HINT_PARTITION)
+        since_ms = max(self._gate.since_ms, self._gossip.purged_ms)
+
+        def is_recent(entry: dvv.Entry) -> bool:
+            actor, _, values = entry
+            return actor.startswith(own) or any(x[dvv.STAMP_MS] >= since_ms for x in values)
+
+        return is_recent
+
     def _quarantine(self, partition: int) -> None:
-        rows, hints = (
-            self._replica.quarantine_partition(partition),
-            self._hints.quarantine_partition(partition),
-        )
+        self._operations.expire_partition(partition)  # they may hold copies of the rows
+        is_recent, rows = self._recent_entries(partition), 0
+        is_empty = not self._store.keys(OBJECTS, *ring.partition_range(partition), 1)
+        if not (self._new and is_empty) or self._replica.identity.synced(partition):
+            rows = self._replica.quarantine_partition(partition, is_recent)
+        hints = self._hints.quarantine_partition(partition, is_recent)
         if rows or hints:
             self.has_work = True
             self._replica.stats["rows_set_aside"] += rows

@@ -1,0 +1,212 @@
+"""A node that starts from an old disk image revives no key, whenever it meets its peers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import ASIDE, META
+from dynamo.core.tombstones import row_gate
+from tests.support.manual_ring import ManualRing
+from tests.support.tombstones import collecting_ring, delete, rows
+
+ALONE_MS = 700  # longer than a node waits for its peers
+KEYS = ("k", "other")
+
+
+def run_until(hand: ManualRing, condition: Callable[[], bool]) -> None:
+    for _ in range(200):
+        if condition():
+            return
+        hand.run(50)
+    pytest.fail("the condition never held")
+
+
+def purge(hand: ManualRing, *keys: str) -> None:
+    for key in keys:
+        delete(hand, key)
+    run_until(hand, lambda: not any(hand.row(name, key) for name in hand.names for key in keys))
+
+
+def restore(hand: ManualRing, name: str, image: list) -> None:
+    hand.kill(name)
+    hand.stores[name].restore(image)
+    hand.stores[name].unclean = False
+
+
+def outdated_ring(*old: str, nodes: int = 3, has_purged: bool = True) -> ManualRing:
+    """A ring that has purged KEYS, and whose `old` nodes are down with disks that hold them."""
+    hand = collecting_ring(nodes, partitions=1, gossip_ms=100)
+    if has_purged:
+        hand.put("n1", "earlier", key="earlier")
+        purge(hand, "earlier")
+    for key in (*KEYS, "live"):
+        hand.put("n1", f"old {key}", key=key)
+    images = {name: hand.stores[name].snapshot() for name in old}
+    purge(hand, *KEYS)
+    for name, image in images.items():
+        restore(hand, name, image)
+    return hand
+
+
+def start_apart(hand: ManualRing, *names: str) -> None:
+    hand.isolate(*names)
+    for name in names:
+        hand.start(name)
+    hand.run(ALONE_MS)
+
+
+def write(hand: ManualRing, via: str, value: str, key: str) -> None:
+    assert isinstance(hand.put(via, value, key=key, mode=m.BLIND, w=1), m.PutOk)
+
+
+def assert_ring_holds(hand: ManualRing, **values: list[str]) -> None:
+    """Heal the network, and check that all replicas end up with only these and the live key."""
+    hand.settle(1_500)
+    expected = {key: [] for key in KEYS} | {"live": ["old live"]} | values
+    for name in hand.owners():
+        assert {key: hand.values(name, key) for key in expected} == expected, name
+    assert not any(node.row_gate.is_comparing for node in hand.nodes.values())
+    assert not any(store.get(META, row_gate.SINCE) for store in hand.stores.values())
+
+
+@pytest.mark.parametrize("has_purged", [True, False])
+@pytest.mark.parametrize("peers_restart", [True, False])
+def test_old_disk_that_starts_alone_quarantines_its_rows(has_purged, peers_restart):
+    hand = outdated_ring("n1", has_purged=has_purged)
+    start_apart(hand, "n1")
+    for name in ("n2", "n3") if peers_restart else ():
+        hand.kill(name)
+        hand.start(name)
+    assert_ring_holds(hand)
+    assert hand.stores["n1"].get(ASIDE, hand.storage_key("k"))
+
+
+def test_no_row_passes_while_gossip_is_lost():
+    hand = outdated_ring("n1")
+    start_apart(hand, "n1")
+    write(hand, "n1", "new", "k")
+    hand.lose = lambda source, target, x: "n1" in (source, target) and isinstance(x, m.Items)
+    hand.run(300)
+    hand.put("n1", "newer", key="other", mode=m.BLIND, w=1, timeout_ms=200)
+    for via in hand.names:
+        hand.get(via, "other", r=3, timeout_ms=200, ms=100)
+    assert rows(hand) == {"n1": 3, "n2": 1, "n3": 1}
+    assert_ring_holds(hand, k=["new"], other=["newer"])
+
+
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_writes_since_the_start_stay_in_service(restarts):
+    hand = outdated_ring("n1")
+    start_apart(hand, "n1")
+    for key in ("k", "live", "fresh"):
+        write(hand, "n1", f"new {key}", key)
+    for _ in range(restarts):
+        hand.kill("n1")
+        start_apart(hand, "n1")
+    assert_ring_holds(hand, k=["new k"], live=["new live", "old live"], fresh=["new fresh"])
+
+
+def test_delete_since_the_start_stays_in_service():
+    hand = outdated_ring("n1")
+    start_apart(hand, "n1")
+    context = hand.get("n1", "live", r=1).context
+    answer = hand.delete("n1", "end", key="live", mode=m.CAUSAL, context=context, w=1)
+    assert isinstance(answer, m.PutOk)
+    hand.settle()
+    assert hand.read("n2", "live", r=3) == []
+
+
+@pytest.mark.parametrize("error_ms", [-500_000, 500_000])
+def test_wrong_clock_neither_revives_keys_nor_quarantines_new_writes(error_ms):
+    hand = outdated_ring("n1")
+    hand.ahead_ms["n1"] = error_ms
+    start_apart(hand, "n1")
+    write(hand, "n1", "new", "k")
+    assert_ring_holds(hand, k=["new"])
+
+
+def test_image_of_a_node_that_was_still_comparing_revives_nothing():
+    hand = outdated_ring()
+    hand.kill("n1")
+    start_apart(hand, "n1")
+    write(hand, "n1", "alone", "k")
+    image = hand.stores["n1"].snapshot()
+    hand.settle()
+    purge(hand, "k")
+    restore(hand, "n1", image)
+    start_apart(hand, "n1")
+    assert_ring_holds(hand)
+
+
+@pytest.mark.parametrize("second", ["old", "empty"])
+@pytest.mark.parametrize("informed_first", ["n1", "n2"])
+def test_two_uninformed_nodes_do_not_vouch_for_each_other(second, informed_first):
+    hand = outdated_ring("n1", "n2")
+    if second == "empty":
+        hand.wipe("n2")
+    start_apart(hand, "n1", "n2")
+    write(hand, "n1", "new", "k")
+    run_until(hand, lambda: hand.values("n2", "other") == ["old other"])
+    late = "n2" if informed_first == "n1" else "n1"
+
+    def keeps_uninformed(source: str, target: str, message: m.Message) -> bool:
+        return {source, target} == {late, "n3"} or (target == late and type(message) is m.Items)
+
+    hand.lose = keeps_uninformed
+    hand.run(600)
+    write(hand, late, "newer", "other")
+    hand.run(300)
+    assert hand.values("n3", "other") == []
+    assert_ring_holds(hand, k=["new"], other=["newer"])
+
+
+def test_sweeps_of_an_old_disk_do_not_hide_the_purge_that_it_missed():
+    hand = outdated_ring()
+    leader = hand.owners()[0]
+    hand.put(leader, "again")
+    image = hand.stores[leader].snapshot()
+    purge(hand, "k")
+    restore(hand, leader, image)
+    start_apart(hand, leader)
+    assert isinstance(hand.delete(leader, "end", key="unused", mode=m.BLIND, w=1), m.PutOk)
+    for _ in range(3):  # each run begins another sweep
+        hand.kill(leader)
+        start_apart(hand, leader)
+    assert_ring_holds(hand)
+
+
+def test_old_hints_are_quarantined_and_new_ones_delivered():
+    hand = collecting_ring(4, partitions=1, gossip_ms=100)
+    first, _, last = hand.owners()
+    fallback = next(name for name in hand.names if name not in hand.owners())
+    hand.put(first, "old live", key="live")
+    hand.isolate(last)
+    hand.run(ALONE_MS)
+    for key in KEYS:
+        hand.put(first, f"old {key}", key=key)
+    assert hand.hints(fallback) == len(KEYS)
+    image = hand.stores[fallback].snapshot()
+    hand.settle()
+    purge(hand, *KEYS)
+    restore(hand, fallback, image)
+    start_apart(hand, fallback)
+    write(hand, fallback, "new", "k")
+    assert_ring_holds(hand, k=["new"])
+
+
+def test_intact_node_serves_with_one_peer_and_quarantines_nothing():
+    hand = outdated_ring()
+    for name in hand.names:
+        hand.kill(name)
+    hand.start("n1")
+    hand.run(ALONE_MS)
+    assert hand.read("n1", "live", r=1) == ["old live"]
+    hand.start("n2")
+    hand.run(ALONE_MS)
+    assert isinstance(hand.put("n1", "new", mode=m.BLIND, pw=2), m.PutOk)
+    hand.start("n3")
+    assert_ring_holds(hand, k=["new"])
+    assert not any(node.stats["rows_set_aside"] for node in hand.nodes.values())
