@@ -493,22 +493,31 @@ class Oracle:
     # --- at rest --------------------------------------------------------------------------------
 
     def at_rest(
-        self, key: bytes, answers: Mapping[str, Sequence[str]], held: Sequence[str]
+        self,
+        key: bytes,
+        answers: Mapping[str, Sequence[str]],
+        held: Sequence[str],
+        rows: Mapping[str, Sequence[str]] | None = None,
     ) -> None:
         """Run the exact check on one key.
 
-        `answers` has the values returned by a read of all replicas through a node, or by one
-        replica's own row. `held` has the uid of every value or tombstone that a replica holds.
+        `answers` has the values returned by a read of all replicas through a node, and `rows` those
+        in each replica's own row, even if expired. `held` has the uid of every value or tombstone
+        that a replica holds.
         """
-        shown = list(dict.fromkeys(uid for uids in answers.values() for uid in uids))
+        rows = rows or {}
+        both = {**answers, **rows}
+        shown = list(dict.fromkeys(uid for uids in both.values() for uid in uids))
         present = self._present(key, shown, held)
         self._nothing_missing(key, present)
         self._nothing_extra(key, shown, present)
-        views = {node: [uid for uid in shown if uid in uids] for node, uids in answers.items()}
+        views = {node: [uid for uid in shown if uid in uids] for node, uids in both.items()}
         first = next(iter(views), "")
         for node, view in views.items():
             differing = [uid for uid in shown if (uid in view) != (uid in views[first])]
             exemptions = [self.disagreement_exemption(uid) for uid in differing]
+            if node in rows:  # expired values remain in a row
+                exemptions = [x for x in exemptions if x is not Exemption.EXPIRY_CLOCKS]
             if exemptions:
                 text = f"{node} shows {view}, {first} shows {views[first]}"
                 self.accuse("I5", key, text, unless=exemptions[0] if all(exemptions) else None)

@@ -207,6 +207,7 @@ def _check_key(
             return
     owners = world.table.owners(ring.partition_of(key, world.config.partitions))
     views: dict[str, list[str]] = {}
+    stored: dict[str, list[str]] = {}
     held: dict[str, None] = {}
     ends: dict[str, int] = {}  # uid -> when it expires
     set_elements: dict[str, None] = {}  # elements of a set
@@ -221,7 +222,7 @@ def _check_key(
         named = [world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex()) for value in values]
         held.update(dict.fromkeys(named))
         # A row may hold a second dot of a superseded put, which is hidden from readers (D5).
-        views[f"the disk of {name}"] = [
+        stored[f"the disk of {name}"] = [
             world.uids.get(value[dvv.PUT_ID], value[dvv.PUT_ID].hex())
             for value in dvv.live(clock_of(record[CHECKSUM_BYTES:]), 0, superseded)
         ]
@@ -239,7 +240,7 @@ def _check_key(
         if key.startswith(SET_PREFIX):
             for _, payload, *_ in answer:
                 set_elements.update(dict.fromkeys(elements(payload)))
-    oracle.at_rest(key, views, list(held))
+    oracle.at_rest(key, views, list(held), stored)
     if key.startswith(SET_PREFIX) and any(key in reader.answers for reader in readers):
         oracle.set_read(key, set_elements, world.now_ms + 1, world.now_ms)
 
