@@ -44,6 +44,13 @@ VARIED_ACTIONS = (
     *("blind", "auto", "remove", "cold", "chain", "churn", "borrow", "change", "extend", "count"),
     *("tag", "fill", "last", "guard", "row", "range", "session"),
 )
+AFTER_REMOVAL, REMOVAL_GAP = b"swept after removal", 10_000
+COMPLETED, HAS_COMPLETED, BEFORE = b"sweep completed/", b"sweep completed", b"swept before"
+WATCH, WATCH_END, KEYS = b"removed/", b"removed0", b"erased/"
+KEYS_MAX, PARTITION_KEYS_MIN, ACTORS_MAX = 4_000_000, 100, 64
+NOT_DELETED, DELETED, DELETED_NO_CLOCK = range(3)
+STEP_ROWS = 2_000
+UNKNOWN: tuple[int, list[Any], list[Any]] = (NOT_DELETED, [], [])
 T = TypeVar("T")
 Note = dict[str, Any]
 B, N, S, L = bytes, int, str, list

@@ -7,6 +7,7 @@ one page per node in memory.
 from __future__ import annotations
 
 import heapq
+import time
 from collections.abc import Iterator
 from itertools import groupby
 from typing import NamedTuple
@@ -14,10 +15,14 @@ from typing import NamedTuple
 from dynamo.admin.changes import ContactNode, send_change
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
 from dynamo.admin.survey import Survey
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
 from dynamo.net.addresses import Address
+
+OLD_RELEASE, COMPARING, COMPARED = "old release", "comparing", "compared"
+POLL_S = 0.05
 
 
 class KeyHolder(NamedTuple):
@@ -26,24 +31,60 @@ class KeyHolder(NamedTuple):
     name: str
     address: Address
     is_duplicate: bool = False
+    removal_state: str = ""  # of a removed node: see `reports.ReturnedNode`
 
 
 def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]:
-    """Find the processes that hold quarantined keys, including those named in the URL."""
+    """Find the processes that hold quarantined keys, including those named in the URL.
+
+    Every removed node that is running is included.
+    """
     holders = {
         address: KeyHolder(name, _parse_address(address))
         for name, (_, address) in survey.set_aside.items()
     }
+    for name, node in survey.returned.items():
+        address = node["address"]
+        holders[address] = KeyHolder(name, _parse_address(address), False, node["state"])
     silent = [survey.ring.nodes[name] for name in survey.silent]
     seeds = {text: seed for text, seed in connection.seeds().items() if seed not in silent}
     statuses = connection.transport.status(seeds, reports.STATUS, connection.query_timeout)
     for address, status in statuses.items():
-        if status.get("set_aside") and not status.get("duplicate_of"):
-            holders.setdefault(address, KeyHolder(status["node"], seeds[address]))
+        state = _removal_state(status)
+        if (status.get("set_aside") or state) and not status.get("duplicate_of"):
+            holders.setdefault(address, KeyHolder(status["node"], seeds[address], False, state))
     for address, status in survey.duplicate_replies.items():
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
     return list(holders.values())
+
+
+def _removal_state(status: reports.Status) -> str:
+    return status.get("removal_state", OLD_RELEASE if status.get("departed") else "")
+
+
+def wait_until_compared(
+    connection: AdminConnection, holder: KeyHolder, progress: ProgressCallback = ignore_progress
+) -> None:
+    """Wait until a removed node knows which of its keys the ring lacks."""
+
+    def has_compared() -> bool:
+        name, timeout = holder.name, connection.query_timeout
+        status = connection.transport.status({name: holder.address}, reports.STATUS, timeout)
+        if name not in status:
+            raise _not_responding(name, timeout)
+        if _removal_state(status[name]) != COMPARING:
+            return True
+        step = f"{name} is comparing its keys with the ring; quarantined so far"
+        progress(ProgressReport(step, status[name].get("set_aside", 0), None))
+        return False
+
+    if holder.removal_state == COMPARING:
+        wait_until(has_compared, None, POLL_S)
+
+
+def _not_responding(name: str, timeout: float) -> Refused:
+    return Refused(f"{name} did not respond within {timeout:g} s: try again", code="node_down")
 
 
 def _parse_address(text: str) -> Address:
@@ -52,39 +93,59 @@ def _parse_address(text: str) -> Address:
 
 
 def rows_by_key(
-    connection: AdminConnection, holders: list[KeyHolder], partitions: int
+    connection: AdminConnection, holders: list[KeyHolder], partitions: int, outdated: bool = False
 ) -> Iterator[list[reports.AsideRow]]:
-    """Yield the holders' rows for each quarantined key, in ring order."""
+    """Yield the holders' rows for each quarantined key, in ring order.
+
+    `outdated` includes what removed nodes stored long before their last contact.
+    """
 
     def position(row: reports.AsideRow) -> bytes:
         return storage_key(bytes.fromhex(row["key"]), partitions)
 
-    merged = heapq.merge(*(_rows(connection, holder) for holder in holders), key=position)
+    merged = heapq.merge(*(_rows(connection, holder, outdated) for holder in holders), key=position)
     for _, rows in groupby(merged, key=position):
         yield list(rows)
 
 
-def _rows(connection: AdminConnection, holder: KeyHolder) -> Iterator[reports.AsideRow]:
+def _rows(
+    connection: AdminConnection, holder: KeyHolder, outdated: bool
+) -> Iterator[reports.AsideRow]:
     name, timeout = holder.name, connection.query_timeout
+    prefix = "all " if outdated and holder.removal_state in (COMPARING, COMPARED) else ""
     cursor, more = "", True
     while more:
-        query = reports.ASIDE.about(cursor)
+        query = reports.ASIDE.about(prefix + cursor)
         page = connection.transport.status({name: holder.address}, query, timeout).get(name)
         if page is None or "rows" not in page:
-            raise Refused(
-                f"{name} did not respond within {timeout:g} s: try again", code="node_down"
-            )
+            raise _not_responding(name, timeout)
         yield from page["rows"]
         cursor = page["next"]
         more = bool(cursor)
 
 
-def release_keys(connection: AdminConnection, holder: KeyHolder, action: str) -> int:
+def release_keys(
+    connection: AdminConnection,
+    holder: KeyHolder,
+    action: str,
+    outdated: bool = False,
+    progress: ProgressCallback = ignore_progress,
+) -> int:
     """Make a holder "offer" its keys to the ring or "forget" them, and return their number."""
+    if action == "offer" and holder.removal_state == OLD_RELEASE:
+        raise Refused(
+            f"{holder.name} runs an earlier release, which cannot restore keys to this ring: "
+            "upgrade it, or export its keys and import them",
+            code="wrong_state",
+        )
     contact = ContactNode(holder.name, holder.address)
     keys, more = 0, True
     while more:
-        batch = send_change(connection, contact, reports.CHANGE_ASIDE, {"do": action})
+        body = {"do": action, "all": outdated}
+        batch = send_change(connection, contact, reports.CHANGE_ASIDE, body)
         keys += batch["keys"]
         more = batch["more"]
+        progress(ProgressReport(f"keys of {holder.name}", keys, None))
+        if more and not batch["keys"]:  # a removed node is waiting for the replicas
+            time.sleep(POLL_S)
     return keys

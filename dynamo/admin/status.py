@@ -169,6 +169,7 @@ def status_json(
         "nodes": nodes,
         "hints": sum(survey.hints_for().values()),
         "set_aside": {name: keys for name, (keys, _) in survey.set_aside.items()},
+        "returned": survey.returned,
         "deleted": {"keys": deleted, "since_ms": since_ms or None, "kept_by": kept_by},
         "ring": {
             "version": ring.version,

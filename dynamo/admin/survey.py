@@ -271,6 +271,12 @@ class Survey(NamedTuple):
         return {name: by_node[name] for name in sorted(by_node, key=natural_order)}
 
     @property
+    def returned(self) -> dict[str, reports.ReturnedNode]:
+        """The removed nodes that are running."""
+        found = {k: v for x in self.replies.values() for k, v in x.get("returned", {}).items()}
+        return {name: found[name] for name in sorted(found, key=natural_order)}
+
+    @property
     def disk_full(self) -> list[str]:
         """Nodes that reject writes because their disks are full."""
         unwritable = [name for name, x in self.replies.items() if not x.get("writable", True)]

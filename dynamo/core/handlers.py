@@ -32,7 +32,7 @@ from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.safety.paxos import Acceptor
 from dynamo.core.tombstones.collection import TombstoneGC
-from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.returned_nodes import ReturnedNodes
 from dynamo.core.tombstones.returning import ReturnCheck
 
 Handler = Callable[[Any, Any, int], None]
@@ -69,7 +69,6 @@ class Components(Protocol):
 
     bootstrap: Bootstrap
     changes: ChangeHandler
-    deletions: DeletionLog
     detector: FailureDetector
     dispatch: Dispatch
     duplicates: DuplicateDetector
@@ -85,6 +84,7 @@ class Components(Protocol):
     ranges: Ranges
     reads: Reads
     relay: Relay
+    returned_nodes: ReturnedNodes
     returning: ReturnCheck
     ring_listing: RingListing
     row_handover: RowHandover
@@ -98,6 +98,9 @@ class Components(Protocol):
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, sent_at_ms: int) -> None:
         """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
+
+    def on_offered(self, sender: str, message: m.Offered, sent_at_ms: int) -> None:
+        """Route a confirmation to the handover of a member or the restore of a removed node."""
 
 
 def _with_flags(handlers: dict[type[m.Message], Handler]) -> dict[type[m.Message], HandlerEntry]:
@@ -154,12 +157,12 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.KeysAre: node.exchange.schedule.on_keys_are,
             m.Backlog: node.sender.on_backlog,
             m.Offer: node.row_handover.on_offer,
-            m.Offered: node.row_handover.on_offered,
+            m.Offered: node.on_offered,
             m.Sweep: node.tombstone_gc.on_sweep,
             m.Swept: node.tombstone_gc.on_swept,
             m.Bury: node.tombstone_gc.on_bury,
             m.Buried: node.tombstone_gc.on_buried,
-            m.AskDeleted: node.deletions.on_ask,
+            m.AskDeleted: node.returned_nodes.on_ask,
             m.DeletedAre: node.returning.on_deleted,
             m.Register: node.acceptor.on_register,
             m.Registered: node.moves.driver.on_registered,

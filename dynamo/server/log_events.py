@@ -96,6 +96,12 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "dynamo quarantine), and will be fetched again from other replicas",
         "arc, rows, hints",
     ),
+    "quarantined after removal": (
+        WARNING,
+        "this node is out of the ring, and has recent writes that the ring lacks (see dynamo "
+        "quarantine)",
+        "keys",
+    ),
     "hint corrupt": (WARNING, "dropped a corrupt hint", "key"),
     "rows lost": (
         WARNING,

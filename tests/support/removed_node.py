@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
 from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import commit, stage
 
@@ -13,7 +14,7 @@ class RemovalRing(ManualRing):
     """A ring in which the `cut` nodes can be partitioned away, removed and then reconnected."""
 
     def __init__(self, *cut: str, nodes: int = 5, **config) -> None:
-        super().__init__(nodes, **BRIEF | config)
+        super().__init__(nodes, **BRIEF | {"gossip_ms": 200} | config)
         self.cut = cut
         self.rest = [name for name in self.names if name not in cut]
 
@@ -49,16 +50,29 @@ class RemovalRing(ManualRing):
         self.run(3_500)
         assert sum(self.nodes[name].stats["rows_collected"] for name in self.rest)
 
-    def reunite(self, ms: int = 6_000) -> None:
+    def reunite(self, ms: int = 2_500) -> None:
         self.heal()
         self.run(ms)
         for node in self.nodes.values():
             node.check_rows()
 
-    def listed(self, name: str) -> list[str]:
-        """Return the keys that a node has quarantined as possibly deleted."""
-        rows = self.nodes[name].quarantined_keys.page("")["rows"]
+    def listed(self, name: str, outdated: bool = False) -> list[str]:
+        """Return the quarantined keys that a node offers."""
+        rows = self.nodes[name].quarantined_keys.page("all " * outdated)["rows"]
         return sorted(bytes.fromhex(row["key"])[8:].decode() for row in rows)
+
+    def stored(self, name: str, keys: list[str]) -> list[str]:
+        return [key for key in keys if self.stores[name].get(OBJECTS, self.storage_key(key))]
+
+    def restore(self, name: str, **options: bool) -> int:
+        """Restore a node's quarantined keys as the command does, and return their number."""
+        keys = 0
+        while True:
+            result = self.nodes[name].quarantined_keys.change({"do": "offer", **options})
+            keys += result["keys"]
+            if not result["more"]:
+                return keys
+            self.run(50)
 
 
 def numbered(prefix: str, count: int) -> list[str]:
@@ -76,6 +90,7 @@ def ring_with_removed(cut: tuple[str, ...], w: int, **config) -> RemovalRing:
     hand = RemovalRing(*cut, **config)
     for key in OLD:
         hand.write(key, "old")
+    hand.run(1_500)  # so that they are not among the last writes
     hand.part()
     for number, key in enumerate(NEW):
         hand.write(key, "new", via=cut[number % len(cut)], w=w)

@@ -46,11 +46,11 @@ from dynamo.admin.health.node_checks import (
     versions,
 )
 from dynamo.admin.health.purge_checks import bring_back, tombstones
+from dynamo.admin.health.quarantine_checks import quarantined_keys
 from dynamo.admin.survey import (
     LOSS_FIX,
     Survey,
     describe_loss,
-    describe_quarantine,
     permanent_loss,
 )
 from dynamo.client.formatting import duration_text, join_words, key_text, plural, size_text
@@ -339,20 +339,6 @@ def losses(inputs: CheckInput) -> Iterator[Finding]:
                 RECOVERING,
                 nodes=(name,),
             )
-
-
-def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
-    for name, (count, _) in inputs.survey.set_aside.items():
-        yield Finding(
-            f"{describe_quarantine(name, count)}: it missed a tombstone purge, so it cannot "
-            "distinguish live keys from deleted ones",
-            f"{suggest.command('quarantine', node=name)} > kept.jsonl exports them for review; "
-            f"then {suggest.command('quarantine', node=name, restore=True)} returns them to the "
-            "ring, or --purge deletes them",
-            "these values are not readable unless an operator restores them",
-            DEGRADED,
-            nodes=(name,),
-        )
 
 
 def transfers(inputs: CheckInput) -> Iterator[Finding]:

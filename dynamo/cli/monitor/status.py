@@ -11,6 +11,7 @@ from dynamo.admin.changes import describe_change
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import CHANGING, CRITICAL, DEGRADED, HEALTHY, RECOVERING, Finding
 from dynamo.admin.health.node_checks import settings
+from dynamo.admin.health.quarantine_checks import returned_nodes
 from dynamo.admin.health.verdict import Verdict, verdict
 from dynamo.admin.membership import Membership
 from dynamo.admin.site_lag import SiteLag, measure_lag
@@ -101,6 +102,9 @@ def status(shell: Shell) -> None:
         if finding.level == HEALTHY:
             shell.print(show.text(f"{finding.what}: {finding.effect}."))
             shell.print()
+    for finding in returned_nodes(inputs):
+        shell.print(show.text(f"{finding.what}: {finding.effect}."))
+        shell.print()
     for name in survey.began_empty:
         shell.print(show.text((name, "bold"), f" {STARTED_EMPTY}: {STARTED_EMPTY_FIX}."))
         shell.print()

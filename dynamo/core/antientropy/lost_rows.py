@@ -18,7 +18,7 @@ space:
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
     ASIDE        the rows kept for operator review are lost
-    PURGED       removed nodes cannot be told which keys were deleted
+    COMPARED     a removed node compares its rows with the ring again
 
 Anti-entropy fetches the rows that other replicas have, and `loss_outcome` checks whether that was
 all of them. With one node or N=1, the keys are lost, and reads report them absent at once.
@@ -33,13 +33,13 @@ from dynamo.core.antientropy.loss_outcome import LossOutcomes, listed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import (
     ASIDE,
+    COMPARED,
     CORRUPT,
     DUE,
     EXPIRY,
     HINTS,
     IDS,
     OBJECTS,
-    PURGED,
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
@@ -47,7 +47,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import DeletionLog
+from dynamo.core.tombstones.returning import ReturnCheck
 
 NAMES = {
     OBJECTS: "keys",
@@ -58,7 +58,7 @@ NAMES = {
     TREES: "trees",
     CORRUPT: "quarantined records",
     ASIDE: "quarantined keys",
-    PURGED: "records of purged keys",
+    COMPARED: "the list of quarantined keys",
 }
 # If a loss spans more partitions, all of the store's actors are replaced at once instead of being
 # retired per partition.
@@ -78,7 +78,7 @@ class LostRows:
         self._expiry_rebuilder = context.component(ExpiryRebuilder)
         self._hints = context.component(Hints)
         self._exchange = context.component(Exchange)
-        self._deletions = context.component(DeletionLog)
+        self._returning = context.component(ReturnCheck)
         self._partitions = self._cluster.table.partitions
         self._reported: list[Loss] = []
         # Lost ranges of hints that have not been applied to the hint index yet.
@@ -127,7 +127,7 @@ class LostRows:
             IDS: replica.ids.restore_ids,
             DUE: self._lose_expiry_entries,
             CORRUPT: self._lose_corrupt,
-            PURGED: lambda start, end: self._deletions.lose(),
+            COMPARED: lambda start, end: self._returning.compare_again(),
             HINTS: lambda start, end: self._lost_hint_ranges.append((start, end)),
         }
         while self._reported:
@@ -139,7 +139,7 @@ class LostRows:
             replica.stats["ranges_lost"] += 1
             partition_ids = (
                 partitions_between(start, end, self._partitions)
-                if space not in (IDS, PURGED)
+                if space not in (IDS, COMPARED)
                 else range(0)
             )
             replica.events.append(("rows lost", NAMES[space] + listed(partition_ids, " in")))

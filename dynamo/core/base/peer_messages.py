@@ -362,7 +362,7 @@ class Offer(Request, tag=56):
     phase: int
     rows: list[Any]  # [[storage_key, digest], ...]
     objs: list[Any]  # as in `KeysAre`
-    mark: int  # the partition's latest sweep that the sender has responded to
+    mark: int  # RESTORED if an operator restores a removed node's rows (see `returning`)
     store: int
     dead: list[Any]  # ids of puts superseded by rows that this `store` has confirmed
 
@@ -403,24 +403,28 @@ class Buried(Message, tag=63):
 
 
 class AskDeleted(Request, tag=75):
-    """Ask a replica which keys were deleted since the sender's removal."""
+    """From a removed node: ask a replica for its versions of some keys (see `returned_nodes`)."""
 
     arc: int
     ver: int
     phase: int
-    mark: int  # as in `Offer`
-    kept: int  # the number of keys that the sender has quarantined
-    keys: list[Any]  # [storage_key, ...]; if empty, the message only reports `kept`
+    mark: int  # unused
+    kept: int  # the number of quarantined keys that the sender offers by default
+    keys: list[Any]  # [storage_key, ...]; if empty, the message only reports the counts
+    ids: list[Any] = []  # the put ids of the sender's values
+    outdated: int = 0  # the number of its other keys that the ring lacks
+    state: int = 0
 
 
 class DeletedAre(Message, tag=76):
-    """The response to ASK_DELETED, or to an OFFER with an outdated mark."""
+    """The response to ASK_DELETED, or to the handover of a removed node of an earlier release."""
 
     req: int
     arc: int
-    knows: int  # whether the sender knows that unlisted keys were not deleted; see `deletions`
+    knows: int  # always 0: to those releases, the sender cannot tell which keys were deleted
     mark: int  # the partition's latest collection mark
-    rows: list[Any]  # [[storage_key, deleted, known, gone], ...]; the last two are bare clocks
+    rows: list[Any]  # [[storage_key, 0, clock without payloads, b""], ...]
+    superseded: list[Any] = []  # those of the requested `ids` that have been superseded
 
 
 class RelayScan(Request, tag=77):

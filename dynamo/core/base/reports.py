@@ -121,6 +121,13 @@ class RemovedHolder(TypedDict):
     address: str
 
 
+class ReturnedNode(RemovedHolder):
+    """A removed node that is running. `keys` are recent writes, and `outdated` the older ones."""
+
+    outdated: int
+    state: str  # "comparing", "compared" or "old release"
+
+
 class Identity(TypedDict):
     """The status fields about duplicate processes, lost disks and keys held for review."""
 
@@ -129,6 +136,8 @@ class Identity(TypedDict):
     taken_alone: NotRequired[int]
     set_aside: NotRequired[int]
     set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
+    returned: NotRequired[dict[str, ReturnedNode]]
+    removal_state: NotRequired[str]  # on a removed node, as in `ReturnedNode`; otherwise ""
     began_empty: NotRequired[bool]
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
     refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects

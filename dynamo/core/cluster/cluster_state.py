@@ -550,7 +550,7 @@ class ClusterState:
         """On a departed node, take back the removal of an owner that the ring has as a member.
 
         A site can remove a node while it is cut off, and then be removed itself. The ring ignores
-        its state, so it must accept that node again to hand over its rows.
+        its state, so it must accept that node again to compare and restore its rows.
         """
         is_removed_owner = self.status(name) == REMOVED and self._owned[name] > 0
         if is_removed_owner and name != self.name and desired and desired.status == IN:

@@ -134,6 +134,7 @@ class Gossip:
         # Set by `marks`: a listener for merged ITEMS, and the time of the latest known purge.
         self.on_state: Callable[[str, m.Items, int], None] = lambda sender, message, at_ms: None
         self.purged_ms = 0
+        self.exchanged: dict[str, int] = {}  # member -> its latest contact (see `last_contact`)
 
     # --- schedule ---------------------------------------------------------------------------------
 
@@ -330,13 +331,15 @@ class Gossip:
         same = self._peer_records[sender].same = message.hash == self._cluster.hash
         if same:
             self._send_items(sender, LAST, [], [])
+            if self._cluster.is_member(sender):
+                self.exchanged[sender] = self.now_ms
         else:
             self._send_hashes(sender)
 
     def on_buckets(self, sender: str, message: m.Buckets, sent_at_ms: int) -> None:
         is_accepted = self._accepts_from(sender, message.promise, message.life, message.level)
         if not is_accepted:
-            # A departed node needs the table to hand over its rows. If its disk was rolled back,
+            # A departed node needs the table to compare its rows. If its disk was rolled back,
             # its other messages are dropped until it has learned its latest boot from this reply.
             is_readable = message.promise == self._settings
             if not is_readable or message.level < self.releases.required():
@@ -397,6 +400,7 @@ class Gossip:
         if self.is_complete(message):
             self._peer_records[sender].same = not refused
             if self._cluster.is_member(sender):
+                self.exchanged[sender] = self.now_ms
                 # G5. A sender that has lost its disk too may know only that it is a member.
                 if self._cluster.knows_all_partitions:
                     self._cluster.confirm()
@@ -534,8 +538,8 @@ class Gossip:
             peer.notified_ms = self.now_ms
             self.stats["gossip_gone_told"] += 1
             self.send_status(sender, sender)
-            # Its state is ignored, but it needs ours to find the owners of the rows that it must
-            # hand off. The table on its disk may still list it as an owner.
+            # Its state is ignored, but it needs ours to find the replicas of its quarantined
+            # rows. The table on its disk may still list it as an owner.
             self._send_hashes(sender)
 
     def send_status(self, name: str, receiver: str) -> None:

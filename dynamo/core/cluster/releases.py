@@ -41,6 +41,7 @@ RESPONSE_DETAILS = 3  # a forwarding node passes on the response fields of DEGRA
 SITES = 4  # the ring can have several sites, and change its replication factor
 SCATTER_WIDTH = 5  # a site can limit the peers of each node
 RELEASED_VALUES = 6  # a merge prefers the tombstone that has replaced an expired value
+REMOVED_QUARANTINE = 6  # a member accepts no handover from a removed node
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

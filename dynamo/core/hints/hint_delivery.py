@@ -20,8 +20,8 @@ Invariants
 
 A target that is DOWN or removed keeps its hints while the ownership record lists it. A rerouting
 node that owns the partition merges the hint into its own row. A node outside the cluster converts
-all its hints to rows, because members reject its hints but may accept its rows (see
-`row_handover`).
+all its hints to rows, because members reject its hints. It hands the rows over if its join was
+aborted (see `row_handover`), and quarantines them if it was removed (see `returning`).
 
 A fallback node that has delivered a hint in its own site then sends it to the other sites too. The
 put's coordinator may have lost its disk before it did, and `site_lag` would not know.

@@ -9,8 +9,7 @@
       ...               likewise with c and e, independently
       a drops the partition once every replica has everything
 
-This covers rebalancing, decommissioning, removed nodes that return, and the losing side of a split
-brain.
+This covers rebalancing, decommissioning, and the losing side of a split brain.
 
 Invariants
   O1  A row is dropped only when all replicas hold it durably under the ownership record that lists
@@ -23,14 +22,13 @@ Invariants
   O4  Confirmations from a lost store do not count. Each OFFERED identifies its store, and a
       different store restarts that handover. Confirmations older than FRESH_MS are renewed before
       the drop.
-  O5  Rows from unknown nodes are never accepted. Rows from a removed node are accepted unless an
-      operator discarded them.
+  O5  Rows from unknown nodes are never accepted. Rows from a removed node are accepted only if an
+      operator restores them (see `returning`).
   O6  Superseded put ids follow the rows that superseded them and count only in the store that
       received those rows. Without them, a retry would become a sibling of its replacement.
 
 Replicas store the objects with `replica.merge`. `transfer_arcs` and `flow_control` limit
-the handover, which starts again after a restart. A node removed with DISCARD purges its rows and
-hints as soon as it learns of the removal.
+the handover, which starts again after a restart.
 """
 
 from __future__ import annotations
@@ -54,8 +52,7 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import collected
-from dynamo.core.tombstones.marks import SweepMarks
+from dynamo.core.tombstones.returned_nodes import RESTORED, ReturnedNodes
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 
 FRESH_MS = 2_000
@@ -130,7 +127,7 @@ class RowHandover:
         self._outbox = context.outbox
         self.stats = context.stats
         self._operations = context.component(Operations)
-        self._marks = context.component(SweepMarks)
+        self._returned_nodes = context.component(ReturnedNodes)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
@@ -173,9 +170,9 @@ class RowHandover:
 
     def _scan(self, now_ms: int) -> None:
         cluster = self._cluster
-        desired = cluster.desired_statuses.get(cluster.name)
-        if desired is not None and desired.status == REMOVED and desired.flags & DISCARD:
-            self._discard()
+        if cluster.has_departed(cluster.name):  # Y6
+            self._handovers, self._sent = {}, {}
+            return
         # A partition whose tree is being rebuilt keeps its handover progress.
         handovers = {
             partition: known
@@ -196,14 +193,6 @@ class RowHandover:
         ]:
             del self._sent[req]
 
-    def _discard(self) -> None:
-        if not self._replica.empty or not self._hints.empty:
-            self._cluster.events.append(("discarded", self._replica.keys))
-            self.stats["rows_discarded"] += self._replica.keys
-            self._replica.discard()
-            self._hints.discard()
-            self._marks.has_work = True
-
     def _walk(self, req: int) -> _ReplicaProgress | None:
         """Return the walk that a request belongs to, or None if the walk has restarted since."""
         partition, name = self._sent.get(req, (-1, ""))
@@ -218,10 +207,6 @@ class RowHandover:
         partition = handover.partition
         if not self._trees.known(partition):
             handover.why = "its Merkle tree is being rebuilt"
-            return False
-        if partition in self._marks.missed:
-            handover.why = "checking which keys were deleted since the removal"
-            self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
             return False
         if self._trees.root(partition) != handover.root:  # O2
             self._restart(handover)
@@ -321,7 +306,7 @@ class RowHandover:
         self._sent[walk.req] = (handover.partition, name)
         self.stats["offers"] += 1
         ver, phase = handover.ownership.epoch
-        evidence = (self._marks.last_sweep(handover.partition), walk.store, superseded_ids)
+        evidence = (0, walk.store, superseded_ids)
         offer = m.Offer(walk.req, wait_ms, handover.partition, ver, phase, page, objs, *evidence)
         self._sender.send(name, HANDOVER, offer, wait_ms, size + CHECKSUM_BYTES * len(page) + 1)
 
@@ -410,10 +395,9 @@ class RowHandover:
         if desired is None or (desired.status == REMOVED and desired.flags & DISCARD) or not known:
             self.stats["offers_refused"] += 1  # O5
             return
-        latest = collected(cluster, partition)
-        if cluster.has_departed(sender) and message.mark < latest:  # Y5
+        if cluster.has_departed(sender) and message.mark != RESTORED:  # Y6
             self.stats["offers_refused"] += 1
-            self._outbox.append((sender, m.DeletedAre(req, partition, 0, latest, [])))
+            self._returned_nodes.refuse_handover(sender, message)
             return
         ownership = table.ownerships[partition]
         if (message.ver, message.phase) != ownership.epoch:

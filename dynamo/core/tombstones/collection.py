@@ -75,7 +75,6 @@ from dynamo.core.rows.expiry_index import PURGED_KINDS, ExpiryEntry
 from dynamo.core.rows.expiry_rebuild import COUNT_ROWS
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.cold_start import ColdStart
-from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.tombstones.release import ValueRelease
@@ -181,7 +180,6 @@ class TombstoneGC:
         self._operations = context.component(Operations)
         self._visibility = context.component(Visibility)
         self._marks = context.component(SweepMarks)
-        self._deletions = context.component(DeletionLog)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
@@ -311,8 +309,6 @@ class TombstoneGC:
 
     def _conclude(self, sweep: _Sweep, now_ms: int) -> None:
         ownerships = self._cluster.table.ownerships
-        for partition, (_, _, mark) in sweep.partition_ids.items():
-            self._marks.record_completed(partition, mark)
         clean = {
             partition: proof
             for partition, proof in sweep.partition_ids.items()
@@ -355,7 +351,6 @@ class TombstoneGC:
                 raise Malformed("SWEEP asks for [arc, ver, phase, mark]")
             if not 0 <= row[0] < self._config.partitions:
                 raise Malformed("SWEEP names an unknown partition")
-        self._marks.on_sweep(sender, message)
         if message.people != self._members_hash():
             blocked = [[row[0], OTHER_MEMBERSHIP, 0] for row in message.arcs]
             for partition, _, _, mark in message.arcs:  # this response also completes the sweep
@@ -555,8 +550,7 @@ class TombstoneGC:
         answered_ms = self._answered.get(leader, {}).get(number)
         if answered_ms is None:
             return None
-        # A value that expired after the sweep waits for the next mark, because a removed node may
-        # already have checked its rows against this one (see `returning`).
+        # A value that expired after the sweep waits for the next mark, like a later delete.
         swept_wall_ms = self._turn.wall_ms - (self._turn.now_ms - answered_ms)
         return _Limits(answered_ms - self._config.quiet_ms, swept_wall_ms)
 
@@ -580,9 +574,7 @@ class TombstoneGC:
 
     def _purge(self, partition: int, records: dict[bytes, bytes], mark: int) -> None:
         self._marks.record_purge(partition, mark)  # Y5
-        self._marks.record_completed(partition, mark)
         for storage_key, record in records.items():
-            self._deletions.record_purge(storage_key, record[CHECKSUM_BYTES:])
             self._replica.purge(storage_key, record)
         self.stats["rows_collected"] += len(records)
 

@@ -1,26 +1,14 @@
 """Detects that this disk missed a garbage collection.
 
-A rolled-back disk (see `rollback`) or a returning removed node may hold values whose tombstones
-were purged. Replicating them would undo the deletes. Each collection is therefore numbered with a
-*mark*:
+A rolled-back disk (see `rollback`) may hold values whose tombstones were purged. Replicating them
+would undo the deletes. Each collection is therefore numbered with a *mark*:
 
     SWEEP   carries a mark above all earlier ones, which each node persists before responding
     BURY    replicas record the first of the two sweeps' marks as `c/PARTITION`, with the purge
 
 Invariant
   Y5  A node that missed a sweep that led to a purge does not serve, push or offer its existing rows
-      of that partition. A member keeps them for operator review and refills from the other
-      replicas. A removed node first asks which keys were deleted (see `returning`).
-
-A removed node may start a handover before it learns of the collection, so OFFER carries its last
-*completed* sweep for the replicas to check: one to which every member responded. Nodes that are cut
-off also start sweeps and respond to each other's, with marks that the rest of the ring never sees
-and may use for a collection. Those count only toward `floor`, the lower bound for new marks, which
-on a late joiner exceeds all existing marks. Collections from before a node joined are recorded at
-its first start (`_before`) and do not count as missed.
-
-Releases up to 0.5.0 report incomplete sweeps as well. In case a removed node runs one of them, the
-members skip `REMOVAL_GAP` marks after a removal.
+      of that partition. It keeps them for operator review and refills from the other replicas.
 
 Every member responds before a purge, so an intact disk's marks are never below the cluster's. A
 joining node starts `AHEAD` above them, because a node that does not yet know it may be running a
@@ -42,10 +30,7 @@ because the image may have been taken while the node was comparing.
 
 from __future__ import annotations
 
-import msgspec
-
 from dynamo.core.base import messages as m
-from dynamo.core.base.background_requests import REQUEST_ID_BITS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.cluster import ring
@@ -55,22 +40,19 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import EntryTest
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.tombstones.deletions import DeletionLog, collected
 from dynamo.core.tombstones.row_gate import RowGate
 from dynamo.core.values import dvv
 
 AHEAD = 1_000
-REMOVAL_GAP = 10 * AHEAD
 MARK_MAX = 1 << 40
 KEY = b"swept/"
-COMPLETED = b"sweep completed/"
-HAS_COMPLETED = b"sweep completed"  # absent in stores of releases up to 0.5.0
-AFTER_REMOVAL = b"swept after removal"
-BEFORE = b"swept before"
 PURGED_AT = b"last purge"
 
-_encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[tuple[int, int]]).decode
+
+def collected(cluster: ClusterState, partition: int) -> int:
+    """The mark of a partition's latest garbage collection, or 0 if there was none."""
+    mark = cluster.collected.get(str(partition))
+    return 0 if mark is None else mark.number
 
 
 class SweepMarks:
@@ -78,7 +60,6 @@ class SweepMarks:
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
-        self._deletions = context.component(DeletionLog)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
@@ -87,18 +68,12 @@ class SweepMarks:
         self._gossip.purged_ms = int.from_bytes(context.store.get(META, PURGED_AT) or b"", "big")
         self._gate = context.component(RowGate)
         self._operations = context.component(Operations)
-        self._swept = self._load(KEY)
-        self._completed = self._load(COMPLETED)
-        if context.store.get(META, HAS_COMPLETED) is None:
-            context.store.put(META, HAS_COMPLETED, b"")
-            for partition, mark in self._swept.items():
-                self.record_completed(partition, min(mark, collected(self._cluster, partition)))
-        self._latest: dict[str, m.Sweep] = {}  # by leader
-        self._after_removal = int.from_bytes(context.store.get(META, AFTER_REMOVAL) or b"", "big")
+        self._swept = {
+            int.from_bytes(key[len(KEY) :], "big"): int.from_bytes(mark, "big")
+            for key, mark in context.store.scan(META, KEY, KEY + b"\xff" * 3)
+        }
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
-        before = context.store.get(META, BEFORE)
-        self._before: dict[int, int] | None = None if before is None else dict(_decode(before))
         self._new = not self._base  # the disk was empty when this process started
         if context.store.undeleted:
             self._forget_all()
@@ -106,28 +81,15 @@ class SweepMarks:
         for partition in list(self._cluster.newly_collected):
             if self._cluster.collected[str(partition)].number <= self._base:
                 del self._cluster.newly_collected[partition]
-        self._gone = False
-        self.has_work = False  # rows were quarantined or discarded
-        # On a removed node: partition -> mark of the latest collection that it missed. These
-        # partitions are not offered until `returning` has checked them.
-        self.missed: dict[int, int] = {}
+        self.has_work = False  # rows were quarantined
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         trust = self._replica.trust
         trust.may_have_missed_gc = bool(self._swept or (self._base and trust.has_new_actors))
 
-    def _load(self, prefix: bytes) -> dict[int, int]:
-        return {
-            int.from_bytes(key[len(prefix) :], "big"): int.from_bytes(mark, "big")
-            for key, mark in self._store.scan(META, prefix, prefix + b"\xff" * 3)
-        }
-
-    def _save(self, prefix: bytes, partition: int, mark: int) -> None:
-        self._store.put(META, prefix + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
-
     def next_mark(self, partition: int) -> int:
         """The mark for a sweep that this node leads."""
-        return max(self.floor(partition), self._after_removal) + 1
+        return self.floor(partition) + 1
 
     def floor(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
@@ -137,14 +99,10 @@ class SweepMarks:
         """Make later sweeps exceed a mark that another node has seen."""
         self._above[partition] = max(mark, self._above.get(partition, 0))
 
-    def last_sweep(self, partition: int) -> int:
-        """The mark of the latest completed sweep that this disk took part in, or 0."""
-        return max((self._before or {}).get(partition, 0), self._completed.get(partition, 0))
-
     def record_sweep(self, partition: int, mark: int) -> None:
         """Persist a sweep's mark before responding to it."""
         self._swept[partition] = mark
-        self._save(KEY, partition, mark)
+        self._store.put(META, KEY + partition.to_bytes(2, "big"), mark.to_bytes(8, "big"))
 
     @property
     def is_comparing(self) -> bool:
@@ -167,36 +125,13 @@ class SweepMarks:
             self._gossip.purged_ms = wall_ms
             self._store.put(META, PURGED_AT, wall_ms.to_bytes(8, "big"))
 
-    def record_completed(self, partition: int, mark: int) -> None:
-        """Persist that this disk has missed no collection up to a mark."""
-        if mark > self._completed.get(partition, 0):
-            self._completed[partition] = mark
-            self._save(COMPLETED, partition, mark)
-
-    def on_sweep(self, leader: str, sweep: m.Sweep) -> None:
-        """Record the leader's previous sweep as completed, if this one shows that it was.
-
-        A leader abandons a sweep only when it restarts or the membership changes.
-        """
-        previous = self._latest.get(leader)
-        if previous is not None and previous.req >> REQUEST_ID_BITS == sweep.req >> REQUEST_ID_BITS:
-            if sweep.req <= previous.req:
-                return
-            if sweep.people == previous.people:
-                for partition, _, _, mark in previous.arcs:
-                    self.record_completed(partition, mark)
-        self._latest[leader] = sweep
-
     def _forget_all(self) -> None:
         """Forget all sweeps, because rows from before them may have reappeared on this disk.
 
         A zero mark is stored per partition, so that the node checks with its peers at every start.
         """
-        self._base, self._new, self._before = 1, False, {}
+        self._base, self._new = 1, False
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
-        self._store.put(META, BEFORE, _encode([]))
-        self._store.delete_range(META, COMPLETED, COMPLETED + b"\xff" * 3)
-        self._completed.clear()
         for partition in range(self._cluster.table.partitions):
             self.record_sweep(partition, 0)
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
@@ -205,61 +140,32 @@ class SweepMarks:
         """Withdraw partitions that missed a collection."""
         cluster = self._cluster
         self._gate.begin()
-        if self._deletions.follow():
-            self._skip_marks()
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
             self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
-            self._note_before()
-        elif self._before is None and cluster.confirmed and cluster.is_member(cluster.name):
-            # An older version wrote this store without BEFORE. Treat the known collections as not
-            # missed.
-            self._note_before()
-        if cluster.has_departed(cluster.name) and not self._gone:
-            self._gone = True
-            cluster.newly_collected.update(dict.fromkeys(map(int, cluster.collected)))
-        elif self._gone and not cluster.has_departed(cluster.name):  # an empty node reuses the name
-            self._gone = False
-            self.missed.clear()
+        if cluster.has_departed(cluster.name):  # all its rows are quarantined (see `returning`)
+            cluster.newly_collected.clear()
         # A store that has forgotten its sweeps serves its rows until it meets a peer.
-        is_alone = not self._gate.has_heard and len(cluster.member_names) > 1 and not self._gone
+        is_alone = not self._gate.has_heard and len(cluster.member_names) > 1
         if not cluster.newly_collected or (is_alone and self.is_comparing):
             return
         has_missed = False
         for partition in cluster.newly_collected:
             mark = cluster.collected[str(partition)].number
-            known = self.last_sweep(partition) if self._gone else self._swept.get(partition, 0)
-            if mark > known:
+            if mark > self._swept.get(partition, 0):
                 has_missed |= self._on_missed_collection(partition, mark)
         cluster.newly_collected.clear()
         if has_missed:
             self._gate.close()
 
-    def _skip_marks(self) -> None:
-        """Make later sweeps exceed any that a removed node may have started."""
-        known = (mark.number for mark in self._cluster.collected.values())
-        self._after_removal = max((self._base, *self._swept.values(), *known)) + REMOVAL_GAP
-        self._store.put(META, AFTER_REMOVAL, self._after_removal.to_bytes(8, "big"))
-
-    def _note_before(self) -> None:
-        marks = self._cluster.collected.items()
-        self._before = {int(partition): mark.number for partition, mark in marks}
-        self._store.put(META, BEFORE, _encode(sorted(self._before.items())))
-
     def _on_missed_collection(self, partition: int, mark: int) -> bool:
         """Handle a collection whose sweep this disk missed. Return whether rows may be outdated."""
-        if self._gone or mark > self._base:
-            self._deletions.forget(partition)
-        if self._gone:
-            self.missed[partition] = mark
-            return False
         # Once a disk that began empty has met every member, only a collection that was already
         # under way can be new to it.
         may_be_outdated = self.is_comparing or not (self._new or mark <= self._base)
         if may_be_outdated and self._has_others(partition):
             self._quarantine(partition)
-            self.record_completed(partition, mark)
         self.record_sweep(partition, mark)
         self._cluster.turn.sync = True
         return may_be_outdated
@@ -269,16 +175,6 @@ class SweepMarks:
         cluster = self._cluster
         writers = cluster.table.writers(partition)
         return any(name != cluster.name and not cluster.has_departed(name) for name in writers)
-
-    def on_collection(self, partition: int, mark: int) -> None:
-        """Learn a collection's mark from a replica, since gossip reaches removed nodes late."""
-        if self._gone and mark > max(self.last_sweep(partition), self.missed.get(partition, 0)):
-            self.missed[partition] = mark
-
-    def mark_checked(self, partition: int) -> None:
-        """Mark a partition's remaining rows as safe to hand over."""
-        self.record_completed(partition, self.missed.pop(partition))
-        self._cluster.turn.sync = True
 
     def _recent_entries(self, partition: int) -> EntryTest:
         """A test for the clock entries that have a value from after this node started."""

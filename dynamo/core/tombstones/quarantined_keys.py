@@ -5,18 +5,23 @@ A process has one of two kinds.
 *Unreplicated*: writes accepted by a duplicate process before it yielded (see `duplicates`). A write
 exists only here if its hints for all other replicas are still pending.
 
-*Quarantined*: values that may have been deleted. The node missed a garbage collection because its
-disk was outdated (`marks`) or it had been removed (`returning`). Once the partition is synced,
-values that the cluster already knows are dropped in the background. The rest wait for a command:
+*Quarantined*: values that may have been deleted. A member missed a garbage collection because its
+disk was outdated (`marks`). Once the partition is synced, values that the cluster already knows are
+dropped in the background. A removed node quarantines everything (`returning`). Both wait for a
+command:
 
     STATUS "aside"             lists them in pages; `dynamo import` can add them as siblings
     CHANGE "aside" do=offer    restores them as rows, which replicate normally
     CHANGE "aside" do=forget   purges them
+
+On a removed node, these cover only its recent writes, unless the cursor starts with ALL or the
+change has `all`.
 """
 
 from __future__ import annotations
 
 from base64 import b64encode
+from collections.abc import Iterator
 from typing import Any
 
 from dynamo.core.base import reports
@@ -26,13 +31,15 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import clock_of, has_live_value, quarantine_row, without_covered
+from dynamo.core.rows.quarantine import clock_of, has_live_value, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.tombstones.marks import SweepMarks
+from dynamo.core.tombstones.returned_nodes import COMPARED_ALL
+from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.core.values import dvv
-from dynamo.core.values.records import encode_record
 
+ALL = "all "
 PAGE_ROWS = 5_000
 PAGE_BYTES = 4 << 20
 # Rows checked per step, and the pause afterwards that leaves time for client requests.
@@ -53,7 +60,8 @@ class QuarantinedKeys:
         self._hints = context.component(Hints)
         self._marks = context.component(SweepMarks)
         self._cluster = context.component(ClusterState)
-        self.count = 0  # quarantined keys, as of the last scan
+        self._returning = context.component(ReturnCheck)
+        self._count = 0  # of the keys in ASIDE, as of the last scan
         self._at = b""
         self._counted = 0  # quarantined keys found so far in the current scan
         self._saw_unsynced = False  # the current scan has met an unsynced partition
@@ -61,16 +69,16 @@ class QuarantinedKeys:
 
     # --- quarantined keys
 
-    def put(self, storage_key: bytes, record: bytes, clock: dvv.Clock) -> None:
-        """Remove a row from service and keep the given clock for review."""
-        self.count += quarantine_row(
-            self._store, storage_key, encode_record(storage_key, dvv.encode(clock))
-        )
-        self._replica.purge(storage_key, record)
+    @property
+    def count(self) -> int:
+        """The number of keys that are offered to operators by default."""
+        return self._returning.count if self._returning.is_active else self._count
 
     def run(self, now_ms: int) -> None:
         """Count the kept rows and drop those that the cluster already has."""
-        if self._marks.has_work:
+        if self._returning.is_active:
+            self._due_ms = None
+        elif self._marks.has_work:
             self._marks.has_work = False
             self._restart_scan(now_ms)
         if self._due_ms is None or now_ms < self._due_ms:
@@ -84,7 +92,7 @@ class QuarantinedKeys:
         if len(rows) == STEP_ROWS:
             self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
             return
-        self.count = self._counted
+        self._count = self._counted
         waits = self._saw_unsynced
         self._restart_scan(now_ms + RECHECK_MS)
         if not waits:
@@ -121,34 +129,39 @@ class QuarantinedKeys:
     def page(self, after: str) -> reports.AsidePage | reports.Error:
         """One page of keys and values. `after` is the previous page's "next" cursor."""
         try:
-            start = bytes.fromhex(after)
+            start = bytes.fromhex(after.removeprefix(ALL))
         except ValueError:
             return {"error": f"{after[:40]!r} is not a valid page cursor"}
-        rows, at = self._page(start, PAGE_ROWS)
+        rows, at = self._page(start, PAGE_ROWS, after.startswith(ALL))
         return {
             "rows": [_row_report(storage_key, values) for storage_key, values in rows],
             "next": at.hex(),
         }
 
-    def _page(self, start: bytes, limit: int) -> tuple[KeyValues, bytes]:
+    def _page(self, start: bytes, limit: int, outdated: bool = False) -> tuple[KeyValues, bytes]:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
         rows: KeyValues = []
         count = size = 0
-        is_duplicate = self._duplicates.has_yielded
-        for storage_key, record in self._store.scan(
-            HINTS if is_duplicate else ASIDE, start, None, limit
-        ):
-            count, size, start = count + 1, size + len(record), storage_key + b"\0"
-            own = (
-                self._unreplicated_values(storage_key)
-                if is_duplicate
-                else dvv.values_of(self._uncovered(storage_key, record))
-            )
-            if own:
-                rows.append((storage_key, own))
+        for storage_key, values in self._scan(start, limit, outdated):
+            count, start = count + 1, storage_key + b"\0"
+            if values:
+                rows.append((storage_key, values))
+                size += sum(len(value[dvv.PAYLOAD]) for value in values)
             if size >= PAGE_BYTES:
                 return rows, start
         return rows, start if count == limit else b""
+
+    def _scan(
+        self, start: bytes, limit: int, outdated: bool
+    ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
+        if self._duplicates.has_yielded:
+            for storage_key, _ in self._store.scan(HINTS, start, None, limit):
+                yield storage_key, self._unreplicated_values(storage_key)
+        elif self._returning.is_active:
+            yield from self._returning.scan(start, limit, outdated)
+        else:
+            for storage_key, record in self._store.scan(ASIDE, start, None, limit):
+                yield storage_key, dvv.values_of(self._uncovered(storage_key, record))
 
     def _unreplicated_values(self, storage_key: bytes) -> list[dvv.Value]:
         """Return the values written through this process, unless another replica has them."""
@@ -187,15 +200,22 @@ class QuarantinedKeys:
             )
         if what not in ("forget", "offer"):
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
-        if what == "offer" and self._marks.missed:
-            raise Refusal(
-                f"{me} is still checking which keys were deleted: try again soon", code="not_ready"
-            )
-        done = self._resolve_batch(offer=what == "offer")
         self._cluster.turn.sync = True
-        self.count = max(0, self.count - done)
+        if self._returning.is_active:
+            return self._change_after_removal(what == "offer", bool(body.get("all")))
+        done = self._resolve_batch(offer=what == "offer")
+        self._count = max(0, self._count - done)
         self._restart_scan(0)
         more = next(iter(self._store.scan(ASIDE, limit=1)), None) is not None
+        return {"node": me, "keys": done, "more": more}
+
+    def _change_after_removal(self, offer: bool, outdated: bool) -> reports.AsideResult:
+        me, returning = self._cluster.name, self._returning
+        if returning.state != COMPARED_ALL:
+            raise Refusal(
+                f"{me} is still comparing its keys with the ring: try again soon", code="not_ready"
+            )
+        done, more = returning.restore(outdated) if offer else returning.purge(outdated, BATCH_KEYS)
         return {"node": me, "keys": done, "more": more}
 
     def _resolve_batch(self, offer: bool) -> int:

@@ -1,277 +1,448 @@
-"""Decides which rows a returning removed node may hand over.
+"""Quarantines the data of a node that is no longer in the ring, until an operator restores it.
 
-The node missed garbage collections (Y5). Deleted values must not reappear, but writes that it
-accepted in isolation should be kept. It asks all replicas what they purged (see `deletions`), page
-by page:
+Purges do not wait for a removed node, and the ring forgets which put ids were superseded. So the
+node cannot tell a write that only it has from one that was deleted or overwritten in its absence.
+It keeps everything, converts its hints to rows, and works through the rows page by page:
 
-    not deleted, and at least one replica is certain    offer the row
-    deleted, and the row has nothing newer              drop the row
-    deleted, and the row supersedes the delete          offer the row
-    deleted concurrently                                keep for review: it may be a put sent
-                                                        to both sides and deleted on one
-    no replica is certain                               keep unknown values for review
+    compare   ASK_DELETED returns the replicas' versions. Rows with values that they lack are listed
+              (see `compared_rows`), and compared again from time to time
+    restore   OFFER, with the mark RESTORED, merges the listed rows into the replicas' rows. It runs
+              only while an operator's command keeps asking for it
 
-A partition is offered, and the collection's mark recorded, only after all its rows are checked.
-Another collection or a restart begins the check again.
+A node that was removed with DISCARD deletes its rows and hints instead.
 
 Invariant
-  Y6  A removed node hands over nothing that was deleted by a participant in a collection that it
-      missed.
+  Y6  Members accept no row or hint from a node that they know to be out of the ring, unless an
+      operator restores it. Such a node sends none once it knows.
 """
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import ASIDE
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.items import DISCARD, REMOVED
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Ownership
+from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import has_live_value, superseded_part, without_covered
+from dynamo.core.quorum.levels import default_r_w
+from dynamo.core.rows.quarantine import clock_of, is_dead, without_covered
 from dynamo.core.rows.replica import Replica
-from dynamo.core.tombstones.deletions import DELETED, DELETED_NO_CLOCK, NOT_DELETED, REPORT_MS
-from dynamo.core.tombstones.marks import MARK_MAX, SweepMarks
-from dynamo.core.tombstones.quarantined_keys import QuarantinedKeys
+from dynamo.core.tombstones.compared_rows import DORMANT, OUTDATED, RECENT, ComparedRows, Difference
+from dynamo.core.tombstones.last_contact import LastContact
+from dynamo.core.tombstones.returned_nodes import (
+    COMPARED_ALL,
+    COMPARING,
+    REPORT_MS,
+    RESTORED,
+    STATE_NAMES,
+)
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 
-PAGE_BYTES = 1 << 20
-WAIT_MS = 200
-STEP_ROWS = 2_000  # maximum rows scanned per step to build the next request
 # A key costs a replica about 20 µs, which delays its clients. 10,000 keys/s take 20% of its time.
-PAGE_ROWS = 200
-PAUSE_MS = 20
+PAGE_ROWS, PAUSE_MS = 200, 20
+PAGE_BYTES = 256 << 10
+WAIT_MS = 200
+ATTEMPTS_MAX = 3  # per page
+IDLE_FACTOR = 20  # the pause between two comparisons, as a multiple of their duration
+RESTORE_MS = 5_000  # a restore stops this long after the command's last request
 
 
-class _KeyReport(NamedTuple):
-    """The replicas' merged report on a key."""
-
-    deleted: int
-    known: dvv.Clock
-    gone: dvv.Clock  # the deleted or superseded part of `known`
-
-
-UNKNOWN = _KeyReport(NOT_DELETED, [], [])
-
-
+@dataclass
 class _Page:
-    """A page of one partition's keys, and the replicas' reports on them."""
+    """Some rows of one partition, and the replicas' responses."""
 
-    __slots__ = (
-        "due_ms",
-        "keys",
-        "knows",
-        "mark",
-        "ownership",
-        "partition",
-        "reports",
-        "req",
-        "waiting",
-    )
+    req: int
+    partition: int
+    ownership: Ownership
+    rows: dict[bytes, dvv.Clock]
+    waiting: list[str]
+    responses: int = 0
+    attempts: int = 0
+    due_ms: int = 0
+    covered: set[bytes] = field(default_factory=set)  # put ids that a replica has or superseded
+    replacing: set[bytes] = field(default_factory=set)  # keys whose deletes would remove a value
 
-    def __init__(
-        self, req: int, partition: int, mark: int, ownership: Ownership, keys: dict[bytes, None]
-    ) -> None:
-        self.req = req
-        self.partition = partition
-        self.mark = mark
-        self.ownership = ownership
-        self.keys = keys
-        self.waiting = dict.fromkeys(ownership.current)
-        self.due_ms = 0
-        self.knows = False  # some replica has the full history since the removal
-        self.reports: dict[bytes, _KeyReport] = {}
+
+@dataclass
+class _Restore:
+    """A restore of the entries of some kinds."""
+
+    kinds: tuple[int, ...]
+    until_ms: int
+    keys: int = 0  # restored since the command's last request
+    is_done: bool = False
 
 
 class ReturnCheck:
-    """Checks the partitions in which a removed node missed a garbage collection."""
+    """Compares a removed node's rows with the ring, and restores them on request."""
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
+        self._store = context.store
+        self._turn = context.turn
         self._outbox = context.outbox
         self.stats = context.stats
-        self._quarantined_keys = context.component(QuarantinedKeys)
-        self._marks = context.component(SweepMarks)
         self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
+        self._operations = context.component(Operations)
         self._replica = context.component(Replica)
         self._cluster = context.component(ClusterState)
+        self._contact = LastContact(context)
+        self._compared = ComparedRows(context.store)
         self._seq = context.request_id_base | RequestIds.RETURNING
-        self._due_ms = 0
-        self._report_ms = 0
-        self._reported = 0  # quarantined key count last reported to the members
-        # (partition, mark, cursor) of the current check. A later mark restarts it, because the
-        # newly collected keys may be in pages already checked.
-        self._at = (-1, 0, b"")
+        self._due_ms = self._report_ms = self._began_ms = 0
+        self._reported: tuple[Any, ...] = ()
+        self._membership_version = -1
+        self._since_ms = 0  # values written since then are recent
+        self._at = self._compared.cursor or b""
+        self._purge_at = b""
         self._page: _Page | None = None
+        self._is_unanswered = False  # too few replicas responded to the last page
+        self._restore: _Restore | None = None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this node is out of the ring. One that started empty has nothing to compare."""
+        return self._cluster.has_departed(self._cluster.name) and self._cluster.confirmed
+
+    @property
+    def count(self) -> int:
+        """The number of keys that are offered to operators by default."""
+        return self._compared.counts[RECENT]
+
+    @property
+    def outdated(self) -> int:
+        """The number of other keys with values that the ring lacks."""
+        return self._compared.counts[OUTDATED]
+
+    @property
+    def state(self) -> int:
+        """COMPARED_ALL once every row has been compared, and COMPARING before."""
+        return COMPARED_ALL if self._compared.cursor is None else COMPARING
+
+    @property
+    def state_name(self) -> str:
+        """The state for operators, or "" on a member."""
+        return STATE_NAMES[self.state] if self.is_active else ""
 
     # --- schedule ---------------------------------------------------------------------------------
 
     def run(self, now_ms: int) -> None:
-        """Query the replicas and classify the rows once all have responded."""
-        if not self._cluster.has_departed(self._cluster.name):
-            return
-        if now_ms < self._due_ms and self._quarantined_keys.count == self._reported:
-            return
-        self._due_ms = self._report_ms = self._report(now_ms)
-        if not self._marks.missed:
-            return
-        page = self._page
-        if page is not None and not self._is_current(page):
-            page = self._page = None
-            self._at = (-1, 0, b"")
-        if page is not None and not page.waiting:
-            self._classify(page)
-            self._page = None
-            self._due_ms = min(self._due_ms, now_ms + PAUSE_MS)
-            return
-        if page is None:
-            page = self._page = self._next_page()
-        if page is None:
-            self._due_ms = min(self._due_ms, now_ms + WAIT_MS)
-        else:
-            self._ask(page, now_ms)
-            self._due_ms = min(self._due_ms, page.due_ms)
+        """On a member, record its contacts. On a removed node, advance the current pass."""
+        cluster = self._cluster
+        if not cluster.has_departed(cluster.name):
+            self._contact.record(now_ms)
+        elif self._is_discarded():
+            self._discard()
+        elif cluster.confirmed:
+            if self._membership_version != cluster.membership_version:
+                self._membership_version = cluster.membership_version
+                self._on_membership_change()
+            if self._restore is not None and now_ms >= self._restore.until_ms:
+                self._restore = None
+                self._begin_pass(now_ms)
+            if now_ms >= self._due_ms:
+                self._advance(now_ms)
+            self._report(now_ms)
 
     def next_due_ms(self) -> int | None:
         """Return when `run` next has work, or None on a member."""
-        return self._due_ms if self._cluster.has_departed(self._cluster.name) else None
+        is_idle = not self.is_active or self._is_discarded()
+        return None if is_idle else min(self._due_ms, self._report_ms)
 
-    def _report(self, now_ms: int) -> int:
-        """Report the quarantined key count to the members, for operators. Return when next due."""
-        if now_ms < self._report_ms and self._quarantined_keys.count == self._reported:
-            return self._report_ms
-        if self._quarantined_keys.count or self._reported:
-            for name in self._cluster.table.names:
-                if self._detector.state(name) == UP:
-                    self._outbox.append((name, self._request(0, 0, [])))
-        self._reported = self._quarantined_keys.count
-        return now_ms + REPORT_MS
+    def _is_discarded(self) -> bool:
+        desired = self._cluster.desired_statuses[self._cluster.name]
+        return desired.status == REMOVED and bool(desired.flags & DISCARD)
 
-    def _request(self, req: int, partition: int, keys: list[bytes]) -> Message:
-        wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
-        ver, phase = self._cluster.table.ownerships[partition].epoch
-        mark, kept = self._marks.last_sweep(partition), self._quarantined_keys.count
-        return m.AskDeleted(req, wait_ms, partition, ver, phase, mark, kept, keys)
+    def _discard(self) -> None:
+        if self._replica.empty and self._hints.empty and self._compared.cursor is None:
+            return
+        if self._replica.keys or not self._hints.empty:
+            self._cluster.events.append(("discarded", self._replica.keys))
+        self.stats["rows_discarded"] += self._replica.keys
+        self._hints.discard()
+        self._delete_all()
+
+    def _delete_all(self) -> None:
+        self._replica.discard()
+        self._compared.clear()
+        self._compared.set_cursor(None)
+
+    def _on_membership_change(self) -> None:
+        """Compare again if a peer that this node was in contact with has been removed too."""
+        self._report_ms = 0
+        since_ms, self._since_ms = self._since_ms, self._contact.recent_since_ms()
+        if self._since_ms < since_ms:
+            self.compare_again()
+
+    def compare_again(self) -> None:
+        """Forget the result of the comparison, and start again with all rows."""
+        self._compared.clear()
+        self._restore = None
+        self._begin_pass(0)
+
+    def _begin_pass(self, at_ms: int) -> None:
+        self._at, self._page, self._is_unanswered = self._compared.cursor or b"", None, False
+        self._due_ms = self._began_ms = max(at_ms, self._turn.now_ms)
+
+    def _report(self, now_ms: int) -> None:
+        """Report the counts to the members, for operators."""
+        report = self.state, self.state == COMPARED_ALL and (self.count, self.outdated)
+        if now_ms < self._report_ms and report == self._reported:
+            return
+        self._reported, self._report_ms = report, now_ms + REPORT_MS
+        if self._cluster.status(self._cluster.name) == REMOVED or not self._replica.empty:
+            request = self._request(0, 0, {})
+            self._outbox += [(name, request) for name in self._cluster.table.names]
+
+    def _advance(self, now_ms: int) -> None:
+        page, self._due_ms = self._page, now_ms + PAUSE_MS
+        if self._restore is not None and self._restore.is_done:
+            self._due_ms = self._restore.until_ms
+        elif page is None and (self._operations.pending or not self._hints.empty):
+            self._due_ms = now_ms + WAIT_MS  # see `hint_delivery`
+        elif page is None or page.ownership != self._cluster.table.ownerships[page.partition]:
+            if not self._merge_quarantined():
+                self._start_page(now_ms)
+        elif self._has_waited_enough(page, now_ms):
+            self._finish_page(page)
+        else:
+            self._send(page, now_ms)
+
+    def _has_waited_enough(self, page: _Page, now_ms: int) -> bool:
+        has_enough = self._has_enough_responses(page)
+        if now_ms >= page.due_ms and (has_enough or page.attempts >= ATTEMPTS_MAX):
+            return True
+        # Just after a network partition, replicas that are reachable may still seem down.
+        seem_down = not any(map(self._detector.usable, page.waiting))
+        return seem_down and (has_enough or self._is_unanswered)
+
+    def _has_enough_responses(self, page: _Page) -> bool:
+        """Whether a restore has reached the default W of one site, or a comparison any replica."""
+        sites = self._cluster.sites.split(self._replicas(page.partition))
+        needed = default_r_w(self._config, max(map(len, sites.values()), default=1))[1]
+        return page.responses >= (needed if self._restore else 1)
+
+    def _merge_quarantined(self) -> bool:
+        """Merge some of the rows that it quarantined as a member. Return False if there is none."""
+        rows = list(self._store.scan(ASIDE, limit=PAGE_ROWS)) if self._at == b"" else []
+        for storage_key, record in rows:
+            if clock := clock_of(storage_key, record):
+                partition = partition_of_storage_key(storage_key)
+                self._replica.merge(partition, storage_key, dvv.encode(clock))
+            self._store.delete(ASIDE, storage_key)
+        if rows and self._compared.cursor is None:
+            self.compare_again()
+        return bool(rows)
 
     # --- one page ---------------------------------------------------------------------------------
 
-    def _is_current(self, page: _Page) -> bool:
-        """Return whether the page's ownership record and collection mark are still current."""
-        ownership = self._cluster.table.ownerships[page.partition]
-        return ownership is page.ownership and self._marks.missed.get(page.partition) == page.mark
+    def _next_rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the next records of this pass. A record is b"" if the pass skips its key."""
+        limit = min(PAGE_ROWS, self._config.exchange_rows)
+        if self._compared.cursor is not None:
+            yield from self._replica.rows(self._at, b"\xff" * 3, limit, PAGE_BYTES)
+            return
+        for storage_key, difference in self._compared.entries(self._at, limit):
+            is_skipped = self._restore is not None and difference.kind not in self._restore.kinds
+            record = b"" if is_skipped else self._replica.record(storage_key)
+            if not is_skipped and not record:  # it was corrupt
+                self._compared.set(storage_key, None)
+            yield storage_key, record
 
-    def _may_ask(self, partition: int) -> bool:
-        ownership = self._cluster.table.ownerships[partition]
-        return (
-            bool(ownership.current)
-            and not ownership.next
-            and not self._hints.has_pending(partition)  # hints are converted to rows first
-            and all(self._detector.state(name) == UP for name in ownership.current)
-        )
-
-    def _next_page(self) -> _Page | None:
-        """Return the next page of keys with live values, completing partitions that have none."""
-        missed, left, most = self._marks.missed, STEP_ROWS, self._config.exchange_rows
-        begun, mark, upto = self._at
-        partition_ids = [begun] if missed.get(begun) == mark else []
-        for partition in dict.fromkeys([*partition_ids, *missed]):
-            if not self._may_ask(partition):
-                continue
-            low, end = ring.partition_range(partition)
-            at = upto if partition in partition_ids else low
-            while left > 0:
-                rows = self._replica.rows(at, end, min(PAGE_ROWS, most), PAGE_BYTES)
-                left -= 1 + len(rows)
-                if not rows:
-                    self._marks.mark_checked(partition)
-                    break
-                at = rows[-1][0] + b"\0"
-                self._at = (partition, missed[partition], at)
-                keys = {
-                    storage_key: None
-                    for storage_key, record in rows
-                    if has_live_value(dvv.decode(record[CHECKSUM_BYTES:]))
-                }
-                if keys:
-                    self._seq += 1
-                    ownership = self._cluster.table.ownerships[partition]
-                    return _Page(self._seq, partition, missed[partition], ownership, keys)
-            if left <= 0:
+    def _start_page(self, now_ms: int) -> None:
+        rows: dict[bytes, dvv.Clock] = {}
+        partition, size, last, self._page = -1, 0, b"", None
+        for storage_key, record in self._next_rows():
+            if rows and (partition_of_storage_key(storage_key) != partition or size >= PAGE_BYTES):
                 break
-        return None
+            last = storage_key
+            if record:
+                partition, size = partition_of_storage_key(storage_key), size + len(record)
+                rows[storage_key] = dvv.decode(record[CHECKSUM_BYTES:])
+        if rows:
+            self._seq += 1
+            ownership = self._cluster.table.ownerships[partition]
+            self._page = _Page(self._seq, partition, ownership, rows, self._replicas(partition))
+            self._send(self._page, now_ms)
+        elif last:
+            self._at = last + b"\0"
+        elif self._restore is not None:
+            self._restore.is_done = True
+        else:
+            self._end_comparison(now_ms)
 
-    def _ask(self, page: _Page, now_ms: int) -> None:
+    def _end_comparison(self, now_ms: int) -> None:
+        pause_ms = max(REPORT_MS, IDLE_FACTOR * (now_ms - self._began_ms))
+        if self._compared.cursor is not None:
+            self._compared.set_cursor(None)
+            pause_ms = REPORT_MS  # the next pass reads only the listed rows
+            if self.count:
+                self._cluster.events.append(("quarantined after removal", self.count))
+        self._begin_pass(now_ms + pause_ms)
+
+    def _replicas(self, partition: int) -> list[str]:
+        return [x for x in self._cluster.table.writers(partition) if self._cluster.is_member(x)]
+
+    def _send(self, page: _Page, now_ms: int) -> None:
         if now_ms >= page.due_ms:
-            page.due_ms = now_ms + min(RESEND_MS, self._config.background_timeout_ms)
-            request = self._request(page.req, page.partition, list(page.keys))
+            page.attempts += 1
+            page.due_ms = now_ms + page.attempts * min(
+                RESEND_MS, self._config.background_timeout_ms
+            )
+            request = self._request(page.req, page.partition, page.rows)
             self._outbox += [(name, request) for name in page.waiting]
+        self._due_ms = min(page.due_ms, now_ms + WAIT_MS)
+
+    def _request(self, req: int, partition: int, rows: dict[bytes, dvv.Clock]) -> Message:
+        timeout_ms = self._config.background_timeout_ms
+        head = req, timeout_ms, partition, *self._cluster.table.ownerships[partition].epoch
+        if rows and self._restore is not None:
+            objs = [[storage_key, dvv.encode(clock)] for storage_key, clock in rows.items()]
+            return m.Offer(*head, [], objs, RESTORED, 0, [])
+        ids = [put_id for clock in rows.values() for put_id in _plain_ids(clock)]
+        return m.AskDeleted(*head, 0, self.count, list(rows), ids, self.outdated, self.state)
+
+    def _take_response(self, sender: str, req: int) -> _Page | None:
+        page = self._page
+        if page is None or page.req != req or sender not in page.waiting:
+            return None
+        page.waiting.remove(sender)
+        page.responses += 1
+        self._due_ms = 0
+        return page
 
     def on_deleted(self, sender: str, message: m.DeletedAre, sent_at_ms: int) -> None:
-        """Handle a replica's list of deleted keys."""
-        if not 0 <= message.arc < self._config.partitions or message.mark >= MARK_MAX:
-            raise Malformed("DELETED_ARE has an invalid partition or mark")
-        self._marks.on_collection(message.arc, message.mark)
-        self._due_ms = 0
-        page = self._page
-        if page is None or page.req != message.req or sender not in page.waiting:
-            return
+        """Handle a replica's versions of the page's keys."""
         for row in message.rows:
             if type(row) is not list or list(map(type, row)) != [bytes, int, bytes, bytes]:
                 raise Malformed("DELETED_ARE is a list of [storage key, deleted, known, gone]")
-            if row[0] not in page.keys or not NOT_DELETED <= row[1] <= DELETED_NO_CLOCK:
-                raise Malformed("DELETED_ARE has an unrequested key or an invalid status")
-        reports = [
-            (storage_key, _KeyReport(status, *map(dvv.decode, clocks)))
-            for storage_key, status, *clocks in message.rows
-        ]
-        for storage_key, one in reports:
-            other = page.reports.get(storage_key, UNKNOWN)
-            page.reports[storage_key] = _KeyReport(
-                max(one.deleted, other.deleted),
-                dvv.merge(one.known, other.known),
-                dvv.merge(one.gone, other.gone),
+        clocks = {row[0]: dvv.decode(row[2]) for row in message.rows}
+        if (page := self._take_response(sender, message.req)) is None:
+            return
+        page.covered.update(x for x in message.superseded if type(x) is bytes)
+        for storage_key in clocks.keys() & page.rows.keys():
+            mine, theirs = page.rows[storage_key], clocks[storage_key]
+            unknown = dvv.ids_of(without_covered(mine, theirs))
+            page.covered.update({*dvv.ids_of(mine)}.difference(unknown), _plain_ids(theirs))
+            if _would_remove_value(mine, theirs, self._turn.wall_ms):
+                page.replacing.add(storage_key)
+
+    def on_offered(self, sender: str, message: m.Offered, sent_at_ms: int) -> None:
+        """Handle a replica's confirmation that it has stored the page."""
+        if message.store:  # otherwise its disk is full
+            self._take_response(sender, message.req)
+
+    def _finish_page(self, page: _Page) -> None:
+        self._page, self._at = None, max(page.rows) + b"\0"
+        self._is_unanswered = not self._has_enough_responses(page)
+        if self._restore is None:
+            if self._compared.cursor is not None:
+                self._compared.set_cursor(self._at)
+            elif self._is_unanswered:
+                return
+            for storage_key, clock in page.rows.items():
+                self._compared.set(storage_key, self._difference(page, storage_key, clock))
+        elif not self._is_unanswered:
+            before = self.count + self.outdated
+            for storage_key in page.rows:
+                self._delete(storage_key)
+            self._restore.keys += before - self.count - self.outdated
+
+    def _difference(self, page: _Page, storage_key: bytes, clock: dvv.Clock) -> Difference | None:
+        lacking = [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] not in page.covered]
+        ids = [value[dvv.PUT_ID] for value in lacking]
+        is_recent = any(_written_ms(value) >= self._since_ms for value in lacking)
+        has_value = not all(is_dead(value, self._turn.wall_ms) for value in lacking)
+        if has_value or (lacking and storage_key in page.replacing):
+            return Difference(RECENT if is_recent else OUTDATED, ids)
+        return Difference(DORMANT, ids) if is_recent else None
+
+    def _delete(self, storage_key: bytes) -> None:
+        self._compared.set(storage_key, None)
+        if record := self._replica.record(storage_key):
+            self._replica.purge(storage_key, record)
+
+    # --- operator interface -----------------------------------------------------------------------
+
+    def scan(
+        self, start: bytes, limit: int, outdated: bool
+    ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
+        """Yield up to `limit` keys from `start`, with the values to list. Some have none."""
+        for storage_key, (kind, ids) in self._compared.entries(start, limit):
+            is_listed = kind == RECENT or (outdated and kind == OUTDATED)
+            clock = dvv.decode(self._replica.obj(storage_key)) if is_listed else []
+            yield storage_key, [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] in ids]
+
+    def restore(self, outdated: bool) -> tuple[int, bool]:
+        """Start or continue a restore. Return the keys restored meanwhile, and if more follow."""
+        restore, now_ms = self._restore, self._turn.now_ms
+        kinds = (RECENT, DORMANT, OUTDATED) if outdated else (RECENT, DORMANT)
+        if restore is None or restore.kinds != kinds:
+            restore = self._restore = _Restore(kinds, now_ms)
+            self._begin_pass(now_ms)
+        restore.until_ms = now_ms + RESTORE_MS
+        keys, restore.keys = restore.keys, 0
+        if keys or (not restore.is_done and any(self._compared.counts[x] for x in kinds)):
+            return keys, True
+        self._restore = None
+        self._begin_pass(now_ms)
+        if left := self.count + self.outdated * outdated:
+            raise Refusal(
+                f"{self._cluster.name} still has {left:,} of its quarantined keys, because too few "
+                "of their replicas are reachable or have disk space",
+                "dynamo health --wait 60s, then restore them again",
+                code="node_down",
             )
-        page.knows = page.knows or bool(message.knows)
-        del page.waiting[sender]
+        return 0, False
 
-    def _classify(self, page: _Page) -> None:
-        """Keep the rows that can be handed over, and quarantine or drop the others."""
-        for storage_key in page.keys:
-            record = self._replica.record(storage_key)
-            if not record:
-                continue
-            mine = dvv.decode(record[CHECKSUM_BYTES:])
-            deleted, known, gone = page.reports.get(storage_key, UNKNOWN)
-            seen = deleted == DELETED and _covers(mine, gone)
-            if page.knows and (seen or deleted == NOT_DELETED):
-                continue
-            left = without_covered(mine, known)
-            if has_live_value(left):
-                # Unless the key was deleted, keep the whole row. If values that the replicas still
-                # hold were removed, a restore would supersede them.
-                self._quarantined_keys.put(storage_key, record, left if deleted else mine)
-                self._leave_tombstones(storage_key, mine)
-                self.stats["rows_set_aside"] += 1
-            elif deleted:
-                self._replica.purge(storage_key, record)
-                self.stats["rows_deleted_elsewhere"] += 1
-
-    def _leave_tombstones(self, storage_key: bytes, clock: dvv.Clock) -> None:
-        """Keep a quarantined row's tombstones in service, so that its deletes still replicate."""
-        rest = superseded_part(clock)
-        if dvv.values_of(rest) and not has_live_value(rest):
-            self._replica.merge(
-                partition_of_storage_key(storage_key), storage_key, dvv.encode(rest)
-            )
+    def purge(self, outdated: bool, limit: int) -> tuple[int, bool]:
+        """Delete a batch of the recent rows, or every row. Return the keys and if more follow."""
+        before = self.count + self.outdated * outdated
+        self._restore = None
+        self._begin_pass(self._turn.now_ms + REPORT_MS)
+        if outdated:
+            self._delete_all()
+        entries = list(self._compared.entries(self._purge_at, limit))
+        for storage_key, difference in entries:
+            if difference.kind != OUTDATED:
+                self._delete(storage_key)
+        is_last = not self.count and len(entries) < limit
+        self._purge_at = entries[-1][0] + b"\0" if len(entries) == limit else b""
+        return before - self.count, not is_last
 
 
-def _covers(mine: dvv.Clock, known: dvv.Clock) -> bool:
-    """Return whether the clock `mine` covers every write in `known`."""
-    return all(dvv.counter(mine, actor) >= n for actor, n, _ in known)
+def _plain_ids(clock: dvv.Clock) -> list[bytes]:
+    """The put ids that identify a value. Two attempts of a CRDT update differ in their states."""
+    return [x[dvv.PUT_ID] for x in dvv.values_of(clock) if not x[dvv.FLAGS] & dvv.CRDT]
+
+
+def _written_ms(value: dvv.Value) -> int:
+    """When a value was written. The timestamp of a tombstone may be backdated (see `dvv`)."""
+    is_delete = value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
+    return max(value[dvv.STAMP_MS], value[dvv.EXPIRES_MS] if is_delete else 0)
+
+
+def _would_remove_value(mine: dvv.Clock, theirs: dvv.Clock, wall_ms: int) -> bool:
+    """Whether a replica has a live value that a row supersedes, or that is older than the row."""
+    values = dvv.values_of(theirs)
+    if not values:  # a replica of an earlier release returns only its version vector
+        return True
+    unknown = dvv.ids_of(without_covered(theirs, mine))
+    latest_ms = max(map(_written_ms, dvv.values_of(mine)), default=0)
+    return any(
+        not is_dead(x, wall_ms) and (x[dvv.PUT_ID] not in unknown or x[dvv.STAMP_MS] <= latest_ms)
+        for x in values
+    )

@@ -9,9 +9,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import bootstrap
 from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.core.coordinator.writes import Writes
-from dynamo.core.tombstones import marks
-from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.sim.bugs.available import isolated
+from dynamo.sim.bugs.deletes import removed_node_believed
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.sites import CROWDED_SITES, FIRST_SITE_REBUILT, READ_INVARIANTS, SITE_RETURNS
 
@@ -47,24 +46,10 @@ def delete_without_a_replica_returns(patcher: Patcher) -> None:
     patcher.set(deleting, "was_stored_without_replica", lambda response: False)
 
 
-@bug(
-    "Y5: the marks of a removed site may equal those of a later purge",
-    "I3",
-    "I1",
-    "I4",
-    "I6",
-    trigger=SITE_RETURNS,
-)
-def incomplete_sweeps_trusted(patcher: Patcher) -> None:
-    """A removed node counts the sweeps that it saw while cut off, and resurrects purged keys."""
-    real = SweepMarks.record_sweep
-
-    def record_sweep(self: SweepMarks, partition: int, mark: int) -> None:
-        real(self, partition, mark)
-        self.record_completed(partition, mark)
-
-    patcher.set(SweepMarks, "record_sweep", record_sweep)
-    patcher.set(marks, "REMOVAL_GAP", 0)
+@bug("Y6: a removed site may come back", "I3", "I1", "I4", "I6", trigger=SITE_RETURNS)
+def removed_site_believed(patcher: Patcher) -> None:
+    """A removed site restores all its rows without an operator, and resurrects purged keys."""
+    removed_node_believed(patcher)
 
 
 @bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.rows.expiry_index import DELETED
 from dynamo.core.rows.retired_actors import RetiredActors
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
-from dynamo.core.tombstones.deletions import DeletionLog
 from dynamo.core.tombstones.marks import SweepMarks
+from dynamo.core.tombstones.returning import ReturnCheck
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import deletes, returns
@@ -167,8 +169,16 @@ def old_disk_believed(patcher: Patcher) -> None:
     rare=True,
 )
 def removed_node_believed(patcher: Patcher) -> None:
-    """Replicas keep no record of purged keys, so a removed node resurrects them."""
-    patcher.set(DeletionLog, "record_purge", lambda self, storage_key, obj: None)
+    """A removed node restores all its rows without an operator, and resurrects purged keys."""
+    real = ReturnCheck.run
+
+    def run(self: ReturnCheck, now_ms: int) -> None:
+        if self.state_name == "compared" and self.count + self.outdated:
+            with suppress(Refusal):
+                self.restore(outdated=True)
+        real(self, now_ms)
+
+    patcher.set(ReturnCheck, "run", run)
 
 
 @bug("riak_kv#679, #1094; D3", "D1", "I1", "I6", "I12", trigger=with_old_contexts)

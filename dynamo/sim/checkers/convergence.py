@@ -45,7 +45,7 @@ def unsettled(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
 
 def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, str]:
     """Report any remaining key that has only tombstones."""
-    for name in names:
+    for name in filter(lambda name: world.census.status(name) < LEFT, names):
         node = world.hosts[name].node
         for entry in node.replica.expiry_index.page(b"", b"\xff" * 5, 1 << 30) if node else ():
             storage_key = entry.storage_key
@@ -92,7 +92,7 @@ def _unfinished_change(world: WorldView, names: Sequence[str]) -> tuple[str, str
         if status == LEAVING:
             return "I10", f"{name} is still leaving"
         node = world.hosts[name].node
-        roots = node.replica.trees.roots() if node is not None else {}
+        roots = node.replica.trees.roots() if node is not None and status < LEFT else {}
         strays = [partition for partition in roots if name not in cluster.table.writers(partition)]
         if strays:
             return "I10", f"{name} holds rows of partitions {strays}, which it does not own"
@@ -117,7 +117,8 @@ def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple
     if node.hints.uncounted:
         return "I9", f"{name} is still counting its hints"
     if world.census.status(name) >= LEFT:
-        # It has no clients or peers. The others have taken its data, or never will.
+        if node.returning.state_name == "comparing":
+            return "I5", f"{name} is out of the ring, and still compares its rows"
         kept = node.hints.counts()
         return ("I9", f"{name} is out of the ring but keeps hints {kept}") if kept else ("", "")
     if not node.ready:

@@ -27,7 +27,6 @@ from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import REMOVED
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
@@ -299,8 +298,6 @@ class RowChecker(Checker):
         world, partition = self.world, partition_of_storage_key(storage_key)
         if world.census.discarded(host.name) or host.node is None:
             return True
-        if world.census.status(host.name) == REMOVED and host.node.stats["rows_deleted_elsewhere"]:
-            return True  # it may have been told that the key was deleted; checked at rest
         owners = host.node.table.writers(partition)  # in its own view, which may be outdated
         if host.name in owners:
             return False

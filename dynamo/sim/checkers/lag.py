@@ -88,9 +88,8 @@ class LagChecker(Checker):
         world = self.world
         names = world.network.in_site(ack.site, world.hosts)
         members = [x for x in names if world.census.status(x) != REMOVED]
-        if ack.acked and all(world.census.status(x) == REMOVED for x in ack.acked):
-            return True  # it may be handed over after any report
-        is_outside = ack.node not in members or world.clones.serve(ack.node)
+        is_outside = bool(ack.acked) and all(world.census.status(x) == REMOVED for x in ack.acked)
+        is_outside |= ack.node not in members or world.clones.serve(ack.node)
         is_outside |= world.hosts[ack.node].lost_ms >= ack.write.begun_ms
         return is_outside and not world.acks.holders(ack.write, members)
 

@@ -17,7 +17,7 @@ from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import TIMEOUT_MS_MAX
-from dynamo.core.cluster.items import LEFT, REMOVED
+from dynamo.core.cluster.items import LEFT
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
@@ -32,6 +32,7 @@ from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host
+from dynamo.sim.runs.restoring import excuse_offered_writes
 
 BUSY_WRITES = 5  # a key with this many writes is read through every node
 READ_MS = 2_000
@@ -74,6 +75,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     # A node that has just started may have used its own clock until it heard from its peers.
     after = _ring_times(world, began_ms)
     ring_ms = {name: min(at_ms, after.get(name, at_ms)) for name, at_ms in before.items()}
+    excuse_offered_writes(world)
     for key in keys:
         _check_key(world, key, readers, rows, superseded_at, ring_ms)
     _check_rows(world, rows)
@@ -194,11 +196,8 @@ def _check_key(
 ) -> None:
     oracle = world.oracle
     storage_key = ring.storage_key(key, world.config.partitions)
-    quarantined = [name for name, host in world.hosts.items() if host.disk.peek(ASIDE, storage_key)]
-    if quarantined:
-        world.mark("keys left to people")  # it is unknown which values were deleted
-    if any(world.census.status(name) == REMOVED for name in quarantined):
-        return  # the node that returned may have its only copy of an acknowledged write
+    if any(host.disk.peek(ASIDE, storage_key) for host in world.hosts.values()):
+        world.mark("keys left to people")
     for prefix, checker_of in OWN_CHECKERS.items():
         if key.startswith(prefix):
             checker_of(world).judge(
@@ -283,7 +282,7 @@ def _check_rows(world: World, rows: Rows) -> None:
             owners = owned[str(partition_of_storage_key(storage_key))]
             if name in owners:
                 owners[name][key] = record
-            else:
+            elif world.census.status(name) < LEFT:  # a removed node keeps its rows
                 strays.setdefault(name, []).append(key)
     oracle.rows_at_rest(owned)
     oracle.strays_at_rest(strays)

@@ -37,7 +37,7 @@ from dynamo.sim.failures.faults import Fault, schedule
 from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
-from dynamo.sim.runs import disk_space, final_checks
+from dynamo.sim.runs import disk_space, final_checks, restoring
 from dynamo.sim.runs.evidence import EvidenceRecorder
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.memoize import Memoized
@@ -116,6 +116,8 @@ def run(
                 from dynamo.sim.runs.drill import Drill  # it loads the admin package
 
                 Drill(world, _convergence_limit_ms(scenario, world)).run()
+            if not oracle.violations:
+                restoring.check_restore(world)
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too

@@ -463,30 +463,18 @@ def test_losing_side_of_a_split_brain_keeps_its_acknowledged_writes(hand):
     assert [hand.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
 
 
-def test_removed_node_hands_over_its_rows(hand):
+def test_removed_node_offers_nothing_and_keeps_its_rows_and_hints(hand):
+    """Invariant Y6."""
     hand.fill(3)
-    hand.isolate("n1")
-    hand.run(400)
-    storage_key = hand.storage_key("only here")
-    value = (b"another put.....", 0, 0, 0, b"acknowledged")
-    hand.nodes["n1"].replica.merge(0, storage_key, dvv.encode(dvv.put([], {}, b"A" * 12, value)[0]))
-    hand.give("n2", "n3", "n4")
+    obj = dvv.encode(dvv.put([], {}, b"A" * 12, (b"another put.....", 0, 0, 0, b"hinted"))[0])
+    hand.nodes["n1"].hints.add(hand.storage_key("h"), "n2", obj, True, 0)
     hand.desired_status("n1", REMOVED, FORCED)
-    hand.heal()
-    hand.run(200)
-    assert hand.values("n4", "only here") == ["acknowledged"]
-    assert hand.holders(["only here"]) == ["n2", "n3", "n4"]
-    assert hand.nodes["n1"].replica.keys == 0
-
-
-def test_removed_node_keeps_its_rows_until_it_is_replaced_in_the_register(hand):
-    hand.fill(3)
-    hand.desired_status("n1", REMOVED, FORCED)
-    hand.run(200)
-    assert hand.nodes["n1"].replica.keys == 3
-    hand.give("n2", "n3", "n4")
-    hand.run(200)
-    assert hand.nodes["n1"].replica.keys == 0
+    hand.give("n4", "n5", "n6")
+    hand.run(SCAN_MS + 200)
+    assert hand.count(m.Offer, "n1") == 0
+    assert hand.holders(["h"]) == ["n1"]
+    assert len(hand.rows("n1")) == 4
+    hand.nodes["n1"].check_rows()
 
 
 def test_removed_replica_blocks_the_drop_until_replaced(hand):
@@ -536,22 +524,6 @@ def test_offer_from_an_unknown_node_is_ignored(hand):
     assert hand.count(m.Offered) == 0
     assert hand.rows("n1") == {}
     assert hand.nodes["n1"].stats["offers_refused"] == 1
-
-
-def test_removed_node_hands_over_its_hints_as_rows(hand):
-    """It cannot deliver them as hints, because REPLICATE is not accepted from non-members."""
-    hand.run(100)
-    value = (b"another put.....", 0, 0, 0, b"hinted")
-    obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
-    hand.nodes["n6"].hints.add(hand.storage_key("h"), "n1", obj, True, 0)
-    hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
-    hand.desired_status("n6", REMOVED, FORCED)
-    hand.run(100)
-    assert hand.holders(["h"]) == list(OLD)
-    assert hand.hints("n6") == 0
-    assert hand.nodes["n6"].stats["hints_rerouted"] == 1
-    assert hand.nodes["n6"].replica.keys == 0
-    hand.nodes["n6"].check_rows()
 
 
 def test_removed_node_converts_its_hints_without_scanning_the_deleted_ones_again(hand, monkeypatch):

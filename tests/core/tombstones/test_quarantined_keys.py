@@ -85,6 +85,7 @@ class Named(RemovalRing):
 
 def use_transport(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: desk)
+    monkeypatch.setattr("dynamo.admin.quarantine.POLL_S", 0)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
 
@@ -143,10 +144,12 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     hand: Named, capsys: Out, command: tuple[str, str]
 ) -> None:
-    assert "n4: 2 keys queued for handoff to the ring." in run_cli(capsys, *command)
-    hand.run(6_000)
+    assert "n4: 2 keys restored." in run_cli(capsys, *command)
     assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
     assert "quarantined" not in run_cli(capsys, "status")
+    for report in ("status", "doctor"):
+        assert "n4 was removed and is running at 127.0.0.1:7004" in run_cli(capsys, report)
+    assert "n4" not in run_cli(capsys, "health")
     run_cli(capsys, "aside", code=exits.ABSENT)
 
 
@@ -167,9 +170,31 @@ def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) ->
 
 def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     for name in hand.rest:
-        hand.nodes[name].deletions._holders.clear()
+        hand.nodes[name].returned_nodes._reports.clear()
     output = run_cli(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
     assert output.count('"siblings":[7]') == 2
+
+
+@pytest.mark.thorough
+def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    hand = Named("n5")
+    hand.write(key := hand.key_of("n5"), PAYLOAD.decode())
+    hand.run(1_500)
+    hand.part()
+    hand.remove()
+    hand.end(key)
+    hand.collect()
+    hand.reunite()
+    use_transport(monkeypatch, HandTransport(hand))
+    assert "quarantine --node n5 --all lists 1 outdated key" in run_cli(capsys, "status")
+    run_cli(capsys, "health")
+    run_cli(capsys, "quarantine", code=exits.ABSENT)
+    run_cli(capsys, "quarantine", "--restore", code=exits.ABSENT)
+    assert '"siblings":[7]' in run_cli(capsys, "quarantine", "--all")
+    assert "n5: 1 key restored." in run_cli(capsys, "quarantine", "--all", "--restore")
+    assert hand.read("n1", key) == [PAYLOAD.decode()]
 
 
 def test_duplicate_process_can_only_export_its_keys(
@@ -254,14 +279,12 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
 
 
 @pytest.mark.thorough
-def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
+def test_listing_and_purging_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.PAGE_ROWS", 5)
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 7)
     hand = ring_with_removed(("n5",), 1, partitions=1)
-    for name in hand.rest:
-        hand.nodes[name].deletions.forget(0)
     hand.reunite()
     quarantined = hand.nodes["n5"].quarantined_keys
     assert "error" in quarantined.page("no hex")
@@ -272,10 +295,9 @@ def test_listing_and_offering_are_paged_and_reject_a_bad_cursor(
         rows += page["rows"]
         if not (after := page["next"]):
             break
-    assert len(rows) == quarantined.count >= len(NEW)
-    asked = 1
-    while quarantined.change({"do": "offer"})["more"]:
+    assert len(rows) == quarantined.count == len(NEW)
+    asked, outdated = 1, hand.nodes["n5"].returning.outdated
+    while quarantined.change({"do": "forget"})["more"]:
         asked += 1
-    assert asked == -(-len(rows) // 7)
-    hand.run(8_000)
-    assert all(hand.read("n1", key) == ["new"] for key in NEW)
+    assert asked == (len(rows) + outdated) // 7 + 1
+    assert (hand.listed("n5"), hand.nodes["n5"].returning.outdated) == ([], outdated)

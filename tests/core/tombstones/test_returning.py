@@ -1,6 +1,6 @@
-"""A removed node returns: writes that only it has reach the ring, and deleted keys stay deleted.
+"""A removed node returns: the ring does not change until an operator restores its last writes.
 
-In each test, an isolated node keeps accepting writes. It is removed, the other nodes collect the
+In most tests, an isolated node keeps accepting writes. It is removed, the other nodes collect the
 tombstones of deleted keys, and the network partition heals.
 """
 
@@ -10,246 +10,288 @@ import random
 
 import pytest
 
+import dynamo.sim
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import OBJECTS, PURGED
-from dynamo.core.tombstones.deletions import KEYS
-from tests.support.removed_node import NEW, OLD, RemovalRing, ring_with_removed
+from dynamo.core.base.spaces import ASIDE, COMPARED, META, OBJECTS
+from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.tombstones import last_contact, returning
+from dynamo.core.tombstones.marks import MARK_MAX
+from tests.support.removed_node import BRIEF, NEW, OLD, RemovalRing, numbered, ring_with_removed
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 
 
-def check_handed_over(hand: RemovalRing) -> None:
-    via = hand.rest[-1]
-    assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
-    assert [key for key in NEW if hand.read(via, key) != ["new"]] == [], (
-        "acknowledged writes were lost"
-    )
+def present(hand: RemovalRing, keys: list[str]) -> list[str]:
+    return [key for key in keys if hand.read(hand.rest[-1], key)]
 
 
-# --- writes are recovered -------------------------------------------------------------------------
+def restart(hand: RemovalRing, *names: str) -> None:
+    for name in names:
+        hand.kill(name)
+        hand.start(name)
+
+
+# --- what is offered ------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("cut", "w"), [(("n5",), 1), (("n4", "n5"), 0)])
-def test_writes_accepted_by_a_removed_node_reach_the_ring(cut: tuple[str, ...], w: int):
+def test_last_writes_are_quarantined_until_they_are_restored(cut: tuple[str, ...], w: int):
     hand = ring_with_removed(cut, w)
     hand.reunite()
-    check_handed_over(hand)
-    for name in cut:
-        assert hand.listed(name) == []
-        assert list(hand.stores[name].scan(OBJECTS)) == [], "all rows were handed over"
+    assert present(hand, OLD + NEW) == []
+    assert {key for name in cut for key in hand.listed(name)} == {*NEW}
+    assert hand.restore(cut[0]) >= len(NEW) // len(cut)
+    for name in cut[1:]:
+        hand.restore(name)
+    assert [hand.read("n1", key) for key in NEW] == [["new"]] * len(NEW)
+    assert present(hand, OLD) == []
+    assert [hand.listed(name) for name in cut] == [[]] * len(cut)
 
 
-def test_losing_the_deletion_log_does_not_resurrect_keys():
+def test_outdated_keys_are_kept_and_restored_only_on_request():
     hand = ring_with_removed(("n5",), 1)
-    for name in hand.rest:
-        hand.stores[name].corrupt_range(PURGED, b"", None)
-        hand.stores[name].compact()
+    held = hand.stored("n5", OLD)
     hand.reunite()
-    via = hand.rest[-1]
-    assert [key for key in OLD if hand.read(via, key)] == [], "deleted keys were resurrected"
-    served = [key for key in NEW if hand.read(via, key) == ["new"]]
-    assert {*served, *hand.listed("n5")} >= {*NEW}, "acknowledged writes were lost"
-    assert hand.listed("n5"), "keys that may have been deleted are quarantined"
+    assert hand.listed("n5", outdated=True) == sorted(held + NEW)
+    hand.nodes["n5"].quarantined_keys.change({"do": "forget"})
+    restart(hand, "n5")
+    hand.run(1_500)
+    assert (hand.listed("n5"), hand.listed("n5", outdated=True)) == ([], sorted(held))
+    assert hand.restore("n5") == 0
+    assert hand.restore("n5", all=True) == len(held) > 0
+    assert present(hand, OLD + NEW) == held
 
 
-def test_writes_are_recovered_after_both_sides_restart():
+def test_purging_all_keys_deletes_every_row():
     hand = ring_with_removed(("n5",), 1)
-    for name in ("n5", "n1", "n3"):
-        hand.kill(name)
-        hand.start(name)
-        hand.run(600)
     hand.reunite()
-    check_handed_over(hand)
-
-
-def test_recovery_survives_restarts_of_the_returning_node():
-    hand = ring_with_removed(("n5",), 1, exchange_rows=2)
-    hand.heal()
-    while not hand.nodes["n5"].marks.missed:
-        hand.run(1)
-    for _ in range(5):
-        hand.run(7)
-        hand.kill("n5")
-        hand.start("n5")
-    hand.reunite()
-    check_handed_over(hand)
-
-
-def test_recovery_tolerates_lost_and_duplicated_responses():
-    hand = ring_with_removed(("n5",), 1, exchange_rows=4)
-    rng = random.Random(1)
-    hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
-    for _ in range(9_000):
-        hand.flying += [entry for entry in hand.flying if isinstance(entry[2], m.DeletedAre)]
-        hand.run(1)
-    hand.reunite()
-    check_handed_over(hand)
-
-
-def test_key_rewritten_after_its_delete_is_recovered():
-    hand = RemovalRing("n5")
-    key = hand.key_of("n5")
-    hand.write(key, "first")
-    hand.end(key)
-    hand.part()
-    seen = hand.get("n5", key, r=1)
-    hand.write(key, "again", via="n5", w=1, mode=m.CAUSAL, context=seen.context)
-    hand.remove()
-    hand.collect()
-    hand.reunite()
-    assert hand.read("n1", key) == ["again"]
-
-
-# --- deletes are preserved ------------------------------------------------------------------------
-
-
-def test_delete_with_a_context_from_the_isolated_node_is_preserved():
-    hand = RemovalRing("n5")
-    hand.part()
-    hand.write("k", "v", via="n5", w=1)
-    seen = hand.get("n5", "k", r=1)
-    hand.remove()
-    hand.end("k", context=seen.context)
-    hand.collect()
-    hand.reunite()
-    assert hand.read("n1") == []
-    assert hand.listed("n5") == [], "nothing is quarantined"
-
-
-@pytest.mark.parametrize("purged", [True, False])
-def test_put_sent_to_both_sides_and_deleted_on_one_is_set_aside(purged: bool):
-    hand = RemovalRing("n5")
-    hand.part()
-    hand.write("k", "v", via="n5", w=1)
-    hand.write("k", "v")
-    hand.write("other", "v")
-    hand.remove()
-    hand.end("other")
-    hand.collect()
-    hand.end("k")
-    hand.run(4_000 if purged else 10)
-    hand.reunite()
-    assert hand.read("n1") == []
-    assert hand.listed("n5") == ["k"]
-
-
-def test_tombstone_collected_during_handover_still_deletes_its_key():
-    hand = RemovalRing("n5", partitions=1, exchange_rows=1)
-    for key in OLD[:6]:
-        hand.write(key, "old")
-    hand.part()
-    hand.write("k", "new", via="n5", w=1)
-    hand.remove()
-    hand.write("first", "v")
-    hand.end("first")
-    hand.collect()
-    for key in OLD[:6]:
-        hand.end(key)
-    hand.hold = lambda src, dst, message: src == "n5" and isinstance(message, m.Offer)
-    hand.heal()
-    hand.run(4_500)
-    hand.release()
-    hand.reunite()
-    assert [key for key in OLD[:6] if hand.read("n1", key)] == []
-    assert hand.read("n1") == ["new"]
-
-
-def test_page_is_rechecked_after_another_collection(monkeypatch):
-    hand = RemovalRing("n5", partitions=1, exchange_rows=1)
-    hand.part()
-    for key in NEW[:6]:
-        hand.write(key, "new", via="n5", w=1)
-    seen = {key: hand.get("n5", key, r=1).context for key in NEW[:6]}
-    hand.remove()
-    hand.write("other", "v")
-    hand.end("other")
-    hand.collect()
-    monkeypatch.setattr("dynamo.core.tombstones.returning.PAUSE_MS", 5_000)
-    hand.heal()
-    returning = hand.nodes["n5"].returning
-    while returning._at[0] < 0 or returning._page:
-        hand.run(1)
-    monkeypatch.undo()
-    for key in NEW[:6]:
-        hand.end(key, context=seen[key])
-    hand.run(3_500)
-    hand.nodes["n5"].marks.on_collection(0, hand.nodes["n1"].cluster.collected["0"].number)
-    hand.reunite()
-    assert [key for key in NEW[:6] if hand.read("n1", key)] == []
-
-
-def test_restored_disk_of_a_removed_node_does_not_resurrect_keys():
-    """The deletion log does not cover tombstones collected before the removal."""
-    hand = RemovalRing("n5", partitions=1)
-    hand.write("k", "v")
+    keys = len(hand.listed("n5", outdated=True))
+    result = hand.nodes["n5"].quarantined_keys.change({"do": "forget", "all": True})
     hand.run(50)
-    snapshot = hand.stores["n5"].snapshot()
-    hand.end("k")
+    assert (result["keys"], result["more"]) == (keys, False)
+    assert list(hand.stores["n5"].scan(OBJECTS)) == []
+
+
+def test_last_contact_survives_restarts_and_ignores_nodes_that_were_removed_too():
+    hand = RemovalRing("n4", "n5")
+    old, new = [key for key in numbered("k", 99) if {"n4", "n5"} <= {*hand.owners(key)}][:2]
+    hand.write(old, "old")
+    hand.run(1_500)
+    hand.part()
+    hand.write(new, "new", via="n5")
+    hand.nodes["n5"].hints.discard()  # only the time of the write shows that it is recent
+    for _ in range(3):
+        hand.run(1_000)
+        restart(hand, "n5")
+    hand.remove(force=True)
+    hand.end(old)
     hand.collect()
+    hand.reunite()
+    assert hand.listed("n5") == [new]
+
+
+def test_brief_contact_does_not_hide_undelivered_writes():
+    hand = RemovalRing("n5")
+    hand.lose = lambda src, dst, message: src == "n5" and isinstance(message, m.Replicate | m.Roots)
+    hand.hold = lambda src, dst, message: dst == "n5" and isinstance(message, m.Roots)
+    key = hand.key_of("n5")
+    hand.write(key, "new", via="n5", w=1)
+    node, target = hand.nodes["n5"], min(hand.owners(key))
+    node.hints.add_own(hand.storage_key(key), target, node.turn.wall_ms)
+    hand.run(2_500)
     hand.part()
     hand.remove()
+    hand.reunite()
+    assert present(hand, [key]) == []
+    assert hand.listed("n5") == [key]
+
+
+def test_node_without_a_record_of_its_contacts_offers_all_that_the_ring_lacks():
+    """Its data is from an earlier release, which may have quarantined some rows already."""
+    hand = ring_with_removed(("n5",), 1)
+    held = hand.stored("n5", OLD)
     hand.kill("n5")
-    hand.stores["n5"].restore(snapshot)
+    store, storage_key = hand.stores["n5"], hand.storage_key(held[0])
+    store.delete_range(META, last_contact.PREFIX, last_contact.END)
+    store.put(ASIDE, storage_key, store.get(OBJECTS, storage_key))
+    store.delete(OBJECTS, storage_key)
+    store.commit()
     hand.start("n5")
-    hand.write("other", "v")
-    hand.end("other")
-    hand.run(3_500)
     hand.reunite()
-    assert hand.read("n1") == []
+    assert hand.listed("n5") == sorted(held + NEW)
 
 
-def test_keys_are_set_aside_when_no_replica_has_a_complete_deletion_log():
-    hand = ring_with_removed(("n5",), 1, partitions=1)
-    for name in hand.rest:
-        for partition in range(hand.config.partitions):
-            hand.nodes[name].deletions.forget(partition)
-    hand.reunite()
-    assert [key for key in OLD if hand.read("n1", key)] == []
-    assert {*hand.listed("n5")} >= {*NEW}
+def test_idle_node_stops_storing_its_contacts():
+    hand = RemovalRing(nodes=3)
+    hand.write("k", "v")
+    hand.run(3_000)
+    before = list(hand.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END))
+    hand.run(1_000)
+    assert len(before) == 2
+    assert list(hand.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END)) == before
 
 
-def test_keys_are_set_aside_when_the_deletion_log_overflows(monkeypatch):
-    monkeypatch.setattr("dynamo.core.tombstones.deletions.KEYS_MAX", 0)
-    monkeypatch.setattr("dynamo.core.tombstones.deletions.PARTITION_KEYS_MIN", len(OLD) - 1)
-    hand = ring_with_removed(("n5",), 1, partitions=1)
-    for name in hand.rest:
-        assert not list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))
-    hand.reunite()
-    assert [key for key in OLD if hand.read("n1", key)] == []
-    assert {*hand.listed("n5")} >= {*NEW}
-
-
-def test_no_deletion_log_is_kept_for_nodes_removed_with_discard():
+def test_put_that_the_ring_has_from_a_retry_is_not_offered():
     hand = RemovalRing("n5")
-    for key in OLD:
+    hand.part()
+    for via, w in ("n5", 1), ("n1", 0):
+        hand.write("k", "v", via=via, w=w, put_id="one put")
+    hand.remove()
+    hand.reunite()
+    assert hand.listed("n5", outdated=True) == []
+
+
+def test_key_is_no_longer_offered_once_the_ring_has_it():
+    hand = ring_with_removed(("n4", "n5"), 0, partitions=1)
+    hand.reunite()
+    assert hand.listed("n5") == sorted(NEW)
+    hand.restore("n4")
+    hand.run(returning.REPORT_MS + 500)
+    assert hand.listed("n5") == []
+    assert hand.nodes["n1"].returned_nodes.quarantine_holders() == {}
+
+
+def test_comparison_resumes_after_restarts_and_lost_responses():
+    hand = ring_with_removed(("n5",), 1, exchange_rows=2)
+    rng = random.Random(1)
+    hand.heal()
+    hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
+    for _ in range(5):
+        hand.run(300)
+        restart(hand, "n5")
+    hand.run(6_000)
+    assert hand.listed("n5") == sorted(NEW)
+    assert hand.nodes["n1"].returned_nodes.report()["n5"]["keys"] == len(NEW)
+
+
+def test_rows_are_compared_again_if_the_result_is_corrupt():
+    hand = ring_with_removed(("n5",), 1)
+    hand.reunite()
+    hand.stores["n5"].corrupt_range(COMPARED, b"", None)
+    hand.stores["n5"].compact()
+    hand.run(2_500)
+    assert hand.listed("n5") == sorted(NEW)
+
+
+# --- restoring ------------------------------------------------------------------------------------
+
+
+def test_restore_applies_deletes_and_keeps_newer_values():
+    hand = RemovalRing("n5", partitions=1)
+    hand.cut, hand.rest = (cut := hand.owners()[0],), [x for x in hand.names if x != cut]
+    for key in ("deleted", "rewritten", "moot"):
         hand.write(key, "old")
     hand.part()
-    hand.remove(discard=True)
-    for key in OLD:
-        hand.end(key)
-    hand.collect()
-    for name in hand.rest:
-        assert not list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))
-        assert not list(hand.stores[name].scan(PURGED, b"removed/", b"removed0"))
-
-
-def test_repeatedly_deleted_key_takes_bounded_space_in_the_deletion_log(monkeypatch):
-    """Beyond a limit its clock is dropped, so a returning write is set aside."""
-    monkeypatch.setattr("dynamo.core.tombstones.deletions.ACTORS_MAX", 2)
-    hand = RemovalRing("n5", partitions=1)
-    hand.part()
-    hand.write("k", "new", via="n5", w=1)
+    for key in ("deleted", "rewritten", "moot"):
+        context = hand.get(cut, key, r=1).context
+        hand.delete(cut, f"end {key}", key=key, mode=m.CAUSAL, context=context, w=1)
     hand.remove()
-    for number in range(4):
-        hand.write("k", f"v{number}")
-        hand.end("k")
-        hand.run(2_500)
-    for name in hand.rest:
-        assert len(list(hand.stores[name].scan(PURGED, KEYS, KEYS + b"\xff" * 11))) <= 2
+    hand.write("rewritten", "newer", mode=m.CAUSAL, context=hand.context(hand.rest[0], "rewritten"))
+    hand.end("moot")
+    hand.collect()
     hand.reunite()
-    assert hand.read("n1") == []
-    assert hand.listed("n5") == ["k"]
+    assert hand.listed(cut) == ["deleted"]
+    assert hand.read(hand.rest[0], "deleted") == ["old"]
+    assert hand.restore(cut) == 1
+    assert [hand.read(hand.rest[0], key) for key in ("deleted", "rewritten")] == [[], ["newer"]]
+
+
+def test_delete_on_one_removed_node_applies_to_the_value_on_another():
+    hand = RemovalRing("n4", "n5")
+    key = hand.key_of("n4", "n5")
+    hand.part()
+    hand.write(key, "v", via="n4")
+    context = hand.context("n5", key)
+    hand.kill("n4")
+    hand.delete("n5", "end", key=key, mode=m.CAUSAL, context=context, w=1)
+    hand.remove(force=True)
+    hand.reunite()
+    hand.start("n4")
+    hand.run(2_500)
+    assert (hand.listed("n4"), hand.listed("n5")) == ([key], [])
+    hand.restore("n5")
+    hand.restore("n4")
+    assert present(hand, [key]) == []
+
+
+def test_restore_fails_and_keeps_the_keys_while_their_replicas_are_down():
+    hand = ring_with_removed(("n5",), 1, partitions=1)
+    hand.reunite()
+    down = hand.nodes["n1"].table.owners(0)[:2]
+    for name in down:
+        hand.kill(name)
+    with pytest.raises(Refusal, match="still has 24 of its quarantined keys"):
+        hand.restore("n5")
+    assert hand.listed("n5") == sorted(NEW)
+
+
+def test_restore_stops_when_its_command_is_interrupted(monkeypatch):
+    monkeypatch.setattr(returning, "RESTORE_MS", 400)
+    hand = ring_with_removed(("n5",), 1, exchange_rows=1)
+    hand.reunite(4_000)
+    hand.nodes["n5"].quarantined_keys.change({"do": "offer"})
+    hand.run(2_000)
+    assert 0 < len(present(hand, NEW)) < len(NEW)
+    hand.restore("n5")
+    assert present(hand, NEW) == NEW
+
+
+def test_removed_site_returns_without_changing_the_ring():
+    with dynamo.sim.Ring(
+        sites={"eu": 2, "us": 2}, n=2, partitions=2, gossip_ms=200, **BRIEF
+    ) as ring:
+        eu, us = ring.client(site="eu"), ring.client(site="us")
+        eu.group("group")["key"] = eu["deleted"] = 1
+        ring.advance(5)
+        removed = [ring.world.hosts[name] for name in ring.sites["eu"]]
+        ring.cut_off("eu")
+        eu["unsent"] = 1
+        eu.counter("counter").increment(2)
+        ring.advance(3)
+        ring.remove_site("eu")
+        del us["deleted"], us.group("group")["key"]
+        us.counter("counter").increment(3)
+        ring.advance(2)
+        ring.heal()
+        ring.advance(15)
+        assert [entry.key for entry in us.scan()] == ["counter"]
+        assert [host.node.quarantined_keys.count for host in removed] == [2, 2]
+        while removed[0].node.quarantined_keys.change({"do": "offer"})["more"]:
+            ring.world.wants_turn(removed[0])
+            ring.advance(0.1)
+        assert (us["unsent"], us.counter("counter").value) == (1, 5)
+        assert "deleted" not in us
+        assert "key" not in us.group("group")
+
+
+# --- earlier releases -----------------------------------------------------------------------------
+
+
+def test_handover_of_an_earlier_release_is_refused_and_makes_it_quarantine_its_rows():
+    hand = ring_with_removed(("n5",), 1, partitions=1)
+    hand.kill("n5")
+    hand.heal()
+    replica, objs = hand.nodes["n1"].table.owners(0)[0], [[hand.storage_key(), b"x"]]
+    epoch = hand.nodes[replica].table.ownerships[0].epoch
+    for mark in (10**6, MARK_MAX - 1):
+        hand.flying.append(("n5", replica, m.Offer(7, 1_000, 0, *epoch, [], objs, mark, 0, [])))
+    hand.run(3)
+    responses = [x for _, dst, x in hand.sent if isinstance(x, m.Offered | m.DeletedAre)][-2:]
+    assert m.DeletedAre(7, 0, 0, MARK_MAX - 1, []) in responses
+    assert not [x for _, dst, x in hand.sent if dst == "n5" and isinstance(x, m.Offered)]
+    assert hand.nodes[replica].stats["offers_refused"] == 2
+    assert hand.nodes[replica].returned_nodes.report()["n5"]["state"] == "old release"
+
+
+def test_purge_log_of_an_earlier_release_is_deleted():
+    hand = RemovalRing(nodes=1)
+    hand.kill("n1")
+    for key in (b"removed/n5/", b"erased/\0\0"):
+        hand.stores["n1"].put(COMPARED, key, b"")
+    hand.stores["n1"].commit()
+    hand.start("n1")
+    assert list(hand.stores["n1"].scan(COMPARED)) == []
 
 
 # --- random histories -----------------------------------------------------------------------------
@@ -289,16 +331,14 @@ class Model:
         else:
             self.doubtful.update(values)
 
-    def check(self) -> None:
-        hand = self.hand
-        shown = {value: key for key in self.contexts for value in hand.read(hand.rest[0], key)}
-        quarantined = {key for name in hand.cut for key in hand.listed(name)}
-        assert not self.deleted & shown.keys()
-        again = [value for value in self.replaced & shown.keys() if shown[value] not in quarantined]
-        assert not again, "a superseded value returned, and its key is not quarantined"
-        over = {*shown, *self.deleted, *self.replaced, *self.doubtful}
-        lost = [v for v, key in self.acked.items() if v not in over and key not in quarantined]
-        assert not lost, "acknowledged values are neither in the ring nor quarantined"
+    def shown(self) -> set[str]:
+        return {value for key in self.contexts for value in self.hand.read(self.hand.rest[0], key)}
+
+    def check_restore(self) -> None:
+        for name in self.hand.cut:
+            self.hand.restore(name)
+        over = self.shown() | self.deleted | self.replaced | self.doubtful
+        assert not self.acked.keys() - over, "acknowledged values were not restored"
 
 
 @pytest.mark.parametrize("seed", slow_after(3, range(12)))
@@ -318,9 +358,10 @@ def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
         model.act(rng.choice(hand.names))
         hand.run(rng.choice((0, 0, 900)))
     hand.run(rng.choice((0, 1_000, 3_500)))
-    hand.heal()
+    before = model.shown()
+    hand.reunite()
+    assert model.shown() == before, "the return changed the ring"
     for _ in range(6):
         model.act(rng.choice(hand.rest))
         hand.run(rng.choice((1, 30, 900)))
-    hand.reunite()
-    model.check()
+    model.check_restore()

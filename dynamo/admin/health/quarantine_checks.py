@@ -1,0 +1,56 @@
+"""Health checks of quarantined keys, and of removed nodes that have returned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from dynamo.admin import suggest
+from dynamo.admin.health.findings import DEGRADED, CheckInput, Finding
+from dynamo.admin.quarantine import COMPARING, OLD_RELEASE
+from dynamo.admin.survey import describe_quarantine
+from dynamo.client.formatting import plural
+
+UNREADABLE = "these values are not readable unless an operator restores them"
+
+
+def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
+    survey = inputs.survey
+    for name, (count, _) in survey.set_aside.items():
+        why = "it missed a tombstone purge, so it cannot distinguish live keys from deleted ones"
+        restore = (
+            f"{suggest.command('quarantine', node=name, restore=True)} returns them to the ring"
+        )
+        if name not in survey.ring.nodes:
+            why = "it was removed, and the ring lacks its last writes to them"
+        if name in survey.returned and survey.returned[name]["state"] == OLD_RELEASE:
+            why = "it was removed, and the ring lacks its values of them"
+            restore = f"{suggest.command('import', 'kept.jsonl')} adds them to the ring"
+        yield Finding(
+            f"{describe_quarantine(name, count)}: {why}",
+            f"{suggest.command('quarantine', node=name)} > kept.jsonl exports them for review; "
+            f"then {restore}, or --purge deletes them",
+            UNREADABLE,
+            DEGRADED,
+            nodes=(name,),
+        )
+    yield from returned_nodes(inputs)
+
+
+def returned_nodes(inputs: CheckInput) -> Iterator[Finding]:
+    """Name the removed nodes that are running but offer no keys. They do not affect the health."""
+    for name, node in inputs.survey.returned.items():
+        if name in inputs.survey.set_aside:
+            continue
+        what = f"{name} was removed and is running at {node['address']}"
+        if node["state"] == OLD_RELEASE:
+            fix = f"upgrade {name}, then run {suggest.command('quarantine', node=name)}"
+            effect = "its release is too old to report all the writes that the ring lacks"
+            yield Finding(what, fix, effect, nodes=(name,))
+            continue
+        effect = "the ring has all its recent writes, so it can be stopped"
+        if node["state"] == COMPARING:
+            effect = "it is comparing its keys with the ring"
+        elif node["outdated"]:
+            command = suggest.command("quarantine", node=name, all=True)
+            effect += f". {command} lists {plural(node['outdated'], 'outdated key')}"
+        yield Finding(what, f"stop {name}", effect, transient=True, nodes=(name,))

@@ -1,0 +1,105 @@
+"""Checks that every write which only removed nodes hold can be restored from their quarantine (I1).
+
+The final checks excuse the absence of a write only if a removed node offers it by default. At the
+end of the run, an operator restores those rows, and their replicas must then have them.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.coordinator.requests import response_values
+from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
+from dynamo.core.values import dvv
+from dynamo.sim.admin.inspector import AdminEndpoint
+from dynamo.sim.checkers import crdts
+from dynamo.sim.checkers.disks import holds
+from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.network import Frame
+
+POLL_MS = 100
+TIMEOUT_MS = 1_000
+RESTORE_MS_MAX = 60_000
+
+
+def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
+    """Return the rows that `dynamo quarantine --restore` would restore, by node and storage key."""
+    return {
+        name: {
+            storage_key: dvv.decode(host.node.replica.obj(storage_key))
+            for storage_key, difference in ComparedRows(host.disk).entries(b"", 1 << 30)
+            if difference.kind != OUTDATED
+        }
+        for name, host in world.hosts.items()
+        if host.node is not None and host.node.returning.is_active
+    }
+
+
+def excuse_offered_writes(world: World) -> None:
+    """Permit the absence of the writes that the offered rows contain."""
+    for rows in _offered(world).values():
+        for storage_key, clock in rows.items():
+            key = full_key_of(storage_key)
+            uids = [world.uids.get(put_id, "") for put_id in dvv.ids_of(clock)]
+            for write in world.oracle.writes_of(key):
+                # A CRDT state does not name its updates, so `check_restore` checks its value.
+                if key.startswith(crdts.PREFIX) or world.oracle.covers(uids, write):
+                    write.exemption = Exemption.ONLY_ON_REMOVED_NODES
+
+
+class _Restorer(AdminEndpoint):
+    """Sends the requests of `dynamo quarantine --restore`."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world, "restorer")
+        self._is_done = False
+
+    def restore(self, name: str) -> bool:
+        world, self._is_done = self._world, False
+        until_ms = world.now_ms + RESTORE_MS_MAX
+        while not self._is_done and world.now_ms < until_ms:
+            self._req += 1
+            self.send(name, [m.Change(self._req, TIMEOUT_MS, "aside", b'{"do":"offer"}')])
+            world.run_until(world.now_ms + POLL_MS)
+        return self._is_done
+
+    def receive(self, now_ms: int, frame: Frame) -> None:
+        for message in frame.body:
+            if isinstance(message, m.Changed) and message.done and message.req == self._req:
+                self._is_done = not msgspec.json.decode(message.body)["more"]
+
+
+def check_restore(world: World) -> None:
+    """Restore the offered rows, and check their replicas."""
+    offered = {name: rows for name, rows in _offered(world).items() if rows}
+    if not offered:
+        return
+    world.mark("quarantined keys restored")
+    for host in world.hosts.values():
+        host.disk.size_bytes *= 2  # the rows need not fit beside the live data
+    restorer = _Restorer(world)
+    for name, rows in offered.items():
+        if not restorer.restore(name):
+            world.oracle.accuse("I1", b"", f"{name} did not restore its quarantined keys")
+        for storage_key, clock in rows.items():
+            left = [x for x in clock if world.acks.purged_up_to(storage_key, x[0]) < x[1]]
+            for owner in world.table.owners(partition_of_storage_key(storage_key)):
+                if left and not holds(world, owner, storage_key, left):
+                    text = f"{owner} lacks the row that {name} has restored"
+                    world.oracle.accuse("I1", full_key_of(storage_key), text)
+    for storage_key in dict.fromkeys(key for rows in offered.values() for key in rows):
+        if full_key_of(storage_key).startswith(crdts.PREFIX):
+            _check_crdt(world, storage_key)
+
+
+def _check_crdt(world: World, storage_key: bytes) -> None:
+    key = full_key_of(storage_key)
+    for write in world.oracle.writes_of(key):
+        write.exemption = None
+    for name in world.table.owners(partition_of_storage_key(storage_key)):
+        if (node := world.hosts[name].node) is not None:
+            values = dvv.live(dvv.decode(node.replica.obj(storage_key)), 0, ())
+            crdts.crdt_checker(world).judge(key, [(name, response_values(values))])
