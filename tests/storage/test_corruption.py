@@ -291,6 +291,12 @@ class Trial(Ring):
     # --- faults -----------------------------------------------------------------------------------
 
     def _damage(self) -> None:
+        """Corrupt one file. A running store may delete the chosen one in a compaction."""
+        while True:
+            with suppress(FileNotFoundError):
+                return self._damage_file()
+
+    def _damage_file(self) -> None:
         files = [x for x in sorted(self.path.iterdir()) if x.is_file() and x.stat().st_size]
         # Usually choose by size, which favours tables and the log.
         sizes = [path.stat().st_size for path in files]
