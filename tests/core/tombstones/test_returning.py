@@ -55,6 +55,7 @@ def test_outdated_keys_are_kept_and_restored_only_on_request():
     hand.reunite()
     assert hand.listed("n5", outdated=True) == sorted(held + NEW)
     hand.nodes["n5"].quarantined_keys.change({"do": "forget"})
+    hand.run(300)
     restart(hand, "n5")
     hand.run(1_500)
     assert (hand.listed("n5"), hand.listed("n5", outdated=True)) == ([], sorted(held))
