@@ -43,6 +43,7 @@ down. Each fault reverts itself unless `heal` does so first.
     power      a power failure loses unsynced writes; only with durability "interval"
     relapse    an old copy of the directory is silently restored; only if the peers remember a later
                boot, or if the node has issued no dots since and all others hold what it loses
+               (in a run with network partitions, half of these and of `torn` start cut off)
     restore    `relapse` without those limits; never generated, because a copy newer than the last
                heartbeat cannot be detected (see `rollback`)
     forget     one row is missing after a restart

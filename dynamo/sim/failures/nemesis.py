@@ -21,6 +21,7 @@ from dynamo.sim.hardware.network import across
 CRASH_POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
 CLEAN_SHUTDOWN_EVERY = 4  # one in this many kills is a clean shutdown
 CLONE_MS = 1_500
+ALONE_MS = 1_200  # longer than a starting node waits for its peers
 CORRUPT_TRIES = 8  # records examined to find one that may be corrupted
 BLOCK_ROWS = (1, 3, 10, 40)  # maximum rows in one block
 
@@ -275,7 +276,12 @@ class Nemesis:
             return
         world.take_back(fault.host, snapshot, told=fault.kind == "torn")
         world.mark(f"disk taken back by {fault.kind}")
-        world.at(world.now_ms + 1 + fault.for_ms // 4, world.start, fault.host)
+        down_ms = 1 + fault.for_ms // 4
+        world.at(world.now_ms + down_ms, world.start, fault.host)
+        if any(self.injected[kind] for kind in CUTS) and self._rng(fault).randrange(2):
+            others = tuple(name for name in world.hosts if name != fault.host)
+            self._cut(Fault(0, "isolate", fault.host, down_ms + ALONE_MS, ((fault.host,), others)))
+            world.mark("old disk starts alone")
 
     def _power(self, fault: Fault) -> bool:
         """Cut the host's power, losing its unsynced writes."""
