@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -30,6 +31,7 @@ FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST_URL = "dynamo://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
 US_URL = "dynamo://127.0.0.1:7004,127.0.0.1:7005,127.0.0.1:7006?site=us"
 WAIT_S = 120
+RETURNED = 'import json, sys; json.load(sys.stdin)["returned"][sys.argv[1]]'
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(900)]
 
@@ -155,15 +157,13 @@ class Deployment(Terminal):
         self.check_reads(r="all")
         self.write({"key59": f"written after recovery {self.expected['key59']}"}, w="all")
 
-    def retire_returned(self, name: str) -> None:
-        """Follow the procedure for a removed node. The page shows it for n3."""
-        procedure = [
-            Step(command.replace("n3", name).replace("7003", f"700{name[1]}"), output)
-            for command, output in steps(PAGE, RETURN)
-        ]
-        metrics = self.with_free_ports(procedure[0].command)
-        self.repeat(f"{metrics} | grep '^dynamo_keys 0'")
-        self.follow(procedure, {"dynamo quarantine": 4})
+    def retire_returned(self, *names: str) -> None:
+        """Follow the procedure for removed nodes. The page shows it for n3."""
+        for name in names:
+            self.repeat(f"dynamo status --json | {sys.executable} -c '{RETURNED}' {name}")
+        *review, stop = steps(PAGE, RETURN)
+        self.follow(review)
+        self.follow([Step(stop.command.replace("n3", name), stop.output) for name in names])
 
 
 @pytest.fixture
@@ -209,7 +209,7 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.verify("n1", "n2")
 
 
-def test_a_lost_quorum_is_replaced_and_a_returning_node_hands_off_its_writes(
+def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring: Deployment,
 ) -> None:
     ring.create()
@@ -260,7 +260,7 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.verify(*FIRST, *US)
 
 
-def test_a_lost_site_is_removed_and_hands_off_its_writes_when_it_returns(ring: Deployment) -> None:
+def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
     ring.await_lag_known_in_us()
@@ -278,8 +278,7 @@ def test_a_lost_site_is_removed_and_hands_off_its_writes_when_it_returns(ring: D
     ring.write({"only in the removed site": 1})
     ring.start(*US)
     ring.use(US_URL)
-    for name in FIRST:
-        ring.retire_returned(name)
+    ring.retire_returned(*FIRST)
     ring.verify(*US)
 
 

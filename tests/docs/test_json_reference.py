@@ -32,6 +32,7 @@ NOT_SEEN = {
     r"(CorruptKey|UnreadableRange|StoredKey)\..*": "they need a corrupt disk",
     r"Loss\.estimate": "it needs a corrupt disk",
     r"Duplicate\..*": "they need a duplicate process",
+    r"ReturnedNode\..*": "they need a removed node that is running",
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",

@@ -214,7 +214,7 @@ def rotate(shell: Shell, name: str, out: Path | None) -> None:
 def revoke(shell: Shell, name: str, old: bool) -> None:
     """Revoke the access key of NAME.
 
-    A node removed from the ring keeps its key so that it can hand off data that only it holds. Use
+    A node removed from the ring keeps its key so that its quarantined keys can be restored. Use
     this command to revoke that access too.
     """
     access_key = revoke_key(shell.connection, name, old)

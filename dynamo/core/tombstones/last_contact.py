@@ -1,8 +1,10 @@
 """Records up to when this node's writes have reached the ring, in case the node is removed.
 
 A *contact* is a completed exchange of the cluster state with a member. One that knows of the
-removal completes none. A contact is dated no later than the oldest pending hint, because writes
-since then may not have been delivered, and some have no hint.
+removal completes none. Writes from before a contact may still be undelivered, so:
+
+  * it counts only if the peer has been up for `quiet_ms`, and anti-entropy has no pending repair;
+  * it is dated no later than the oldest pending hint. Some writes since then may have no hint.
 
 Contacts are stored per peer, since nodes that are cut off together stay in contact with each other.
 Only those that remain in the ring count. An idle node stops storing contacts once they are later
@@ -13,9 +15,11 @@ from __future__ import annotations
 
 import msgspec
 
+from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hints import Hints
@@ -36,25 +40,42 @@ class LastContact:
         self._cluster = context.component(ClusterState)
         self._gossip = context.component(Gossip)
         self._hints = context.component(Hints)
+        self._detector = context.component(FailureDetector)
+        self._exchange = context.component(Exchange)
+        self._first_ms: dict[str, int] = {}  # the first contact with each peer since it came up
         self._stored_ms: dict[str, int] = {}  # when each contact was last stored in this run
         self._changed_ms = context.started_ms  # when a write or a pending hint was last seen
 
     def record(self, now_ms: int) -> None:
         """Store the contacts that have happened since the last call, a few times per margin."""
-        exchanged, hints = self._gossip.exchanged, self._hints
-        self._changed_ms = max(self._changed_ms, self._turn.wrote_ms) if hints.empty else now_ms
-        for name, at_ms in exchanged.items() if not hints.uncounted else ():
-            stored_ms = self._stored_ms.get(name)
-            if stored_ms is not None and (
-                stored_ms > self._changed_ms + self._margin_ms
-                or at_ms < stored_ms + self._margin_ms // 4
-            ):
-                continue
-            self._stored_ms[name] = at_ms
-            wall_ms = min([self._turn.wall_ms - (now_ms - at_ms), *hints.oldest().values()])
-            contact = self._cluster.generation(name), wall_ms
-            self._store.put(META, PREFIX + name.encode(), _encode(contact))
+        exchanged, state = self._gossip.exchanged, self._detector.state
+        changed_ms = max(self._changed_ms, self._turn.wrote_ms)
+        self._changed_ms = changed_ms if self._hints.empty else now_ms
+        if self._detector.peers_not_up:
+            self._first_ms = {x: at_ms for x, at_ms in self._first_ms.items() if state(x) is UP}
+        for name, at_ms in exchanged.items():
+            if self._is_worth_storing(name, at_ms) and not self._is_repairing():
+                self._stored_ms[name] = at_ms
+                times = [self._turn.wall_ms - (now_ms - at_ms), *self._hints.oldest().values()]
+                contact = self._cluster.generation(name), min(times)
+                self._store.put(META, PREFIX + name.encode(), _encode(contact))
         exchanged.clear()
+
+    def _is_worth_storing(self, name: str, at_ms: int) -> bool:
+        if at_ms < self._first_ms.setdefault(name, at_ms) + self._margin_ms:
+            return False
+        stored_ms = self._stored_ms.get(name)
+        return stored_ms is None or (
+            stored_ms <= self._changed_ms + self._margin_ms
+            and at_ms >= stored_ms + self._margin_ms // 4
+        )
+
+    def _is_repairing(self) -> bool:
+        peers = self._exchange.peer_progress.peers
+        return bool(self._hints.uncounted) or any(
+            (peer.differing or peer.deferred) and self._detector.state(name) is UP
+            for name, peer in peers.items()
+        )
 
     def recent_since_ms(self) -> int:
         """The wall-clock time from which writes may be missing from the ring, or 0 if unknown."""

@@ -43,10 +43,10 @@ def excuse_offered_writes(world: World) -> None:
     for rows in _offered(world).values():
         for storage_key, clock in rows.items():
             key = full_key_of(storage_key)
-            uids = [world.uids.get(put_id, "") for put_id in dvv.ids_of(clock)]
+            seen = world.oracle.seen(key, [world.uids.get(x, "") for x in dvv.ids_of(clock)])
             for write in world.oracle.writes_of(key):
                 # A CRDT state does not name its updates, so `check_restore` checks its value.
-                if key.startswith(crdts.PREFIX) or world.oracle.covers(uids, write):
+                if key.startswith(crdts.PREFIX) or write.bit & seen:
                     write.exemption = Exemption.ONLY_ON_REMOVED_NODES
 
 

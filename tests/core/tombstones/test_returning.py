@@ -92,7 +92,23 @@ def test_last_contact_survives_restarts_and_ignores_nodes_that_were_removed_too(
     assert hand.listed("n5") == [new]
 
 
-def test_brief_contact_does_not_hide_undelivered_writes():
+def test_contact_just_after_a_network_partition_does_not_count():
+    hand = RemovalRing("n5")
+    hand.run(1_500)
+    hand.part()
+    hand.write(key := hand.key_of("n5"), "new", via="n5", w=1)
+    hand.nodes["n5"].hints.discard()
+    hand.run(1_500)
+    hand.heal()
+    hand.lose = lambda src, dst, message: type(message) in m.ROW_MESSAGES
+    hand.run(250)
+    hand.part()
+    hand.remove()
+    hand.reunite()
+    assert hand.listed("n5") == [key]
+
+
+def test_contact_does_not_hide_writes_while_hints_are_undelivered():
     hand = RemovalRing("n5")
     hand.lose = lambda src, dst, message: src == "n5" and isinstance(message, m.Replicate | m.Roots)
     hand.hold = lambda src, dst, message: dst == "n5" and isinstance(message, m.Roots)
