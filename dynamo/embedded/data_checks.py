@@ -46,3 +46,10 @@ def check_nodes(path: Path, names: Sequence[str]) -> None:
             "running this where rocksdict is installed:\n  "
             + "\n  ".join(conversion_commands(store) for store in stores)
         )
+
+
+def delete_obsolete_seeds(path: Path, names: Sequence[str]) -> None:
+    """If no node has data, delete the files that would make them wait for an earlier ring."""
+    if not any(engine_of(path / name / DATA) for name in names):
+        for name in names:
+            (path / f"{name}.seeds").unlink(missing_ok=True)

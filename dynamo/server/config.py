@@ -192,8 +192,10 @@ class Settings:
     listen: str = ""
     drain_ms: int = 0
     engine: str = "auto"
-    # Set if the node is configured to create the ring, and stores it on disk (see `site_seeds`).
-    site_seeds_file: Path | None = None
+    # The configured initial members or founders, which `as_joining` keeps.
+    initial_names: tuple[str, ...] = ()
+    # Set if the node is one of them, and stores the ring on disk (see `site_seeds`).
+    seeds_files: tuple[Path, ...] = ()
     secret_file: Path = Path("cluster.secret")
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
@@ -258,6 +260,10 @@ def load(
     identity, label = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
     if make and not identity.secret:
         raise _missing_secret(base / cluster.secret_file, bool(founders))
+    initial_names = founders or tuple(member.name for member in ring)
+    # A ring in memory records no seeds, because it must form again after a full restart.
+    records_seeds = node.name in initial_names and node.durability != "memory"
+    seeds_dirs = dict.fromkeys([(base / cluster.secret_file).parent, data_dir.parent])
     return Settings(
         name=node.name,
         data_dir=data_dir,
@@ -283,7 +289,8 @@ def load(
         drain_ms=node.drain_ms,
         engine=node.engine,
         secret_file=base / cluster.secret_file,
-        site_seeds_file=_seeds_file(node, cluster, base) if ring or node.name in founders else None,
+        initial_names=initial_names,
+        seeds_files=tuple(x / f"{node.name}.seeds" for x in seeds_dirs if records_seeds),
     )
 
 
@@ -506,12 +513,6 @@ def _founders(cluster: ClusterSection, me: str) -> tuple[str, ...]:
     if min(cluster.n, count) < (needed := max(cluster.r, cluster.w)):
         raise ConfigError(f"r and w need at least {needed} founders, not {count}")
     return tuple(sorted(names))
-
-
-def _seeds_file(node: NodeSection, cluster: ClusterSection, base: Path) -> Path | None:
-    """A ring in memory has none, because it must form again after a full restart."""
-    file = (base / cluster.secret_file).parent / f"{node.name}.seeds"
-    return None if node.durability == "memory" else file
 
 
 def _is_ipv4(host: str) -> bool:

@@ -406,9 +406,9 @@ def _make_node(settings: Settings, store: Store, table: CacheTable | None = None
             "this node can join a ring but not create one, because node.key_file is not the "
             "nodes.key from dynamo keys init"
         )
-    initial = [*founders, *(member.name for member in settings.members)]
+    initial = settings.initial_names if founders == settings.founders else ()
     node.configured = {
-        "sole_founder": initial == [settings.name],
+        "sole_founder": initial == (settings.name,),
         "ignored_settings": fixed_settings.ignored(settings.config, config),
     }
     node.inspection.auth_mode = settings.auth_mode

@@ -1,23 +1,28 @@
-"""Keeps the first site from creating a new ring after it has lost all its disks (G9).
+"""Keeps the nodes that created a ring from creating it again after they lose their disks (G9).
 
-An empty data directory looks like a first start. Once the ring has another site, each founder or
-initial member therefore lists that site's nodes in a file outside its data directory, next to the
-secret file. While the list exists, the node is configured as a joining node with those seeds.
+An empty data directory looks like a first start. Once other nodes have joined, each founder or
+initial member therefore lists them in a file outside its data directory. The file is next to the
+secret file or, if that directory is read-only, next to the data directory. While the list exists,
+the node is configured as a joining node with those seeds.
 
-The file cannot help if it is not writable, or is lost with its machine. The node reports this, and
-`dynamo doctor` then suggests the same change to the configuration itself.
+The file cannot help if it is not writable, or is lost with its machine. The ring then converges
+once the later members are reachable (see `bootstrap`). Because a whole site can be lost at once,
+`dynamo doctor` suggests that a ring with several sites make the same change to the configuration.
 """
 
 from __future__ import annotations
 
 import logging
+import os
+from contextlib import suppress
+from pathlib import Path
 
 import msgspec
 
-from dynamo.core.cluster.bootstrap import other_site_seeds
+from dynamo.core.cluster.bootstrap import later_member_seeds, other_site_seeds
 from dynamo.core.node import Node
-from dynamo.fsync import write_synced
-from dynamo.server.config import Settings
+from dynamo.fsync import update_synced
+from dynamo.server.config import ConfigError, Settings, parse_address
 from dynamo.server.initial_keys import is_loopback
 
 log = logging.getLogger("dynamo.server")
@@ -26,29 +31,55 @@ SEEDS_SHOWN = 3
 
 
 class SeedsFile(msgspec.Struct):
-    """The contents of `Settings.site_seeds_file`."""
+    """The contents of one of `Settings.seeds_files`."""
 
     ring: str  # `Settings.label`
     seeds: list[str]
 
 
-def _read(settings: Settings) -> list[str]:
-    """Return the recorded seeds. A corrupt file still shows that the ring exists."""
-    if settings.site_seeds_file is None:
+def _read(settings: Settings, file: Path) -> list[str]:
+    """Return the seeds in a file. A corrupt file still shows that the ring exists."""
+    if not os.path.exists(file):
         return []
     try:
-        recorded = msgspec.json.decode(settings.site_seeds_file.read_bytes(), type=SeedsFile)
-    except FileNotFoundError:
-        return []
-    except (OSError, msgspec.MsgspecError):
+        recorded = msgspec.json.decode(file.read_bytes(), type=SeedsFile)
+    except (OSError, UnicodeError, msgspec.MsgspecError):
         return settings.seeds or [str(settings.peer)]
-    is_valid = recorded.ring == settings.label
-    return [x for x in recorded.seeds if is_valid and x.rpartition(":")[2].isdecimal()]
+    if recorded.ring != settings.label:
+        return []
+    return [*filter(_is_address, recorded.seeds)] or settings.seeds or [str(settings.peer)]
+
+
+def _is_address(text: str) -> bool:
+    try:
+        parse_address("a seed", text)
+    except ConfigError:
+        return False
+    return True
+
+
+def _recorded(settings: Settings) -> list[str]:
+    return [seed for file in settings.seeds_files for seed in _read(settings, file)]
+
+
+def _write(settings: Settings, seeds: list[str]) -> bool:
+    """Record the seeds in the first file that is writable. Return False if none is."""
+    for file in settings.seeds_files:
+        with suppress(OSError):
+            update_synced(file, msgspec.json.encode(SeedsFile(settings.label, seeds)))
+            return True
+    return False
+
+
+def _delete(settings: Settings) -> None:
+    for file in settings.seeds_files:
+        with suppress(OSError):
+            file.unlink()
 
 
 def effective_settings(settings: Settings) -> Settings:
     """Return the settings with which to run: those of a joining node if seeds are recorded."""
-    seeds = _read(settings)
+    seeds = _recorded(settings)
     return settings.as_joining(seeds) if seeds else settings
 
 
@@ -59,40 +90,38 @@ class SiteSeedsRecorder:
         self._settings = settings
         self._node = node
         self._seeds: list[str] | None = None
-        self._version = -1
-        if not node.cluster.confirmed and (seeds := _read(settings)):
+        self._version = (-1, 0)
+        if not node.cluster.confirmed and (seeds := _recorded(settings)):
+            files = " and ".join(str(x) for x in settings.seeds_files if _read(settings, x))
             awaited = (
                 f"its ring, which also has nodes at {', '.join(seeds[:SEEDS_SHOWN])}. Start or "
-                "reconnect one, then run `dynamo health --wait 60s`. Only if all sites are lost, "
-                f"delete {settings.site_seeds_file} and restart the node to create an empty ring"
+                "reconnect one, then run `dynamo health --wait 60s`. To start an empty ring "
+                f"instead, stop all nodes, and delete their data and .seeds files (here, {files})"
             )
             node.cluster.wait_for(awaited)
             log.warning(f"the data directory is empty: waiting for {awaited}")
 
     def poll(self) -> None:
-        """Rewrite the file if the other sites have changed. Call this between steps."""
+        """Rewrite the file if the later members have changed. Call this between steps."""
         cluster, settings = self._node.cluster, self._settings
-        if cluster.membership_version == self._version or settings.site_seeds_file is None:
+        version = cluster.membership_version, len(cluster.tasks)
+        if version == self._version or not settings.seeds_files or not cluster.confirmed:
             return
-        self._version = cluster.membership_version
-        if not cluster.confirmed or not cluster.turn.has_sites:
+        self._version = version
+        seeds = later_member_seeds(cluster, settings.initial_names)
+        if seeds is None or seeds == self._seeds:
             return
-        if (seeds := other_site_seeds(cluster)) == self._seeds:
-            return
+        needed: list[str] = []
+        if not seeds:
+            _delete(settings)
+        elif not _write(settings, seeds):
+            needed = seeds
+        elif not is_loopback(settings.me.host):  # the file may be lost with its site
+            needed = other_site_seeds(cluster)
         self._seeds = seeds
-        try:
-            if seeds:
-                contents = msgspec.json.encode(SeedsFile(settings.label, seeds))
-                write_synced(settings.site_seeds_file, contents)
-            else:
-                settings.site_seeds_file.unlink(missing_ok=True)
-            is_protected = is_loopback(settings.me.host)  # no machine is lost on its own
-        except OSError:
-            is_protected = False
-        needed = [] if is_protected else seeds[:SEEDS_SHOWN]
         if needed and not self._node.configured.get("site_seeds_needed"):
             log.warning(
-                "this node may create an empty ring if its site is lost: replace [[members]] or "
+                "this node may create an empty ring if it loses its disk: replace [[members]] or "
                 "the founders in its configuration with seeds, as `dynamo doctor` shows"
             )
-        self._node.configured["site_seeds_needed"] = needed
+        self._node.configured["site_seeds_needed"] = needed[:SEEDS_SHOWN]

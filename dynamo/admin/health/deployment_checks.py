@@ -31,11 +31,11 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
         seeds = ", ".join(f'"{peer}"' for peer in replies[exposed[0]]["site_seeds_needed"])
         yield Finding(
             f"the configuration of {join_words(exposed)} can create a ring, but the ring has "
-            "another site",
+            + ("another site" if inputs.survey.ring.is_multi_site else "grown"),
             "on these nodes, remove [[members]], founders and bootstrap_expect, add "
             f"[{seeds}] to seeds in [cluster], keep any zone in [node], and restart them one at "
             "a time",
-            "if their site is rebuilt while the others are unreachable, it may start as an empty "
+            "if they lose their disks while the others are unreachable, they may start an empty "
             "ring and report existing keys as missing",
             nodes=exposed,
         )

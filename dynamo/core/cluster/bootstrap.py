@@ -17,8 +17,8 @@ Invariants
   G8  At most one ring exists unless every founder has lost its disk. Each ring id has a disk id of
       each founder, so a founder that has only ever had one disk is in all of them. This does not
       depend on timing.
-  G9  A founder or initial member that has recorded `other_site_seeds` outside its store creates no
-      ring. All of them are in the first site, and so can lose their disks together.
+  G9  A founder or initial member that has recorded `later_member_seeds` outside its store creates
+      no ring. They can all lose their disks together, while later members still have the data.
 
 A node count would not be safe, because six nodes that expect three can form two rings. Nor would a
 majority of the founders: two that lost their disks could form a ring without the third.
@@ -26,7 +26,7 @@ majority of the founders: two that lost their disks could form a ring without th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
@@ -41,14 +41,30 @@ FOUNDERS_MAX = 9  # each adds 9 bytes to every frame between nodes
 SITE_SEEDS_MAX = 8  # per site
 
 
+def later_member_seeds(cluster: ClusterState, initial_names: Collection[str]) -> list[str] | None:
+    """Return the peer addresses of members that keep the ring if the initial ones lose it (G9).
+
+    Returns None if this state shows no change of the ring. It may come from an old disk, or from
+    nodes that have created the ring again, so it must not replace a recorded list.
+    """
+    joined = cluster.joined_names  # operators may have added them to the configured list
+    later = [x for x in cluster.table.names if x not in initial_names or x in joined]
+    seeds = _seeds_of(cluster, [name for name in later if name != cluster.name])
+    return seeds if seeds or cluster.tasks else None
+
+
 def other_site_seeds(cluster: ClusterState) -> list[str]:
-    """Return the peer addresses of members that keep the ring if its first site is lost (G9)."""
-    members, sites = cluster.table.members, cluster.sites
+    """Return the peer addresses of members that keep the ring if its first site is lost."""
+    sites = cluster.sites
+    return _seeds_of(cluster, [x for x in cluster.table.names if sites.of(x) != sites.first])
+
+
+def _seeds_of(cluster: ClusterState, names: Sequence[str]) -> list[str]:
+    members = cluster.table.members
     return [
         f"{members[name].host}:{members[name].peer_port}"
-        for site, names in sites.split(cluster.table.names).items()
-        if site != sites.first
-        for name in names[:SITE_SEEDS_MAX]
+        for site_names in cluster.sites.split(names).values()
+        for name in site_names[:SITE_SEEDS_MAX]
     ]
 
 

@@ -140,6 +140,7 @@ class ClusterState:
             "f": self.factors,
         }
         self.tasks: dict[int, Task] = {}
+        self.joined_names: frozenset[str] = frozenset()  # the nodes that those tasks have added
         self.goals = [NO_GOAL] * config.partitions
         self.hash = 0
         self.stable_hash = 0  # without the items that writes and deletes routinely change
@@ -662,6 +663,7 @@ class ClusterState:
             oldest = min(self.tasks)
             self._toggle_hash(f"t/{oldest}", _encode(self.tasks.pop(oldest)))
             self.store.delete(RING, f"t/{oldest}".encode())
+        self.joined_names = frozenset(x for each in self.tasks.values() for x in each.joined_names)
 
     # --- for gossip -------------------------------------------------------------------------------
 

@@ -164,6 +164,13 @@ class Task(NamedTuple):
     entries: tuple[tuple[str, ...], ...]
     before: tuple[tuple[Any, ...], ...]  # (name, status, weight or count) of what it changed
 
+    @property
+    def joined_names(self) -> list[str]:
+        """The nodes that this change adds, by a join or as replacements."""
+        joined = [entry[1:2] for entry in self.entries if entry[:1] == ("join",)]
+        joined += [entry[2:3] for entry in self.entries if entry[:1] == ("replace",)]
+        return [name for names in joined for name in names]
+
 
 class Goal(NamedTuple):
     """The target owners of a partition. `ver` is the number of the task that set them."""

@@ -55,4 +55,4 @@ def removed_site_believed(patcher: Patcher) -> None:
 @bug("G9", *READ_INVARIANTS, trigger=FIRST_SITE_REBUILT)
 def first_site_founds_again(patcher: Patcher) -> None:
     """A first site that has lost all its disks creates an empty ring while it is cut off."""
-    patcher.set(bootstrap, "other_site_seeds", lambda cluster: [])
+    patcher.set(bootstrap, "later_member_seeds", lambda cluster, initial_names: [])

@@ -69,7 +69,7 @@ class GlobalView:
         self.first = [ownership.current for ownership in self.table.ownerships]
         self.wishes: dict[str, DesiredStatus] = {}
         # What each node keeps outside its disk, as in `server.site_seeds`.
-        self._site_seeds: dict[str, list[str]] = {}
+        self.recorded_seeds: dict[str, list[str]] = {}
         self.n_min = self.n_max = config.n  # the replication factors that the run may request
 
     def enlist(self, name: str) -> None:
@@ -110,7 +110,7 @@ class GlobalView:
             me = next(member for member in self.members if member.name == name)
         name = me.name
         founds = any(name == founder.name for founder in self.founders)
-        if self._site_seeds.get(name) and disk.peek(RING, b"confirmed") is None:
+        if self.recorded_seeds.get(name) and disk.peek(RING, b"confirmed") is None:
             founds = False
         return Node(
             self._config,
@@ -126,8 +126,11 @@ class GlobalView:
 
     def learn(self, node: Node) -> bool:
         """Merge a node's cluster state, and return whether it contained anything new."""
-        if node.turn.has_sites and node.cluster.confirmed:
-            self._site_seeds[node.name] = bootstrap.other_site_seeds(node.cluster)
+        initial_names = [founder.name for founder in self.founders]
+        if node.name in initial_names and node.cluster.confirmed:
+            seeds = bootstrap.later_member_seeds(node.cluster, initial_names)
+            if seeds is not None:
+                self.recorded_seeds[node.name] = seeds
         if self.status(node.name) == REMOVED:
             return False  # the members ignore its state
         news = False

@@ -32,6 +32,7 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import DEFAULT_SITE, SITES_MAX, Config, check_site_name
+from dynamo.core.base.spaces import RING
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.node import Node
 from dynamo.sim.checkers.oracle import Oracle
@@ -472,6 +473,9 @@ class SimulatedCluster:
         """Crash a node and erase its disk. The next `start` brings it back empty."""
         self.kill(name)
         self.world.wipe(name)
+        disks = [self.world.hosts[other].disk for other in self.nodes]
+        if all(disk.peek(RING, b"confirmed") is None for disk in disks):
+            self.world.census.recorded_seeds.clear()  # as an operator does to reset a ring
 
     def _check(self, name: str) -> None:
         if name not in self.world.hosts:
