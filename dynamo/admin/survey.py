@@ -83,6 +83,8 @@ class Survey(NamedTuple):
     query_s: float = 0.0
     # TCP probe results for nodes that did not respond (see `net/tcp_probe`).
     probes: dict[str, str] = {}  # noqa: RUF012
+    # Nodes in the URL that `ring` omits, although they have a later version of it.
+    omitted: tuple[str, ...] = ()
 
     @property
     def unavailable(self) -> list[str]:
@@ -481,7 +483,16 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
     if unknown:
         more = connection.transport.status(unknown, reports.STATUS, wait_s)
         others |= {text: reply for text, reply in more.items() if reply.get("duplicate_of")}
+        omitted = tuple(x["node"] for x in more.values() if _has_later_ring(x, ring))
+        survey = survey._replace(omitted=omitted)
     return survey._replace(ring=ring, replies=replies, duplicate_replies=others)
+
+
+def _has_later_ring(reply: reports.Status, ring: Topology) -> bool:
+    """Whether a node that this ring does not list has a later version of it."""
+    is_related = not ring.nodes.keys().isdisjoint(reply["peers"])
+    is_later = reply["ring"]["version"] > ring.version
+    return is_related and is_later and reply["node"] not in ring.nodes and not reply.get("departed")
 
 
 def query_responding(

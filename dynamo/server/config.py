@@ -261,9 +261,6 @@ def load(
     if make and not identity.secret:
         raise _missing_secret(base / cluster.secret_file, bool(founders))
     initial_names = founders or tuple(member.name for member in ring)
-    # A ring in memory records no seeds, because it must form again after a full restart.
-    records_seeds = node.name in initial_names and node.durability != "memory"
-    seeds_dirs = dict.fromkeys([(base / cluster.secret_file).parent, data_dir.parent])
     return Settings(
         name=node.name,
         data_dir=data_dir,
@@ -290,7 +287,7 @@ def load(
         engine=node.engine,
         secret_file=base / cluster.secret_file,
         initial_names=initial_names,
-        seeds_files=tuple(x / f"{node.name}.seeds" for x in seeds_dirs if records_seeds),
+        seeds_files=_seeds_files(node, initial_names, base / cluster.secret_file, data_dir),
     )
 
 
@@ -513,6 +510,15 @@ def _founders(cluster: ClusterSection, me: str) -> tuple[str, ...]:
     if min(cluster.n, count) < (needed := max(cluster.r, cluster.w)):
         raise ConfigError(f"r and w need at least {needed} founders, not {count}")
     return tuple(sorted(names))
+
+
+def _seeds_files(
+    node: NodeSection, initial_names: Sequence[str], secret_file: Path, data_dir: Path
+) -> tuple[Path, ...]:
+    """A ring in memory has none, because it must form again after a full restart."""
+    if node.name not in initial_names or node.durability == "memory":
+        return ()
+    return tuple({x.parent / f"{node.name}.seeds": None for x in (secret_file, data_dir)})
 
 
 def _is_ipv4(host: str) -> bool:

@@ -149,7 +149,7 @@ def test_compose_nodes_wait_for_dns_and_follow_new_addresses_while_running(tmp_p
         pods.healthy()
 
 
-def test_doctor_reports_a_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
+def test_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
     manifest = compose()
     manifest.environment.update(
         DYNAMO_CLUSTER_BOOTSTRAP_EXPECT="1",
@@ -186,10 +186,10 @@ def test_doctor_reports_a_sole_founder_edited_settings_and_a_second_ring(tmp_pat
 
         pods.stop("dynamo-0", "dynamo-1", crash=True)
         shutil.rmtree(pods.data("dynamo-0"))
+        for seeds in tmp_path.rglob("dynamo-0.seeds"):  # lost with the volume
+            seeds.unlink()
         pods.start("dynamo-0")
         assert list(pods.healthy()) == ["dynamo-0"]
         pods.start("dynamo-1")
-        pods.wait(lambda: all("a separate ring" in pods.log(pod) for pod in pods.processes))
-        for pod in pods.processes:
-            findings = pods.dynamo(f"doctor --json --url dynamo://{pod} --timeout 5s", code=5)
-            assert "two separate rings" in findings
+        pods.wait(lambda: "merging it with the original" in pods.log("dynamo-0"))
+        assert sorted(pods.healthy()) == ["dynamo-0", "dynamo-1"]

@@ -14,6 +14,7 @@ from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.items import IN, LEFT
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
+from tests.support.repetitions import slow_after
 
 FOUNDERS = ["a", "b", "c"]
 
@@ -127,10 +128,11 @@ def test_founders_that_all_lose_their_disks_rejoin_a_reachable_ring() -> None:
     assert world.nodes["a"].table.names == ("a", "b", "c", "d")
 
 
-def test_a_second_ring_stays_separate_and_is_reported() -> None:
-    world = started("d")
+def created_again(seed: int = 1) -> PodScheduler:
+    """Return a ring that has grown, and whose founders have created another while cut off."""
+    world = started("d", seed=seed)
     assert all(put(world, "a", f"old{i}", w=3) for i in range(8))
-    world.partition(FOUNDERS, ["d"])
+    world.partition([*FOUNDERS, "e"], ["d"])
     world.run(100)
     for pod in FOUNDERS:
         world.wipe(pod)
@@ -139,15 +141,55 @@ def test_a_second_ring_stays_separate_and_is_reported() -> None:
         world.start(pod)
     world.run(10_000)
     assert all(put(world, "a", f"new{i}") for i in range(8))
+    return world
+
+
+@pytest.mark.parametrize("seed", slow_after(1, [6, *range(6)]))
+def test_a_second_ring_merges_into_the_original(seed: int) -> None:
+    world = created_again(seed)
+    surviving = world.nodes["d"].replica.keys
+    world.heal()
+    settle(world)
+    statuses = [node.inspection.status for node in world.nodes.values()]
+    assert world.run(SETTLE_LIMIT_MS, lambda: not any(x()["foreign"] for x in statuses))
+    assert sum(has(world, "a", f"old{i}") for i in range(8)) == surviving > 0
+    assert all(has(world, "d", f"new{i}") for i in range(8))
+
+
+@pytest.mark.parametrize("seed", slow_after(1, range(6)))
+def test_a_sole_founder_merges_with_a_member_that_starts_later(seed: int) -> None:
+    world = PodScheduler(seed, ["a"])
+    for pod in "ad":
+        world.start(pod)
+    settle(world)
+    commit(world, "join", "d")
+    assert put(world, "a", "old")
+    world.kill("d")
+    world.wipe("a")
+    world.start("a")
+    world.run(6_000)
+    assert put(world, "a", "new")
+    world.start("d")
+    settle(world)
+    nodes = world.nodes.values()
+    assert world.run(SETTLE_LIMIT_MS, lambda: all(node.replica.keys == 2 for node in nodes))
+
+
+def test_a_second_ring_that_has_grown_stays_separate_and_is_reported() -> None:
+    world = created_again()
+    world.start("e")
+    world.run(3_000)
+    commit(world, "join", "e")
     survivor = world.nodes["d"]
     before = survivor.replica.keys, dict(survivor.cluster.records)
     world.heal()
     world.run(25_000)
     assert (survivor.replica.keys, survivor.cluster.records) == before
-    assert world.nodes["a"].replica.keys == 8
+    assert all(has(world, "a", f"new{i}") for i in range(8))
     assert world.nodes["a"].inspection.status()["foreign"] == ["d"]
-    assert survivor.inspection.status()["foreign"] == FOUNDERS
+    assert survivor.inspection.status()["foreign"] == [*FOUNDERS, "e"]
 
+    world.kill("e")
     for pod in FOUNDERS:  # the fix that doctor suggests
         world.wipe(pod)
     world.run(100)

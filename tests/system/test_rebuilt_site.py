@@ -152,6 +152,7 @@ def test_joining_node_can_start_before_the_ring(ring: Deployment):
     [
         ('{"ring": "LABEL", "seeds": ["127.0.0.1:1"]}', {}, False),
         ('{"ring": "LAB', {}, False),
+        ('{"ring": "LABEL", "seeds": ["127.0.0.1:99999"]}', {}, False),
         ('{"ring": "another ring", "seeds": ["127.0.0.1:1"]}', {}, True),
         ('{"ring": "LABEL", "seeds": ["127.0.0.1:1"]}', {"DYNAMO_NODE_DURABILITY": "memory"}, True),
     ],
@@ -166,3 +167,31 @@ def test_recorded_seeds_apply_to_the_same_ring_on_disk(
     settings = load(tmp_path / "n1.toml", environ)
     (tmp_path / "n1.seeds").write_text(contents.replace("LABEL", settings.label))
     assert bool(site_seeds.effective_settings(settings).members) == creates_ring
+
+
+def test_seeds_next_to_the_data_directory_apply_too(tmp_path: Path):
+    (tmp_path / "n1.toml").write_text(
+        '[node]\nname = "n1"\ndata_dir = "volume/data"\n'
+        '[[members]]\nname = "n1"\nclient = "127.0.0.1:7001"\npeer = "127.0.0.1:7101"\n'
+    )
+    settings = load(tmp_path / "n1.toml", {})
+    (tmp_path / "volume").mkdir()
+    (tmp_path / "n1.seeds.part").mkdir()  # makes the write fail, even for root
+    assert site_seeds._write(settings, ["127.0.0.1:1"])
+    assert site_seeds.effective_settings(settings).seeds == ["127.0.0.1:1"]
+
+
+@pytest.mark.net
+@pytest.mark.thorough
+def test_local_ring_that_has_grown_waits_for_later_members_until_it_is_reset(tmp_path: Path):
+    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local:
+        local.change([{"verb": "join", "node": local.add_node()}])
+        until((tmp_path / "n1.seeds").exists, 60)
+    shutil.rmtree(tmp_path / "n1")
+    with dynamo.local(path=tmp_path, partitions=4):
+        assert "waiting for its ring" in (tmp_path / "n1/node.log").read_text()
+    for name in ("n1", "n2"):
+        shutil.rmtree(tmp_path / name)
+    (tmp_path / "ring.json").unlink()
+    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local:
+        local.client(timeout=30).put("key", 1)

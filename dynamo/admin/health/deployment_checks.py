@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from dynamo.admin import suggest
-from dynamo.admin.health.findings import CRITICAL, DEGRADED, CheckInput, Finding
+from dynamo.admin.health.findings import CRITICAL, DEGRADED, WAIT_COMMAND, CheckInput, Finding
+from dynamo.admin.survey import Survey
 from dynamo.client.formatting import join_words, natural_order, plural
 
 SEEDS_SHOWN = 3
@@ -26,6 +27,7 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
             CRITICAL,
             nodes=rejected,
         )
+    yield from _merging(inputs.survey)
     exposed = tuple(name for name, reply in replies.items() if reply.get("site_seeds_needed"))
     if exposed:
         seeds = ", ".join(f'"{peer}"' for peer in replies[exposed[0]]["site_seeds_needed"])
@@ -56,6 +58,30 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
                 "as missing",
                 nodes=(name,),
             )
+
+
+def _merging(survey: Survey) -> Iterator[Finding]:
+    """Report nodes that had different tables, until their data has reached its replicas."""
+    fix = suggest.from_node(WAIT_COMMAND)
+    effect = "reads may report existing keys as missing"
+    unknown = {name for x in survey.replies.values() for name in x.get("unknown_members", ())}
+    if names := sorted({*unknown, *survey.omitted} - survey.ring.nodes.keys(), key=natural_order):
+        yield Finding(
+            f"the ring state is outdated: it omits {join_words(names)}",
+            f"{fix}; if this persists, check the network between all nodes",
+            effect,
+            DEGRADED,
+            transient=True,
+        )
+    if holders := [name for name, reply in survey.replies.items() if reply.get("stranded")]:
+        yield Finding(
+            f"some keys have yet to move from {join_words(holders)} to their replicas",
+            f"{fix}; {suggest.command('transfers')} shows progress",
+            effect,
+            DEGRADED,
+            transient=True,
+            nodes=tuple(holders),
+        )
 
 
 def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:

@@ -140,6 +140,8 @@ class Identity(TypedDict):
     removal_state: NotRequired[str]  # on a removed node, as in `ReturnedNode`; otherwise ""
     began_empty: NotRequired[bool]
     foreign: NotRequired[list[str]]  # nodes of another ring with the same name and secret
+    unknown_members: NotRequired[list[str]]  # they contact this node, but are not in its state
+    stranded: NotRequired[int]  # partitions whose replicas may lack rows that this node has
     refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects
     locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
     release_needed: NotRequired[str]  # the oldest release that is not locked out

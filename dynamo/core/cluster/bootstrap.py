@@ -13,6 +13,16 @@ the list of their disk ids. The delay lets other members of an existing ring res
 There is no leader. Several founders may create the ring concurrently, because they compute the same
 ownership table (R1), and their ring ids overlap (G6).
 
+If founders or initial members lose both their disks and their recorded seeds (G9), and reach no
+later member, they create the ring again. That ring merges into the original when the two meet:
+
+  - A ring of founders has a new id. Members of a grown ring therefore send their names, in a
+    FOUNDER_IS, to the seeds at which they reach no peer. A ring that shares a name with that list,
+    and has not grown itself, adopts the sender's id.
+  - The original's boot numbers are higher, so each of the nodes learns that it has lost a disk,
+    and syncs again (see `rollback`). Its collection marks are higher too (see `marks`).
+  - The tables merge as after any network partition, and rows are handed over to their replicas.
+
 Invariants
   G8  At most one ring exists unless every founder has lost its disk. Each ring id has a disk id of
       each founder, so a founder that has only ever had one disk is in all of them. This does not
@@ -33,7 +43,8 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.lineage import Lineage
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.lineage import RECALL, Lineage
 
 KEY = b"disk id"  # in RING
 ROUNDS = 4  # gossip rounds
@@ -76,6 +87,8 @@ class Bootstrap:
         self._outbox = context.outbox
         self._cluster = context.component(ClusterState)
         self._lineage = context.component(Lineage)
+        self._gossip = context.component(Gossip)
+        self._recall_ms = 0
         self._founders = sorted(founders)
         self._settings = fixed_settings.shared(context.config)
         self._round_ms = context.config.gossip_ms
@@ -109,6 +122,9 @@ class Bootstrap:
 
     def run(self, now_ms: int) -> None:
         """Evaluate the round that has ended, and start the next one."""
+        if now_ms >= self._recall_ms:
+            self._recall_ms = now_ms + self._round_ms
+            self._recall_founders()
         if self._due_ms is None or now_ms < self._due_ms:
             return
         cluster = self._cluster
@@ -130,6 +146,13 @@ class Bootstrap:
         for name in self._founders:
             if name != cluster.name and name in cluster.records:
                 self._outbox.append((name, m.AskFounder(self._round)))
+
+    def _recall_founders(self) -> None:
+        """Tell unreached seeds of this ring, in case its founders have created another there."""
+        cluster = self._cluster
+        if self._lineage.origin.ring and cluster.joined_names and cluster.is_member(cluster.name):
+            message = m.FounderIs(RECALL, 0, sorted(cluster.desired_statuses), self._settings)
+            self._outbox.extend((seed, message) for seed in self._gossip.unreached_seeds())
 
     def _is_done(self) -> bool:
         """Whether this node has the ring's state, or must get it from another node.

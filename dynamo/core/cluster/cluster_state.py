@@ -153,10 +153,10 @@ class ClusterState:
         # Why requests are refused, as (code, text): None while this node serves.
         self.closed: tuple[int, str] | None = None
         self.draining = False  # an operator is about to stop this node
-        # Reasons why the ring rejects this process, by the component that found each; see
-        # `block_requests`.
+        # Why the ring rejects this process, by the component that found it (see `block_requests`).
         self.block_reasons: dict[str, str] = {}
         self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
+        self.overtaken_boot = Boot(0, 0)  # the latest other run of this node to lose a merge
         self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         # A list longer than n suggests sites. It may also mean that this node's n is wrong.
         self._has_long_lists = False
@@ -170,13 +170,13 @@ class ClusterState:
         # Departed names under which a node with an empty disk is running -> when it was last heard.
         self.applicants: dict[str, int] = {}
         self._awaited = ""
-        self._load()
         self._initialize(initial_members, keys)
 
     def _initialize(
         self, initial_members: Sequence[Member], keys: Mapping[str, AccessKeyRecord] | None
     ) -> None:
-        """Add the configured items that the store lacks."""
+        """Load the stored items, and add the configured ones that the store lacks."""
+        self._load()
         if not self.keys:
             for name, key in sorted((keys or {}).items()):
                 self._set(f"k/{name}", key)
@@ -492,6 +492,8 @@ class ClusterState:
         if key[0] == "r" and self._restore_legacy_order(int(key[2:]), new):
             return True
         if held is not None and key[0] == "l":
+            if key[2:] == self.name and new.ident != held.ident and new.number < held.number:
+                self.overtaken_boot = max(self.overtaken_boot, new)
             new = merge_boots(held, new)
         if held is not None and KINDS[key[0]].order(new) <= KINDS[key[0]].order(held):
             return False

@@ -64,6 +64,9 @@ GENERATION_SHIFT = 8  # the higher bits count how often the name has been reused
 RUNNING, ABORTED = range(2)  # Task.state
 
 EPOCH_BITS = 8  # the low bits of Boot.number count boots that peers may not have heard of
+# Boot epochs and collection marks skip to this value once nodes have joined a ring. Those of a ring
+# that its initial members create again stay below it (see `bootstrap`).
+GROWN = 1 << 22
 CONTESTED = 1 << IDENT_BITS  # Boot.ident: two different boots had this number
 
 # Roles in AccessKeyRecord.allow. The first three can be limited to a bucket or key prefix.

@@ -14,7 +14,8 @@ ORIGIN is omitted if it equals `PLAIN`, which is also what it means for earlier 
 
 Invariants
   G6  A disk belongs to the first ring that it founds or hears from. Two ring ids denote the same
-      ring if they share a disk id. No message passes between different rings.
+      ring if they share a disk id. No message passes between different rings. The exception is a
+      ring that its founders have created again, which rejoins the original (see `bootstrap`).
   G7  A node that knows that a name was reused accepts no message from its earlier holders.
 """
 
@@ -26,6 +27,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
+from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 
@@ -34,6 +36,7 @@ FRESH = -1
 PLAIN = m.Origin((), 0)
 FOREIGN_MS = 30_000  # how long a node of another ring is reported after its last frame
 FOREIGN_MAX = 64
+RECALL = 0  # as `FounderIs.round`: the sender lists the members of a ring that has grown
 
 _GOSSIP = (m.Gossip, m.Buckets, m.Items)
 _encode = msgspec.msgpack.Encoder().encode
@@ -51,7 +54,9 @@ class Lineage:
     def __init__(self, context: NodeContext, has_data: bool) -> None:
         self._cluster = context.component(ClusterState)
         self._gossip = context.component(Gossip)
+        self._settings = fixed_settings.shared(context.config)
         self._foreign: dict[str, int] = {}  # node name -> when it was last rejected
+        self._unknown: dict[str, int] = {}  # member that this node does not know -> when last heard
         self._header: list[Message] = []
         self._superseded = False
         if stored := context.store.get(RING, KEY):
@@ -108,8 +113,15 @@ class Lineage:
             if self.origin.ring is None:
                 self.adopt(theirs.ring)
             elif not same_ring(self.origin.ring, theirs.ring):
-                self._reject_foreign(sender, now_ms)
-                return []
+                if not self._is_recalled(messages):
+                    self._reject_foreign(sender, now_ms)
+                    return []
+                cluster.events.append(("rejoined original ring", sender))
+                self.adopt(theirs.ring)
+        if self._foreign and theirs.ring is not None:
+            self._foreign.pop(sender, None)
+        if theirs.generation != FRESH and sender not in cluster.desired_statuses:
+            self._note_unknown(sender, now_ms)
         if theirs.sites:
             cluster.use_sites()
         known = cluster.generation(sender)
@@ -127,6 +139,29 @@ class Lineage:
                 self._gossip.send_status(sender, message.place)
                 break
         return []
+
+    def _is_recalled(self, messages: list[Message]) -> bool:
+        """Return whether a frame of another ring shows that this one is a copy of its beginning."""
+        cluster = self._cluster
+        if not self.origin.ring or cluster.joined_names:
+            return False
+        return any(
+            isinstance(message, m.FounderIs)
+            and (message.round, message.settings) == (RECALL, self._settings)
+            and not (cluster.confirmed and cluster.member_names.isdisjoint(message.founders))
+            for message in messages
+        )
+
+    def _note_unknown(self, sender: str, now_ms: int) -> None:
+        self._unknown = {name: self._unknown[name] for name in self.unknown_members(now_ms)}
+        if sender in self._unknown or len(self._unknown) < FOREIGN_MAX:
+            self._unknown[sender] = now_ms
+
+    def unknown_members(self, now_ms: int) -> list[str]:
+        """Return the members that have recently contacted this node, but are not in its state."""
+        known = self._cluster.desired_statuses
+        recent = [name for name, at_ms in self._unknown.items() if now_ms - at_ms < FOREIGN_MS]
+        return sorted(name for name in recent if name not in known)
 
     def _reject_foreign(self, sender: str, now_ms: int) -> None:
         self._cluster.stats["refused_cluster"] += 1

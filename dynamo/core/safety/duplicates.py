@@ -145,7 +145,9 @@ class DuplicateDetector:
 
     def _unheard(self) -> list[str]:
         """Return the unresponsive peers, which may be using another address for this node."""
-        return [name for name, state in self._detector.states().items() if state is not UP]
+        detector = self._detector
+        ignoring = detector.one_way & detector.outsiders  # members that this node has yet to know
+        return [x for x, state in detector.states().items() if state is not UP or x in ignoring]
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
@@ -176,8 +178,9 @@ class DuplicateDetector:
     def on_claim(self, sender: str, claim: m.Claim, sent_at_ms: int) -> None:
         """Handle a direct or relayed claim to a node name."""
         _check(claim)
-        # A node that does not know the members yet must still learn its previous address.
-        informs = claim.rank == ADDRESS_REPORT and not self._cluster.confirmed
+        # A node that does not know all members yet must still learn its previous address.
+        may_be_member = not self._cluster.confirmed or sender not in self._cluster.desired_statuses
+        informs = claim.rank == ADDRESS_REPORT and may_be_member
         if sender != claim.name and not self._cluster.is_member(sender) and not informs:
             return
         if claim.name != self._me.name:

@@ -17,7 +17,11 @@ undetected.
 A node that finds another run with an equal or higher number under its name takes the next number
 and a new incarnation, which replaces all its actors. Until it has synced again, it does not count
 in reads (X1) or vote on moves (V7). Two runs with the same number merge to `items.CONTESTED`, so
-that neither is forgotten.
+that neither is forgotten. The comparison uses the number with which this run began, because its
+frames carry that one, and peers that remember a higher one drop them.
+
+Initial members that lose their disks together confirm each other's numbers, which could then
+overtake those that later members remember. They therefore skip to `items.GROWN` once a node joins.
 
 A starting node serves no clients, counts in no reads and casts no votes until a majority of its
 peers or of those in its site, or three of them, have sent their state. A single peer might have
@@ -38,7 +42,7 @@ from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.items import EPOCH_BITS, Boot
+from dynamo.core.cluster.items import EPOCH_BITS, GROWN, Boot
 from dynamo.core.cluster.ring import FIRST_VER
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import Replica
@@ -63,9 +67,13 @@ class RollbackDetector:
         self._gossip = context.component(Gossip)
         self._trust = self._replica.trust
         self._ident = ident
+        self._partitions = context.config.partitions
         self.lost_boot: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
         self._empty_pending = False  # the empty disk has not been logged yet
+        # Synced partitions whose moves this node may be about to learn of, and until when.
+        self._maybe_moved: list[int] = []
+        self._maybe_moved_until_ms = 0
         known = self._cluster.boots.get(context.name)
         self._begin(max(self._replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * context.config.gossip_ms
@@ -129,6 +137,11 @@ class RollbackDetector:
     def _next_epoch(self) -> int:
         return ((self._item.number >> EPOCH_BITS) + 1) << EPOCH_BITS
 
+    def _is_outgrown(self) -> bool:
+        """Return whether other nodes have joined the ring after this one."""
+        joined = self._cluster.joined_names
+        return bool(joined) and self._cluster.name not in joined
+
     def run(self, now_ms: int) -> None:
         """Check for a rollback, and start serving once enough peers have responded."""
         self._duplicates.run(now_ms)
@@ -139,9 +152,15 @@ class RollbackDetector:
             self._due_ms = now_ms + self._wait_ms
             if self._verified:
                 self._begin_to_serve()
-        held = self._cluster.boots[self._cluster.name]
+        held, overtaken = self._cluster.boots[self._cluster.name], self._cluster.overtaken_boot
         if held is not self._item:
             self._on_other_boot(held, now_ms)
+        elif overtaken.number >= self.boot >> IDENT_BITS and overtaken.ident != self._ident:
+            self._on_other_boot(overtaken, now_ms)
+        if self._maybe_moved:
+            self._resync_moved_partitions(now_ms)
+        if self._verified and self._item.number < GROWN << EPOCH_BITS and self._is_outgrown():
+            self._set_number(GROWN << EPOCH_BITS)
         if self._has_listeners() and self._trust.has_new_data and now_ms >= self._beat_due_ms:
             self._trust.has_new_data = False
             self._beat_due_ms = now_ms + self._beat_ms
@@ -166,6 +185,7 @@ class RollbackDetector:
         """Supersede a duplicate process that has yielded but that the ring may still prefer."""
         if claim.number:
             self._note_if_empty(now_ms)
+        self._expect_moves(now_ms)
         # Writes sent to the other process are missing here.
         self._replica.identity.roll_back()
         self._ballots.forget(now_ms)
@@ -176,25 +196,31 @@ class RollbackDetector:
     def _on_other_boot(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""
         self._note_if_empty(now_ms)
+        self._expect_moves(now_ms)
         if not self._trust.has_new_actors:
             self.lost_boot = held
             self._replica.stats["rolled_back"] += 1
             self._replica.events.append(("rolled back", self._item.number, held.number))
             self._replica.identity.roll_back()
             self._ballots.forget(now_ms)
-        else:
-            self._resync_moved_partitions()
-        self._begin(held.number + 1)
+        self._begin(max(held.number, self._item.number) + 1)
 
-    def _resync_moved_partitions(self) -> None:
+    def _expect_moves(self, now_ms: int) -> None:
+        self._maybe_moved = [*filter(self._replica.identity.synced, range(self._partitions))]
+        self._maybe_moved_until_ms = now_ms + self._beat_ms
+
+    def _resync_moved_partitions(self, now_ms: int) -> None:
         """Discard sync status that may have been reached under the initial table (X1).
 
         Initial members that lose their disks together sync with each other, as on a first start.
+        The current table may take several messages to arrive.
         """
-        identity = self._replica.identity
-        for partition, ownership in enumerate(self._cluster.table.ownerships):
-            if ownership.ver > FIRST_VER and identity.synced(partition):
+        identity, ownerships = self._replica.identity, self._cluster.table.ownerships
+        for partition in self._maybe_moved:
+            if ownerships[partition].ver > FIRST_VER and identity.synced(partition):
                 identity.resync(partition)
+        unmoved = [x for x in self._maybe_moved if ownerships[x].ver <= FIRST_VER]
+        self._maybe_moved = unmoved if now_ms < self._maybe_moved_until_ms else []
 
     def _note_if_empty(self, now_ms: int) -> None:
         if self._replica.identity.is_new and self._empty_since_ms < 0:
@@ -213,6 +239,10 @@ class RollbackDetector:
             self._empty_pending = False
             self._replica.identity.record_empty_start()
             self._replica.events.append(("began empty", cluster.name))
+
+    def had_other_boot(self, now_ms: int) -> bool:
+        """Return whether this run has found that its disk was replaced or rolled back."""
+        return self.lost_boot is not None or self.began_empty(now_ms)
 
     def began_empty(self, now_ms: int) -> bool:
         """Return whether an existing node restarted with an empty disk.

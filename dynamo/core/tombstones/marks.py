@@ -26,6 +26,11 @@ The values that were written since the node started stay in service. Those of it
 known for certain. Others, including those from before a further restart, are recognised by their
 timestamps. These must also be later than the latest purge, whose time spreads with the marks,
 because the image may have been taken while the node was comparing.
+
+Initial members that create the ring again (see `bootstrap`) purge without asking later members. A
+later member that has compared its marks therefore moves all further sweeps above `items.GROWN`, and
+ignores collections below it. In turn, such a ring's nodes keep what was written since their disks
+were empty, unless the original ring has purged since.
 """
 
 from __future__ import annotations
@@ -36,6 +41,7 @@ from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.items import GROWN
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import EntryTest
@@ -47,6 +53,8 @@ AHEAD = 1_000
 MARK_MAX = 1 << 40
 KEY = b"swept/"
 PURGED_AT = b"last purge"
+CREATED_AT = b"created at"
+SKIPPED = b"skipped to grown"
 
 
 def collected(cluster: ClusterState, partition: int) -> int:
@@ -75,6 +83,8 @@ class SweepMarks:
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
         self._new = not self._base  # the disk was empty when this process started
+        # Collections below this mark cannot have been missed.
+        self._lowest = 0 if context.store.get(META, SKIPPED) is None else GROWN
         if context.store.undeleted:
             self._forget_all()
         # Earlier releases did not record the collections from before this disk's first sweep.
@@ -93,7 +103,8 @@ class SweepMarks:
 
     def floor(self, partition: int) -> int:
         """The value that a new sweep's mark must exceed."""
-        return max(self._base, self._swept.get(partition, 0), self._above.get(partition, 0))
+        base = max(self._base, self._lowest)
+        return max(base, self._swept.get(partition, 0), self._above.get(partition, 0))
 
     def raise_floor(self, partition: int, mark: int) -> None:
         """Make later sweeps exceed a mark that another node has seen."""
@@ -130,7 +141,8 @@ class SweepMarks:
 
         A zero mark is stored per partition, so that the node checks with its peers at every start.
         """
-        self._base, self._new = 1, False
+        self._base, self._new, self._lowest = 1, False, 0
+        self._store.delete(META, SKIPPED)
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         for partition in range(self._cluster.table.partitions):
             self.record_sweep(partition, 0)
@@ -143,9 +155,14 @@ class SweepMarks:
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
+            self._store.put(META, CREATED_AT, max(0, cluster.turn.wall_ms).to_bytes(8, "big"))
             self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         if cluster.has_departed(cluster.name):  # all its rows are quarantined (see `returning`)
             cluster.newly_collected.clear()
+        is_current = not self.is_comparing and not cluster.newly_collected
+        if not self._lowest and is_current and cluster.name in cluster.joined_names:
+            self._lowest = GROWN
+            self._store.put(META, SKIPPED, b"")
         # A store that has forgotten its sweeps serves its rows until it meets a peer.
         is_alone = not self._gate.has_heard and len(cluster.member_names) > 1
         if not cluster.newly_collected or (is_alone and self.is_comparing):
@@ -153,7 +170,7 @@ class SweepMarks:
         has_missed = False
         for partition in cluster.newly_collected:
             mark = cluster.collected[str(partition)].number
-            if mark > self._swept.get(partition, 0):
+            if mark > self._swept.get(partition, 0) and mark >= self._lowest:
                 has_missed |= self._on_missed_collection(partition, mark)
         cluster.newly_collected.clear()
         if has_missed:
@@ -181,6 +198,10 @@ class SweepMarks:
         identity = self._replica.identity
         own = identity.new_prefixes(partition) + identity.new_prefixes(HINT_PARTITION)
         since_ms = max(self._gate.since_ms, self._gossip.purged_ms)
+        created_ms = int.from_bytes(self._store.get(META, CREATED_AT) or b"", "big")
+        is_before_growth = self._base < GROWN <= collected(self._cluster, partition)
+        if is_before_growth and 0 < self._gossip.purged_ms < created_ms:
+            since_ms = created_ms
 
         def is_recent(entry: dvv.Entry) -> bool:
             actor, _, values = entry
