@@ -115,7 +115,6 @@ async def list_buckets(call: Call) -> Response:
         return name if name > last and name.startswith(prefix) else b""
 
     scan = _NameScan(call, b"", start, lambda full: selected(groups.split(full).bucket))
-    scan.walk.uses_bucket_w = False  # a bucket with properties is listed anyway
     await scan.run(lambda: end is not None and scan.position >= end)
     configured = [] if start else await call.view._driver.run(bucket_calls.names(call.view._calls))
     names = nsmallest(limit + 1, {*scan.found, *filter(selected, configured)})

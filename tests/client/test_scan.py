@@ -1108,12 +1108,9 @@ def test_scan_and_delete_all_at_r_1_cover_the_writes_that_a_replica_missed(where
         assert not list(kv.scan())
 
 
-@pytest.mark.parametrize("where", ["ring", "bucket"])
-def test_scan_at_a_default_of_w_1_needs_every_replica(where) -> None:
-    with SimRing(nodes=3, seed=1, partitions=8, w=1 if where == "ring" else 2) as ring:
+def test_scan_at_a_default_of_w_1_needs_every_replica() -> None:
+    with SimRing(nodes=3, seed=1, partitions=8, w=1) as ring:
         kv = ring.client()
-        if where == "bucket":
-            kv.set_properties(w=1)
         ring.wait_converged()
         ring.partition(["n3"])
         ring.client(via="n3").put_many(KEYS, sloppy=False).check()
@@ -1126,6 +1123,3 @@ def test_scan_at_a_default_of_w_1_needs_every_replica(where) -> None:
             list(kv.scan())
         with pytest.raises(ScanUnavailable):
             kv.delete_all()
-        if where == "bucket":
-            assert not list(kv.scan(r="quorum"))
-            assert not list(kv.bucket("other").scan())

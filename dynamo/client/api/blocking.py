@@ -384,8 +384,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         The scan is lazy, runs in hash order and uses bounded memory. Keys that are valid UTF-8 are
         returned as str. Each key that was acknowledged before the scan and is not deleted during it
-        appears exactly once, provided that at most N - max(R, N-W+1) of its replicas are down. W is
-        the default of the ring, or of the bucket if that is lower and `r` is not "quorum". Keys
+        appears exactly once, provided that at most N - max(R, N-W+1) of its replicas are down. Keys
         written during the scan, or in another site and not yet replicated, may or may not appear.
 
         If more replicas are down, it raises ScanUnavailable, which names the partition. With

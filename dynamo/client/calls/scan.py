@@ -8,11 +8,10 @@ a key with the same checksum, that value is the result of its read, and no get i
 
 Keys are visited by partition and then by storage key, not alphabetically, so a position is one
 storage key. A range is complete once max(R, N-W+1) synced replicas have listed it: a write
-acknowledged at W is on W of N replicas, so one of them has it or its successor. A read needs as
-many replicas, or a stale one could hide a listed key. W is the lowest default of the ring and the
-scanned buckets; a scan with r="quorum" uses the ring's. During rebalancing, only replicas with the
-same ownership record count together. If too few agree, the scan refreshes the ring and continues
-with the new replicas. Therefore:
+acknowledged at the ring's W is on W of N replicas, so one of them has it or its successor. A read
+needs as many replicas, or a stale one could hide a listed key. During rebalancing, only replicas
+with the same ownership record count together. If too few agree, the scan refreshes the ring and
+continues with the new replicas. Therefore:
 
   * A key acknowledged before the scan, and not deleted during it, is yielded exactly once if at
     most N - max(R, N-W+1) of its replicas are down: one, with N=3 and R=W=2.
@@ -166,7 +165,6 @@ class ScanWalk:
         self.missing: set[str] = set()  # replicas that the scan skipped
         self.lost = 0  # partitions with no remaining replica
         self.match = match
-        self.uses_bucket_w = level != m.QUORUM
         self._level = level
         self._options = options
         self._until = until
@@ -187,7 +185,6 @@ class ScanWalk:
         self._keys: deque[bytes] = deque()  # listed and not read, as storage keys
         self._agreed: dict[bytes, Agreed] = {}  # those among them that need no get
         self._with_values = False
-        self._bucket_w = 0  # see `ScanIs`
         self._storage_keys: dict[int, dict[bytes, bytes]] = {}  # of the current lists, by partition
         self._ready: deque[tuple[bytes, Agreed | Op]] = deque()  # storage key, and its read
         self._began = 0  # the logical time before those gets
@@ -309,8 +306,7 @@ class ScanWalk:
         assert self._ring is not None, "the ring is fetched first"
         n = owners or len(self._ring.owners[partition])
         r, w = self._ring.configured
-        w = min(resolve_level(m.DEFAULT, w, n), self._bucket_w or n)
-        return max(resolve_level(self._level, r, n), n - w + 1)
+        return max(resolve_level(self._level, r, n), n - resolve_level(m.DEFAULT, w, n) + 1)
 
     def covering_pr(self, full: bytes) -> int:
         """Return the PR of a read that covers every acknowledged write, and meets the caller's."""
@@ -428,8 +424,6 @@ class ScanWalk:
                     f"a scan with via= needs release 0.4.0 or later, and {self._options.via} runs "
                     "an older one: upgrade the nodes, or connect without via="
                 )
-            if page.bucket_w > 0 and self.uses_bucket_w:
-                self._bucket_w = page.bucket_w
             listed, first = self._checked(page.keys, partition), first or op
             keys.update(zip(listed, chain(page.checks, repeat(b"")), strict=False))
             values |= {key: row for key, row in zip(listed, page.rows, strict=False) if row}
@@ -526,11 +520,9 @@ class ScanWalk:
             counted += listings is not None and listings.stamp > 0
             state = "no response" if listings is None else "ok" if listings.stamp else "not synced"
             reasons.append(f"{name} {state}")
-        text = f"{needed} replicas must list their keys, but {counted} did ({'; '.join(reasons)})"
-        if self._bucket_w and needed == len(reasons) - self._bucket_w + 1:
-            text += f"; a bucket has w={self._bucket_w}, which a scan with r=quorum ignores"
         return ScanUnavailable(
-            f"the scan stopped at partition {partition} of {self._partitions}: {text}",
+            f"the scan stopped at partition {partition} of {self._partitions}: {needed} replicas "
+            f"must list their keys, but {counted} did ({'; '.join(reasons)})",
             hint="Resume with after=error.cursor when the replicas are available",
             arc=partition,
             cursor=self.cursor,

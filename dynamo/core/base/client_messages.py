@@ -377,7 +377,6 @@ class ScanIs(Answer, tag=22):
     # With `shares`, each key's checksum and result. Keys without a live value may then be listed.
     checks: list[bytes] = []
     rows: list[ScanRow | None] = []
-    bucket_w: int = 0  # the lowest W that a scanned bucket sets, as a count; 0 if none does
 
 
 class RangeIs(Answer, tag=24):

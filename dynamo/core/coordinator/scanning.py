@@ -46,7 +46,6 @@ from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import response_values
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
-from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.bucket_summary import BucketSummary, KeyRange, bucket_prefixes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -179,15 +178,8 @@ class Scanning:
             listed = {key: listed[key] for key in in_order[:limit]}
         keys = [storage_key[POSITION_BYTES:] for storage_key in listed]
         checks, values = self._values(keys, list(listed.values()), request)
-        stamp, w = self._stamp(partition), self._bucket_w(partition, match)
-        return cost, size, m.ScanIs(request.req, keys, upto, stamp, request.node, checks, values, w)
-
-    def _bucket_w(self, partition: int, match: bytes) -> int:
-        """Return the lowest W that the scanned buckets set, or 0 if they set none."""
-        properties, owners = self._cluster.properties, len(self._table.local(partition).readers)
-        scanned = [properties_of(properties, match)] if match else properties.values()
-        levels = {bucket.w for bucket in scanned if bucket.w}
-        return min((resolve_level(w, 0, owners) for w in levels), default=0)
+        stamp = self._stamp(partition)
+        return cost, size, m.ScanIs(request.req, keys, upto, stamp, request.node, checks, values)
 
     def _find(
         self, space: int, span: KeyRange, match: bytes, limit: int, summary: BucketSummary | None
