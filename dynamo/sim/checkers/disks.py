@@ -282,6 +282,8 @@ class RowChecker(Checker):
                 continue
             if other.node is None and world.clones.serve(name):
                 continue  # its clone took part in the sweep, so it quarantines its rows (Y5)
+            if other.lost_ms >= max(0, world.now_ms - 2 * world.config.quiet_ms):
+                continue  # it may have been rolled back since it confirmed the sweep (Y5)
             for obj in other.disk.held(storage_key):
                 left = dvv.newly_superseded(clock_of(obj), mine)
                 if left:
