@@ -489,10 +489,11 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
 
 
 def _has_later_ring(reply: reports.Status, ring: Topology) -> bool:
-    """Whether a node that this ring does not list has a later version of it."""
+    """Whether a node that this ring does not list has data, and a later version of the ring."""
+    if reply["node"] in ring.nodes or reply.get("departed") or not reply["keys"]:
+        return False
     is_related = not ring.nodes.keys().isdisjoint(reply["peers"])
-    is_later = reply["ring"]["version"] > ring.version
-    return is_related and is_later and reply["node"] not in ring.nodes and not reply.get("departed")
+    return is_related and reply["ring"]["version"] > ring.version
 
 
 def query_responding(

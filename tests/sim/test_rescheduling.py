@@ -173,6 +173,7 @@ def test_a_sole_founder_merges_with_a_member_that_starts_later(seed: int) -> Non
     settle(world)
     nodes = world.nodes.values()
     assert world.run(SETTLE_LIMIT_MS, lambda: all(node.replica.keys == 2 for node in nodes))
+    assert world.run(SETTLE_LIMIT_MS, lambda: not world.nodes["a"].replica.ledger.losses)
 
 
 def test_a_second_ring_that_has_grown_stays_separate_and_is_reported() -> None:

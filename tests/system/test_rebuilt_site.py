@@ -193,5 +193,5 @@ def test_local_ring_that_has_grown_waits_for_later_members_until_it_is_reset(tmp
     for name in ("n1", "n2"):
         shutil.rmtree(tmp_path / name)
     (tmp_path / "ring.json").unlink()
-    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local:
-        local.client(timeout=30).put("key", 1)
+    with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local, local.client() as kv:
+        kv.put("key", 1)

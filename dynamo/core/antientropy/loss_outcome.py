@@ -29,6 +29,7 @@ from dynamo.core.rows.coverage import includes, share
 from dynamo.core.rows.expiry_index import PURGED_KINDS, Queue
 from dynamo.core.rows.loss_ledger import Loss
 from dynamo.core.rows.replica import Replica
+from dynamo.core.safety.rollback import RollbackDetector
 
 KEY = b"gaps"  # in META: this disk's losses, as releases up to 0.6.0 store them
 LATEST_KEY = b"latest loss"
@@ -65,6 +66,7 @@ class LossOutcomes:
         self.events = context.events
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._rollback = context.component(RollbackDetector)
         self._sync_status = context.component(Exchange).sync_status
         self._ledger = self._replica.ledger
         self._ledger.open_partitions(self._cluster.table)
@@ -243,6 +245,7 @@ class LossOutcomes:
         """Whether a loss that has not been repaired is this node's to report, and beyond repair."""
         return (
             self._is_reporter(partition, loss)
+            and not self._rollback.may_have_first_table
             and self._me in self._cluster.table.owners(partition)
             and self._sync_status.counts(partition)
             and self._other_replicas(partition) <= self._ledger.compared.get(partition, set())

@@ -120,7 +120,7 @@ class Lineage:
                 self.adopt(theirs.ring)
         if self._foreign and theirs.ring is not None:
             self._foreign.pop(sender, None)
-        if theirs.generation != FRESH and sender not in cluster.desired_statuses:
+        if sender not in cluster.boots and theirs.generation != FRESH:
             self._note_unknown(sender, now_ms)
         if theirs.sites:
             cluster.use_sites()
@@ -159,7 +159,8 @@ class Lineage:
 
     def unknown_members(self, now_ms: int) -> list[str]:
         """Return the members that have recently contacted this node, but are not in its state."""
-        known = self._cluster.desired_statuses
+        # Before release 0.4.0, a node that has yet to join also looks like a member.
+        known = {*self._cluster.desired_statuses, *self._cluster.boots} if self._unknown else ()
         recent = [name for name, at_ms in self._unknown.items() if now_ms - at_ms < FOREIGN_MS]
         return sorted(name for name in recent if name not in known)
 

@@ -240,6 +240,12 @@ class RollbackDetector:
             self._replica.identity.record_empty_start()
             self._replica.events.append(("began empty", cluster.name))
 
+    @property
+    def may_have_first_table(self) -> bool:
+        """Whether this node replaced a disk in a grown ring, and may yet learn of its moves."""
+        is_grown = self._item.number >= GROWN << EPOCH_BITS
+        return bool(self._maybe_moved) and is_grown and self._replica.identity.began_empty
+
     def had_other_boot(self, now_ms: int) -> bool:
         """Return whether this run has found that its disk was replaced or rolled back."""
         return self.lost_boot is not None or self.began_empty(now_ms)
