@@ -176,7 +176,9 @@ def ring(tmp_path: Path) -> Iterator[Deployment]:
 def test_the_page_has_no_procedure_without_a_test() -> None:
     text = PAGE.read_text("utf-8")
     tested = [DISK, NODE, QUORUM, SITE, FOUNDING_SITE, MACHINES, SECRET, ADMIN_KEY, RETURN]
-    assert re.findall(r"(?m)^## (.*)", text) == tested
+    headings = re.findall(r"(?m)^## (.*)", text)
+    headings.remove("Reset a ring")  # it has no commands; see `tests.system.test_rebuilt_site`
+    assert headings == tested
     assert len(commands(text)) == len(tested) + 1  # the admin key has two
 
 
