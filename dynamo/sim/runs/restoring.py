@@ -81,18 +81,26 @@ def check_restore(world: World) -> None:
     for host in world.hosts.values():
         host.disk.size_bytes *= 2  # the rows need not fit beside the live data
     restorer = _Restorer(world)
+    merged: dict[bytes, dvv.Clock] = {}
     for name, rows in offered.items():
         if not restorer.restore(name):
             world.oracle.accuse("I1", b"", f"{name} did not restore its quarantined keys")
         for storage_key, clock in rows.items():
-            left = [x for x in clock if world.acks.purged_up_to(storage_key, x[0]) < x[1]]
-            for owner in world.table.owners(partition_of_storage_key(storage_key)):
-                if left and not holds(world, owner, storage_key, left):
-                    text = f"{owner} lacks the row that {name} has restored"
-                    world.oracle.accuse("I1", full_key_of(storage_key), text)
-    for storage_key in dict.fromkeys(key for rows in offered.values() for key in rows):
+            merged[storage_key] = dvv.merge(merged.get(storage_key, []), clock)
+    for storage_key, clock in merged.items():
+        for name in world.table.owners(partition_of_storage_key(storage_key)):
+            _check_replica(world, name, storage_key, clock)
         if full_key_of(storage_key).startswith(crdts.PREFIX):
             _check_crdt(world, storage_key)
+
+
+def _check_replica(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> None:
+    """Check that a replica has a restored row. It may have purged one without a live value."""
+    node = world.hosts[name].node
+    if node is None or holds(world, name, storage_key, clock):
+        return
+    if node.replica.obj(storage_key) or dvv.live(clock, node.turn.wall_ms, ()):
+        world.oracle.accuse("I1", full_key_of(storage_key), f"{name} lacks a restored row")
 
 
 def _check_crdt(world: World, storage_key: bytes) -> None:
