@@ -122,7 +122,7 @@ class RowGate:
             self._matched.clear()
             cluster = self._cluster
             awaited = [name for name in sorted(cluster.member_names) if self._is_closed_to(name)]
-            self._ask(awaited, now_ms)
+            self._ask(awaited if cluster.confirmed else [], now_ms)  # else `gossip` is asking
             if not awaited and (cluster.confirmed or cluster.has_departed(cluster.name)):
                 self._finish(now_ms)
         self._send_deferred(now_ms)

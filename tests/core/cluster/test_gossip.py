@@ -239,7 +239,7 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
     bucket = 2 * it.PARTITIONS_PER_BUCKET * 60
     assert len(sizes) > 8
     assert max(sizes) < g.MESSAGE_BYTES + bucket
-    messages = [x for x in some.spoken("n9", kind=m.Items) if len(x.items) > 1]
+    messages = [x for x in some.spoken("n9", "n3", m.Items) if len(x.items) > 1]
     assert not messages, "a new node does not send the state back"
 
 
