@@ -424,7 +424,7 @@ def test_writes_that_outrun_the_link_are_reported_and_do_not_flood_it():
         assert not n1.hint_delivery.growing()
 
 
-def test_a_removed_node_with_an_old_disk_learns_the_table_and_hands_over_its_rows():
+def test_a_removed_node_with_an_old_disk_learns_the_table_and_compares_its_rows():
     with dynamo.sim.Ring(nodes=4, partitions=4) as ring:
         fill(ring.client(), 20, 1)
         ring.advance(1)
@@ -440,7 +440,8 @@ def test_a_removed_node_with_an_old_disk_learns_the_table_and_hands_over_its_row
         ring.world.held_down.clear()
         ring.world.start("n4")
         ring.advance(30)
-        assert node(ring, "n4").replica.empty
+        assert node(ring, "n4").returning.state_name == "compared"
+        assert node(ring, "n4").returning.count + node(ring, "n4").returning.outdated == 0
 
 
 @pytest.mark.parametrize(

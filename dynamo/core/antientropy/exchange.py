@@ -37,7 +37,7 @@ from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
-from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
+from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.items import UNKNOWN
 from dynamo.core.cluster.ring import COPYING, OwnershipTable
@@ -143,6 +143,13 @@ class Exchange:
             if name in self._peers:
                 self._peers[name].due_ms = 0
                 self.wake()
+
+    def is_repairing(self) -> bool:
+        """Whether a partition is known to differ from a peer that is up."""
+        return any(
+            (peer.differing or peer.deferred) and self._detector.state(name) is UP
+            for name, peer in self._peers.items()
+        )
 
     def hurry_all(self) -> None:
         self.hurry(list(self._peers))

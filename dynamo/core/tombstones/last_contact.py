@@ -13,9 +13,10 @@ than all of its writes.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
-from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -33,7 +34,7 @@ _decode = msgspec.msgpack.Decoder(tuple[int, int]).decode
 class LastContact:
     """The stored time of the latest contact with each peer."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, is_repairing: Callable[[], bool]) -> None:
         self._store = context.store
         self._turn = context.turn
         self._margin_ms = context.config.quiet_ms  # a write this old may still be in flight
@@ -41,7 +42,7 @@ class LastContact:
         self._gossip = context.component(Gossip)
         self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
-        self._exchange = context.component(Exchange)
+        self._is_repairing = is_repairing
         self._first_ms: dict[str, int] = {}  # the first contact with each peer since it came up
         self._stored_ms: dict[str, int] = {}  # when each contact was last stored in this run
         self._changed_ms = context.started_ms  # when a write or a pending hint was last seen
@@ -54,7 +55,8 @@ class LastContact:
         if self._detector.peers_not_up:
             self._first_ms = {x: at_ms for x, at_ms in self._first_ms.items() if state(x) is UP}
         for name, at_ms in exchanged.items():
-            if self._is_worth_storing(name, at_ms) and not self._is_repairing():
+            is_due = self._is_worth_storing(name, at_ms)
+            if is_due and not self._hints.uncounted and not self._is_repairing():
                 self._stored_ms[name] = at_ms
                 times = [self._turn.wall_ms - (now_ms - at_ms), *self._hints.oldest().values()]
                 contact = self._cluster.generation(name), min(times)
@@ -68,13 +70,6 @@ class LastContact:
         return stored_ms is None or (
             stored_ms <= self._changed_ms + self._margin_ms
             and at_ms >= stored_ms + self._margin_ms // 4
-        )
-
-    def _is_repairing(self) -> bool:
-        peers = self._exchange.peer_progress.peers
-        return bool(self._hints.uncounted) or any(
-            (peer.differing or peer.deferred) and self._detector.state(name) is UP
-            for name, peer in peers.items()
         )
 
     def recent_since_ms(self) -> int:

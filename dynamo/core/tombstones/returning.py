@@ -18,7 +18,7 @@ Invariant
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -88,7 +88,8 @@ class _Restore:
 class ReturnCheck:
     """Compares a removed node's rows with the ring, and restores them on request."""
 
-    def __init__(self, context: NodeContext) -> None:
+    def __init__(self, context: NodeContext, is_repairing: Callable[[], bool]) -> None:
+        """`is_repairing` tells whether anti-entropy has differences left to repair."""
         self._config = context.config
         self._store = context.store
         self._turn = context.turn
@@ -99,7 +100,7 @@ class ReturnCheck:
         self._operations = context.component(Operations)
         self._replica = context.component(Replica)
         self._cluster = context.component(ClusterState)
-        self._contact = LastContact(context)
+        self._contact = LastContact(context, is_repairing)
         self._compared = ComparedRows(context.store)
         self._seq = context.request_id_base | RequestIds.RETURNING
         self._due_ms = self._report_ms = self._began_ms = 0
