@@ -20,7 +20,6 @@ class Turn:
         # A backup is waiting for this node's snapshot until then (see `admin/backup`).
         self.backup_until_ms = -NEVER_MS
         self.wrote = False  # a row was written in this step
-        self.wrote_ms = 0  # the time of the latest earlier step that wrote one
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
         self.has_sites = (
             False  # the ring uses sites or has changed N (see `ClusterState.use_sites`)

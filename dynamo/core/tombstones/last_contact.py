@@ -4,7 +4,8 @@ A *contact* is a completed exchange of the cluster state with a member. One that
 removal completes none. Writes from before a contact may still be undelivered, so:
 
   * it counts only if the peer has been up for `quiet_ms`, and anti-entropy has no pending repair;
-  * it is dated no later than the oldest pending hint. Some writes since then may have no hint.
+  * it is dated no later than the oldest pending hint. Some writes since then may have no hint;
+  * it is moved back if a later write has an earlier timestamp, because the wall clock was reset.
 
 Contacts are stored per peer, since nodes that are cut off together stay in contact with each other.
 Only those that remain in the ring count. An idle node stops storing contacts once they are later
@@ -43,15 +44,34 @@ class LastContact:
         self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
         self._is_repairing = is_repairing
+        self._contacts = {
+            key[len(PREFIX) :].decode(): _decode(record)
+            for key, record in context.store.scan(META, PREFIX, END)
+        }
+        self._latest_ms = max((wall_ms for _, wall_ms in self._contacts.values()), default=0)
         self._first_ms: dict[str, int] = {}  # the first contact with each peer since it came up
         self._stored_ms: dict[str, int] = {}  # when each contact was last stored in this run
         self._changed_ms = context.started_ms  # when a write or a pending hint was last seen
 
+    def _set(self, name: str, generation: int, wall_ms: int) -> None:
+        self._contacts[name] = generation, wall_ms
+        self._latest_ms = max(self._latest_ms, wall_ms)
+        self._store.put(META, PREFIX + name.encode(), _encode((generation, wall_ms)))
+
+    def on_write(self) -> None:
+        """Note that this step has stored a row or a hint."""
+        self._changed_ms, wall_ms = self._turn.now_ms, self._turn.wall_ms
+        is_behind = wall_ms < self._latest_ms - self._margin_ms
+        if is_behind and not self._cluster.has_departed(self._cluster.name):
+            self._latest_ms = 0
+            for name, (generation, contact_ms) in list(self._contacts.items()):
+                self._set(name, generation, min(contact_ms, wall_ms))
+
     def record(self, now_ms: int) -> None:
         """Store the contacts that have happened since the last call, a few times per margin."""
         exchanged, state = self._gossip.exchanged, self._detector.state
-        changed_ms = max(self._changed_ms, self._turn.wrote_ms)
-        self._changed_ms = changed_ms if self._hints.empty else now_ms
+        if not self._hints.empty:
+            self._changed_ms = now_ms
         if self._detector.peers_not_up:
             self._first_ms = {x: at_ms for x, at_ms in self._first_ms.items() if state(x) is UP}
         for name, at_ms in exchanged.items():
@@ -59,8 +79,7 @@ class LastContact:
             if is_due and not self._hints.uncounted and not self._is_repairing():
                 self._stored_ms[name] = at_ms
                 times = [self._turn.wall_ms - (now_ms - at_ms), *self._hints.oldest().values()]
-                contact = self._cluster.generation(name), min(times)
-                self._store.put(META, PREFIX + name.encode(), _encode(contact))
+                self._set(name, self._cluster.generation(name), min(times))
         exchanged.clear()
 
     def _is_worth_storing(self, name: str, at_ms: int) -> bool:
@@ -75,8 +94,7 @@ class LastContact:
     def recent_since_ms(self) -> int:
         """The wall-clock time from which writes may be missing from the ring, or 0 if unknown."""
         cluster, latest_ms = self._cluster, 0
-        for key, record in self._store.scan(META, PREFIX, END):
-            name, (generation, wall_ms) = key[len(PREFIX) :].decode(), _decode(record)
+        for name, (generation, wall_ms) in self._contacts.items():
             if cluster.status(name) != REMOVED and cluster.generation(name) == generation:
                 latest_ms = max(latest_ms, wall_ms - self._margin_ms)
         return latest_ms

@@ -100,7 +100,7 @@ class ReturnCheck:
         self._operations = context.component(Operations)
         self._replica = context.component(Replica)
         self._cluster = context.component(ClusterState)
-        self._contact = LastContact(context, is_repairing)
+        self.contact = LastContact(context, is_repairing)
         self._compared = ComparedRows(context.store)
         self._seq = context.request_id_base | RequestIds.RETURNING
         self._due_ms = self._report_ms = self._began_ms = 0
@@ -144,7 +144,7 @@ class ReturnCheck:
         """On a member, record its contacts. On a removed node, advance the current pass."""
         cluster = self._cluster
         if not cluster.has_departed(cluster.name):
-            self._contact.record(now_ms)
+            self.contact.record(now_ms)
         elif self._is_discarded():
             self._discard()
         elif cluster.confirmed:
@@ -184,7 +184,7 @@ class ReturnCheck:
     def _on_membership_change(self) -> None:
         """Compare again if a peer that this node was in contact with has been removed too."""
         self._report_ms = 0
-        since_ms, self._since_ms = self._since_ms, self._contact.recent_since_ms()
+        since_ms, self._since_ms = self._since_ms, self.contact.recent_since_ms()
         if self._since_ms < since_ms:
             self.compare_again()
 

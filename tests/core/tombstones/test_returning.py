@@ -124,6 +124,24 @@ def test_contact_does_not_hide_writes_while_hints_are_undelivered():
     assert hand.listed("n5") == [key]
 
 
+def test_write_with_a_wall_clock_that_was_reset_is_offered():
+    with dynamo.sim.Ring(nodes=4, partitions=1, gossip_ms=200, **BRIEF) as ring:
+        name = ring.world.table.owners(0)[0]
+        host = ring.world.hosts[name]
+        ring.advance(3)
+        ring.partition([name])
+        ring.kill(name)
+        host.wall_ms -= 3_600_000
+        ring.start(name)
+        ring.advance(2)
+        ring.client(via=name).put("key", 1, w=1)
+        ring.advance(2)
+        ring.remove(name)
+        ring.heal()
+        ring.advance(5)
+        assert (host.node.returning.count, host.node.returning.outdated) == (1, 0)
+
+
 def test_node_without_a_record_of_its_contacts_offers_all_that_the_ring_lacks():
     """Its data is from an earlier release, which may have quarantined some rows already."""
     hand = ring_with_removed(("n5",), 1)
