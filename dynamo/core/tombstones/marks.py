@@ -201,7 +201,7 @@ class SweepMarks:
         created_ms = int.from_bytes(self._store.get(META, CREATED_AT) or b"", "big")
         is_before_growth = self._base < GROWN <= collected(self._cluster, partition)
         if is_before_growth and 0 < self._gossip.purged_ms < created_ms:
-            since_ms = created_ms
+            since_ms = self._gossip.purged_ms  # this disk is younger than every purge
 
         def is_recent(entry: dvv.Entry) -> bool:
             actor, _, values = entry
