@@ -136,11 +136,11 @@ CASES = [
     ("purge", "restart later members"),
     ("purged before", "restart"),
     ("join",),
+    ("leave",),
     ("restart",),
     ("purge",),
     ("purged before",),
     ("purged before", "purge"),
-    ("leave",),
     ("join", "purge"),
     ("join", "restart"),
 ]
@@ -153,7 +153,7 @@ CASES = [
             seed,
             events,
             id=f"{', '.join(events) or 'writes'}-{seed}",
-            marks=[] if seed == number < 4 else [pytest.mark.slow],
+            marks=[] if seed == number < 5 else [pytest.mark.slow],
         )
         for number, events in enumerate(CASES)
         for seed in range(6)

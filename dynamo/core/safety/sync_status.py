@@ -27,6 +27,8 @@ from typing import Any
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.goals import concurrent_tasks
+from dynamo.core.cluster.items import LEFT
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.quorum import sites
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
@@ -114,11 +116,22 @@ class SyncStatus:
         synced_with, owners = self.unsynced[partition], self._table.owners(partition)
         if not synced_with and not self._cluster.confirmed:
             return  # the initial table may list this node alone, although replicas have been added
+        if any(synced_with.values()):
+            synced_with = dict.fromkeys(self._left_concurrently(owners), False) | synced_with
         if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
             del self.unsynced[partition], self._ballots_from[partition]
             self._replica.identity.set_synced(partition, True)
             self._replica.ledger.mark_synced(partition)
             self.stats["arcs_synced"] += 1
+
+    def _left_concurrently(self, owners: Iterable[str]) -> list[str]:
+        """The replicas that left the ring under a table that has lost against a concurrent change.
+
+        They have handed over their rows and will never respond, so waiting would block the
+        partition permanently.
+        """
+        left = [name for name in owners if self._cluster.status(name) == LEFT]
+        return left if left and concurrent_tasks(self._cluster) else []
 
     def follow(self, partition: int, before: Ownership, ownership: Ownership) -> None:
         """Update a partition's sync status after an ownership change."""
