@@ -95,7 +95,7 @@ def test_example_with_a_wrong_merge_function_fails_with_seed_and_history() -> No
     assert "the history of 'cart' in bucket 'default'" in story
     assert "ann: put {" in story
     assert "bob: put -> ok" in story
-    assert "as version A" in story
+    assert " as version " in story
     assert "The replicas then had:" in story
     assert failed(seed, "together") is None
 

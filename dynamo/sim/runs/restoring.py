@@ -15,7 +15,7 @@ from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.values import dvv
 from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.checkers import crdts
-from dynamo.sim.checkers.disks import holds
+from dynamo.sim.checkers.disks import DotChecker, holds
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
@@ -39,15 +39,19 @@ def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
 
 
 def excuse_offered_writes(world: World) -> None:
-    """Permit the absence of the writes that the offered rows contain."""
-    for rows in _offered(world).values():
-        for storage_key, clock in rows.items():
-            key = full_key_of(storage_key)
-            seen = world.oracle.seen(key, [world.uids.get(x, "") for x in dvv.ids_of(clock)])
-            for write in world.oracle.writes_of(key):
-                # A CRDT state does not name its updates, so `check_restore` checks its value.
-                if key.startswith(crdts.PREFIX) or write.bit & seen:
-                    write.exemption = Exemption.ONLY_ON_REMOVED_NODES
+    """Permit the absence of the writes that the offered rows contain or have superseded."""
+    offered = [row for rows in _offered(world).values() for row in rows.items()]
+    if not offered:
+        return
+    dots = next(checker for checker in world.judges if isinstance(checker, DotChecker))
+    put_ids = {uid: put_id for put_id, uid in world.uids.items()}
+    for storage_key, clock in offered:
+        key, counters = full_key_of(storage_key), dvv.context_of(clock)
+        seen = world.oracle.seen(key, [world.uids.get(x, "") for x in dvv.ids_of(clock)])
+        for write in world.oracle.writes_of(key):
+            own_dots = dots.of(put_ids.get(write.uid, b""))
+            if write.bit & seen or any(n <= counters.get(actor, 0) for actor, n in own_dots):
+                write.exemption = Exemption.ONLY_ON_REMOVED_NODES
 
 
 class _Restorer(AdminEndpoint):
@@ -72,7 +76,7 @@ class _Restorer(AdminEndpoint):
                 self._is_done = not msgspec.json.decode(message.body)["more"]
 
 
-def check_restore(world: World) -> None:
+def check_restore(world: World, crdt_checker: crdts.CrdtChecker) -> None:
     """Restore the offered rows, and check their replicas."""
     offered = {name: rows for name, rows in _offered(world).items() if rows}
     if not offered:
@@ -91,23 +95,24 @@ def check_restore(world: World) -> None:
         for name in world.table.owners(partition_of_storage_key(storage_key)):
             _check_replica(world, name, storage_key, clock)
         if full_key_of(storage_key).startswith(crdts.PREFIX):
-            _check_crdt(world, storage_key)
+            _check_crdt(world, crdt_checker, storage_key)
 
 
 def _check_replica(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> None:
-    """Check that a replica has a restored row. It may have purged one without a live value."""
+    """Check that a restored row adds or removes no value of a replica, which may have purged it."""
     node = world.hosts[name].node
     if node is None or holds(world, name, storage_key, clock):
         return
-    if node.replica.obj(storage_key) or dvv.live(clock, node.turn.wall_ms, ()):
+    mine, wall_ms = dvv.decode(node.replica.obj(storage_key)), node.turn.wall_ms
+    if dvv.live(dvv.merge(mine, clock), wall_ms, ()) != dvv.live(mine, wall_ms, ()):
         world.oracle.accuse("I1", full_key_of(storage_key), f"{name} lacks a restored row")
 
 
-def _check_crdt(world: World, storage_key: bytes) -> None:
+def _check_crdt(world: World, checker: crdts.CrdtChecker, storage_key: bytes) -> None:
     key = full_key_of(storage_key)
     for write in world.oracle.writes_of(key):
         write.exemption = None
     for name in world.table.owners(partition_of_storage_key(storage_key)):
         if (node := world.hosts[name].node) is not None:
             values = dvv.live(dvv.decode(node.replica.obj(storage_key)), 0, ())
-            crdts.crdt_checker(world).judge(key, [(name, response_values(values))])
+            checker.judge(key, [(name, response_values(values))])

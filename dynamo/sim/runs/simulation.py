@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from dynamo.core.base.frames import DelayEstimator
 from dynamo.core.safety.scrub import Scrub
 from dynamo.sim.admin.operators import Operator, Step, StepRunner
+from dynamo.sim.checkers.crdts import crdt_checker
 from dynamo.sim.checkers.handoff import HandoffChecker
 from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.checkers.lww import install
@@ -112,12 +113,13 @@ def run(
             final_checks.check_all(
                 world, lambda: _await_convergence(scenario, world), scenario.rest_ms
             )
+            crdts = crdt_checker(world)  # a drill removes the checkers
             if scenario.drills and not oracle.violations:
                 from dynamo.sim.runs.drill import Drill  # it loads the admin package
 
                 Drill(world, _convergence_limit_ms(scenario, world)).run()
             if not oracle.violations:
-                restoring.check_restore(world)
+                restoring.check_restore(world, crdts)
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too

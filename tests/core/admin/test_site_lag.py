@@ -87,7 +87,7 @@ def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     assert_covers_until_healed(hand, written_ms)
 
 
-def test_the_bound_waits_for_rows_that_a_removed_node_hands_over():
+def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     hand = two_sites(4)
     removed, via = hand.owners()[:2]
     hand.isolate(removed)
@@ -102,6 +102,8 @@ def test_the_bound_waits_for_rows_that_a_removed_node_hands_over():
     rows = (*ROW_MESSAGES, m.Offer)
     hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, rows)
     hand.start(removed)
+    hand.until(lambda: hand.nodes[removed].returning.state_name == "compared")
+    hand.nodes[removed].quarantined_keys.change({"do": "offer"})
     hand.until(lambda: via in hand.holders("v"))
     assert_covers_until_healed(hand, hand.now + 100)
 
