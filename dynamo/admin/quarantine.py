@@ -37,30 +37,30 @@ class KeyHolder(NamedTuple):
 def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]:
     """Find the processes that hold quarantined keys, including those named in the URL.
 
-    Every removed node that is running is included.
+    Every removed node that responds is included.
     """
     holders = {
         address: KeyHolder(name, _parse_address(address))
         for name, (_, address) in survey.set_aside.items()
     }
-    for name, node in survey.returned.items():
-        address = node["address"]
-        holders[address] = KeyHolder(name, _parse_address(address), False, node["state"])
+    returned = {x["address"]: _parse_address(x["address"]) for x in survey.returned.values()}
     silent = [survey.ring.nodes[name] for name in survey.silent]
     seeds = {text: seed for text, seed in connection.seeds().items() if seed not in silent}
+    seeds |= returned
     statuses = connection.transport.status(seeds, reports.STATUS, connection.query_timeout)
     for address, status in statuses.items():
-        state = _removal_state(status)
+        state = _removal_state(status, address in returned)
         if (status.get("set_aside") or state) and not status.get("duplicate_of"):
-            holders.setdefault(address, KeyHolder(status["node"], seeds[address], False, state))
+            holders[address] = KeyHolder(status["node"], seeds[address], False, state)
     for address, status in survey.duplicate_replies.items():
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
     return list(holders.values())
 
 
-def _removal_state(status: reports.Status) -> str:
-    return status.get("removal_state", OLD_RELEASE if status.get("departed") else "")
+def _removal_state(status: reports.Status, is_removed: bool = False) -> str:
+    is_removed = is_removed or bool(status.get("departed"))
+    return status.get("removal_state", OLD_RELEASE if is_removed else "")
 
 
 def wait_until_compared(

@@ -108,7 +108,7 @@ class ReturnCheck:
         self._membership_version = -1
         self._since_ms = 0  # values written since then are recent
         self._at = self._compared.cursor or b""
-        self._purge_at = b""
+        self._merge_at = self._purge_at = b""
         self._page: _Page | None = None
         self._is_unanswered = False  # too few replicas responded to the last page
         self._restore: _Restore | None = None
@@ -145,9 +145,11 @@ class ReturnCheck:
         cluster = self._cluster
         if not cluster.has_departed(cluster.name):
             self.contact.record(now_ms)
+        elif not cluster.confirmed:
+            return  # its disk was empty, and it may yet join under the same name
         elif self._is_discarded():
             self._discard()
-        elif cluster.confirmed:
+        else:
             if self._membership_version != cluster.membership_version:
                 self._membership_version = cluster.membership_version
                 self._on_membership_change()
@@ -238,12 +240,13 @@ class ReturnCheck:
 
     def _merge_quarantined(self) -> bool:
         """Merge some of the rows that it quarantined as a member. Return False if there is none."""
-        rows = list(self._store.scan(ASIDE, limit=PAGE_ROWS)) if self._at == b"" else []
+        rows = [] if self._at else list(self._store.scan(ASIDE, self._merge_at, None, PAGE_ROWS))
         for storage_key, record in rows:
             if clock := clock_of(storage_key, record):
                 partition = partition_of_storage_key(storage_key)
                 self._replica.merge(partition, storage_key, dvv.encode(clock))
             self._store.delete(ASIDE, storage_key)
+            self._merge_at = storage_key  # a scan from the first key would skip every deleted one
         if rows and self._compared.cursor is None:
             self.compare_again()
         return bool(rows)

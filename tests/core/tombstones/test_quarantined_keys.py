@@ -151,6 +151,8 @@ def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
         assert "n4 was removed and is running at 127.0.0.1:7004" in run_cli(capsys, report)
     assert "n4" not in run_cli(capsys, "health")
     run_cli(capsys, "aside", code=exits.ABSENT)
+    hand.kill("n4")  # the members report it for a little longer
+    run_cli(capsys, "aside", code=exits.ABSENT)
 
 
 @pytest.mark.thorough

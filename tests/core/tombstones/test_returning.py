@@ -272,6 +272,27 @@ def test_restore_stops_when_its_command_is_interrupted(monkeypatch):
     assert present(hand, NEW) == NEW
 
 
+def test_writes_on_a_replica_and_a_fallback_node_are_restored_after_their_removal():
+    with dynamo.sim.Ring(nodes=8, seed=1, partitions=8) as ring:
+        table = ring.world.table
+        shared = {name for x in range(8) if "n1" in table.owners(x) for name in table.owners(x)}
+        cut = ["n1", min({*ring.nodes} - shared)]
+        ring.advance(2)
+        ring.partition(cut)
+        ring.advance(5)
+        items = {key: key for key in NEW}
+        ring.client(via="n1").put_many(items).check()
+        ring.remove(*cut)
+        ring.heal()
+        ring.advance(5)
+        kv, host = ring.client(), ring.world.hosts["n1"]
+        assert list(kv.scan()) == []
+        while host.node.quarantined_keys.change({"do": "offer"})["more"]:
+            ring.world.wants_turn(host)
+            ring.advance(0.1)
+        assert {entry.key: entry.value for entry in kv.scan()} == items
+
+
 def test_removed_site_returns_without_changing_the_ring():
     with dynamo.sim.Ring(
         sites={"eu": 2, "us": 2}, n=2, partitions=2, gossip_ms=200, **BRIEF
