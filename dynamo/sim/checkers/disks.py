@@ -280,10 +280,10 @@ class RowChecker(Checker):
         for name, other in world.hosts.items():
             if other.forsaken or not world.census.inside(name):
                 continue
-            if other.node is None and world.clones.serve(name):
-                continue  # its clone took part in the sweep, so it quarantines its rows (Y5)
-            if other.lost_ms >= max(0, world.now_ms - 2 * world.config.quiet_ms):
-                continue  # it may have been rolled back since it confirmed the sweep (Y5)
+            # Its clone has confirmed the sweep, or it may have been rolled back since it did (Y5).
+            is_old_disk = (other.node is None and world.clones.serve(name)) or (
+                other.lost_ms >= max(0, world.now_ms - 2 * world.config.quiet_ms)
+            )
             for obj in other.disk.held(storage_key):
                 left = dvv.newly_superseded(clock_of(obj), mine)
                 if left:
@@ -292,6 +292,7 @@ class RowChecker(Checker):
                         "I3",
                         full_key_of(storage_key),
                         f"{host.name} purges the row that superseded {ids}, which {name} still has",
+                        unless=Exemption.OLD_DISK.when(is_old_disk),
                     )
         return True
 
