@@ -52,5 +52,9 @@ def returned_nodes(inputs: CheckInput) -> Iterator[Finding]:
             effect = "it is comparing its keys with the ring"
         elif node["outdated"]:
             command = suggest.command("quarantine", node=name, all=True)
-            effect += f". {command} lists {plural(node['outdated'], 'outdated key')}"
+            effect = (
+                f"the ring has all its recent writes. {command} lists "
+                f"{plural(node['outdated'], 'older key')} that the ring has deleted, or lost in a "
+                "forced removal"
+            )
         yield Finding(what, f"stop {name}", effect, transient=True, nodes=(name,))

@@ -39,7 +39,7 @@ from dynamo.client.formatting import plural
     "--all",
     "outdated",
     is_flag=True,
-    help="Include a removed node's older keys, which the ring has most likely deleted.",
+    help="Include a removed node's older keys, which the ring has deleted or lost.",
 )
 def quarantine(shell: Shell, restore: bool, purge: bool, node: str, outdated: bool = False) -> int:
     """Export, restore or purge quarantined keys.

@@ -33,9 +33,10 @@ def stranded_write_warnings(cluster: ClusterState, config: Config, decision: Dec
             continue
         earlier = [name for name in names if name not in new]
         who = _listed(new) + (f", with {_listed(earlier)} (removed earlier)," if earlier else "")
+        is_forced = any(statuses[name].is_force_removed for name in new)
         warnings.append(
             f"{who} may hold the only copies of writes acknowledged at {level}, which the "
-            f"ring will then lack: {_remedy(names, restorable, w)}"
+            f"ring will then lack: {_remedy(names, restorable, w, is_forced)}"
         )
     return warnings
 
@@ -58,11 +59,13 @@ def _lowest_w(cluster: ClusterState, config: Config, n: int, nodes: int) -> tupl
     return lowest, f"the lower w of the {'bucket' if len(buckets) == 1 else 'buckets'} {shown}"
 
 
-def _remedy(names: Sequence[str], restorable: set[str], w: int) -> str:
+def _remedy(names: Sequence[str], restorable: set[str], w: int, is_forced: bool) -> str:
     kept = [name for name in names if name in restorable]
     if not kept:
         return "with --discard, they cannot be restored"
     text = f"to restore them, start {_listed(kept)} again and run dynamo quarantine --restore"
+    if is_forced:
+        text += ", with --all if they had every replica of a partition"
     lost = [name for name in names if name not in restorable]
     if len(lost) >= w:
         text += f"; those on only {_listed(lost)} are discarded"

@@ -78,6 +78,12 @@ def has_live_value(clock: dvv.Clock) -> bool:
     return any(not value[dvv.FLAGS] & dvv.TOMBSTONE for value in dvv.values_of(clock))
 
 
+def written_ms(value: dvv.Value) -> int:
+    """When a value was written. The timestamp of a tombstone may be backdated (see `dvv`)."""
+    is_delete = value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
+    return max(value[dvv.STAMP_MS], value[dvv.EXPIRES_MS] if is_delete else 0)
+
+
 def is_dead(value: dvv.Value, wall_ms: int) -> bool:
     """Return whether a value is a tombstone, or has expired by `wall_ms`."""
     return bool(value[dvv.FLAGS] & dvv.TOMBSTONE) or 0 < value[dvv.EXPIRES_MS] <= wall_ms

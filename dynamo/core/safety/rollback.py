@@ -26,7 +26,8 @@ overtake those that later members remember. They therefore skip to `items.GROWN`
 A starting node serves no clients, counts in no reads and casts no votes until a majority of its
 peers or of those in its site, or three of them, have sent their state. A single peer might have
 missed the run in question. If too few respond within WAIT_MS, the node favours availability: it
-serves with new actors (D1) and keeps asking.
+serves with new actors (D1) and keeps asking. It does the same if no other site responds, because
+all disks of its own site may have been rolled back together.
 
 A store that is new or knows that it lost data already has new actors. It only takes a higher number
 and does not wait, unless it may hold garbage-collected data (see `marks`). A process rolled back
@@ -119,6 +120,13 @@ class RollbackDetector:
             for names in (others, near if len(near) > 1 else ())
         )
 
+    def _awaits_other_site(self) -> bool:
+        """Return whether this node would continue its actors on the word of its own site alone."""
+        others, sites = self._others(), self._cluster.sites
+        far = [name for name in others if sites.of(name) != sites.of(self._cluster.name)]
+        has_old_actors = not self._trust.confirmed and not self._trust.has_new_actors
+        return has_old_actors and bool(far) and self._gossip.replied.keys().isdisjoint(far)
+
     def _begin_to_serve(self) -> None:
         self._trust.confirm()
         self._cluster.set_boot_verified(True)
@@ -168,7 +176,7 @@ class RollbackDetector:
         if self._cluster.has_departed(self._cluster.name):
             self._gossip.querying_all = False  # members tell a removed node only of its removal
         if not self._verified:
-            if self._enough_replied():
+            if self._enough_replied() and not self._awaits_other_site():
                 self._on_verified()
             elif not self._trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1

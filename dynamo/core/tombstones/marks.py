@@ -44,12 +44,13 @@ from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import GROWN
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import EntryTest
+from dynamo.core.rows.quarantine import EntryTest, written_ms
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.tombstones.row_gate import RowGate
 from dynamo.core.values import dvv
 
 AHEAD = 1_000
+CLOCK_ERROR_MS = 30_000  # a timestamp further in the future says nothing about the age of a value
 MARK_MAX = 1 << 40
 KEY = b"swept/"
 PURGED_AT = b"last purge"
@@ -178,9 +179,9 @@ class SweepMarks:
 
     def _on_missed_collection(self, partition: int, mark: int) -> bool:
         """Handle a collection whose sweep this disk missed. Return whether rows may be outdated."""
-        # Once a disk that began empty has met every member, only a collection that was already
-        # under way can be new to it.
-        may_be_outdated = self.is_comparing or not (self._new or mark <= self._base)
+        # A collection up to the base may have been under way when this disk became a member. A
+        # later one shows that the members that it knew of were outdated too.
+        may_be_outdated = self.is_comparing or 0 < self._base < mark
         if may_be_outdated and self._has_others(partition):
             self._quarantine(partition)
         self.record_sweep(partition, mark)
@@ -202,10 +203,13 @@ class SweepMarks:
         is_before_growth = self._base < GROWN <= collected(self._cluster, partition)
         if is_before_growth and 0 < self._gossip.purged_ms < created_ms:
             since_ms = self._gossip.purged_ms  # this disk is younger than every purge
+        until_ms = self._cluster.turn.wall_ms + CLOCK_ERROR_MS
 
         def is_recent(entry: dvv.Entry) -> bool:
             actor, _, values = entry
-            return actor.startswith(own) or any(x[dvv.STAMP_MS] >= since_ms for x in values)
+            return actor.startswith(own) or any(
+                since_ms <= written_ms(x) <= until_ms for x in values
+            )
 
         return is_recent
 

@@ -36,7 +36,7 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import default_r_w
-from dynamo.core.rows.quarantine import clock_of, is_dead, without_covered
+from dynamo.core.rows.quarantine import clock_of, is_dead, without_covered, written_ms
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.compared_rows import DORMANT, OUTDATED, RECENT, ComparedRows, Difference
 from dynamo.core.tombstones.last_contact import LastContact
@@ -368,7 +368,7 @@ class ReturnCheck:
     def _difference(self, page: _Page, storage_key: bytes, clock: dvv.Clock) -> Difference | None:
         lacking = [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] not in page.covered]
         ids = [value[dvv.PUT_ID] for value in lacking]
-        is_recent = any(_written_ms(value) >= self._since_ms for value in lacking)
+        is_recent = any(written_ms(value) >= self._since_ms for value in lacking)
         has_value = not all(is_dead(value, self._turn.wall_ms) for value in lacking)
         if has_value or (lacking and storage_key in page.replacing):
             return Difference(RECENT if is_recent else OUTDATED, ids)
@@ -433,19 +433,13 @@ def _plain_ids(clock: dvv.Clock) -> list[bytes]:
     return [x[dvv.PUT_ID] for x in dvv.values_of(clock) if not x[dvv.FLAGS] & dvv.CRDT]
 
 
-def _written_ms(value: dvv.Value) -> int:
-    """When a value was written. The timestamp of a tombstone may be backdated (see `dvv`)."""
-    is_delete = value[dvv.FLAGS] & (dvv.TOMBSTONE | dvv.RELEASED) == dvv.TOMBSTONE
-    return max(value[dvv.STAMP_MS], value[dvv.EXPIRES_MS] if is_delete else 0)
-
-
 def _would_remove_value(mine: dvv.Clock, theirs: dvv.Clock, wall_ms: int) -> bool:
     """Whether a replica has a live value that a row supersedes, or that is older than the row."""
     values = dvv.values_of(theirs)
     if not values:  # a replica of an earlier release returns only its version vector
         return True
     unknown = dvv.ids_of(without_covered(theirs, mine))
-    latest_ms = max(map(_written_ms, dvv.values_of(mine)), default=0)
+    latest_ms = max(map(written_ms, dvv.values_of(mine)), default=0)
     return any(
         not is_dead(x, wall_ms) and (x[dvv.PUT_ID] not in unknown or x[dvv.STAMP_MS] <= latest_ms)
         for x in values

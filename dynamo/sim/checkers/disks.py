@@ -36,6 +36,7 @@ from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker

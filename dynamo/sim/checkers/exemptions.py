@@ -42,6 +42,9 @@ class Exemption(Enum):
         "During a node failure, network partition or rebalance, and at any time in different "
         "sites, two calls can both succeed and create siblings."
     )
+    OLD_DISK = (
+        "A node with an old disk image serves deleted keys until it reaches an up-to-date node."
+    )
     ONLY_ON_REMOVED_NODES = (
         "A write that only removed nodes hold is absent from the ring until "
         "`dynamo quarantine --restore` restores it."

@@ -9,7 +9,9 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.tombstones import row_gate
+from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
+from tests.support.removed_node import BRIEF
 from tests.support.tombstones import collecting_ring, delete, rows
 
 ALONE_MS = 700  # longer than a node waits for its peers
@@ -210,3 +212,108 @@ def test_intact_node_serves_with_one_peer_and_quarantines_nothing():
     hand.start("n3")
     assert_ring_holds(hand, k=["new"])
     assert not any(node.stats["rows_set_aside"] for node in hand.nodes.values())
+
+
+# --- whole rings ----------------------------------------------------------------------------------
+
+
+def simulated(**options) -> Ring:
+    return Ring(seed=1, partitions=2, gossip_ms=200, **BRIEF, **options)
+
+
+def take_images(ring: Ring, *names: str) -> dict:
+    for name in names:
+        ring.stop(name)
+    images = {name: ring.world.hosts[name].disk.snapshot() for name in names}
+    for name in names:
+        ring.start(name)
+    ring.advance(1)
+    return images
+
+
+def put_back(ring: Ring, images: dict) -> None:
+    for name, image in images.items():
+        ring.kill(name)
+        ring.world.hosts[name].disk.restore(image)
+        ring.world.hosts[name].disk.unclean = False
+
+
+def start_together(ring: Ring, *names: str) -> None:
+    for name in names:
+        ring.world.held_down.pop(name)
+        ring.world.start(name)
+    ring.advance(4)
+
+
+@pytest.mark.thorough
+def test_empty_disks_that_an_image_from_before_a_join_has_filled_revive_nothing():
+    with simulated(nodes=3) as ring:
+        ring.client().put("key", "old", pw="all")
+        images = take_images(ring, "n3")
+        later = ring.add_node()
+        ring.change([{"verb": "join", "node": later}])
+        ring.client().delete("key")
+        ring.advance(5)
+        ring.kill(later)
+        ring.wipe("n1")
+        ring.wipe("n2")
+        put_back(ring, images)
+        start_together(ring, "n3", "n1", "n2")
+        start_together(ring, later)
+        ring.wait_converged()
+        assert not ring.client().read("key", r="all").exists
+
+
+@pytest.mark.thorough
+def test_site_that_starts_from_images_while_cut_off_keeps_its_new_writes():
+    with simulated(sites={"a": 3, "b": 3}) as ring:
+        names = ring.sites["b"]
+        ring.client(via=names[0])["key"] = "first"
+        images = take_images(ring, *names)
+        for value in ("second", "third"):
+            ring.client(via=names[0])["key"] = value
+        ring.wait_converged()
+        put_back(ring, images)
+        ring.cut_off("b")
+        start_together(ring, *names)
+        ring.client(via=names[0])["key"] = "new"
+        ring.heal()
+        ring.advance(5)
+        assert sorted(ring.client(site="a").read("key", r="all").siblings) == ["new", "third"]
+
+
+@pytest.mark.thorough
+def test_values_from_a_clock_that_was_ahead_are_quarantined():
+    with simulated(nodes=3) as ring:
+        for error_ms in (3_600_000, -3_600_000):
+            for host in ring.world.hosts.values():
+                host.wall_ms += error_ms
+            ring.advance(15)
+            ring.client().setdefault("key", "old")
+        images = take_images(ring, "n1")
+        ring.client().delete("key")
+        ring.advance(5)
+        put_back(ring, images)
+        start_together(ring, "n1")
+        assert not ring.client().read("key", r="all").exists
+
+
+@pytest.mark.thorough
+def test_backdated_delete_on_old_disks_survives_their_restart():
+    with simulated(nodes=3) as ring:
+        kv = ring.client()
+        kv.bucket("newest").set_properties(conflicts="newest")
+        ring.advance(1)
+        for number in range(8):
+            kv.bucket("newest")[f"key{number}"] = kv[f"key{number}"] = "old"
+        images = take_images(ring, "n1", "n2")
+        kv.delete_all()
+        ring.advance(5)
+        ring.kill("n3")
+        put_back(ring, images)
+        start_together(ring, *images)
+        assert ring.client(via="n1").bucket("newest").delete_all() == 8
+        for name in images:
+            ring.stop(name)
+        start_together(ring, "n3", *images)
+        assert list(ring.client().bucket("newest").scan()) == []

@@ -190,7 +190,7 @@ def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
     hand.collect()
     hand.reunite()
     use_transport(monkeypatch, HandTransport(hand))
-    assert "quarantine --node n5 --all lists 1 outdated key" in run_cli(capsys, "status")
+    assert "quarantine --node n5 --all lists 1 older key" in run_cli(capsys, "status")
     run_cli(capsys, "health")
     run_cli(capsys, "quarantine", code=exits.ABSENT)
     run_cli(capsys, "quarantine", "--restore", code=exits.ABSENT)
