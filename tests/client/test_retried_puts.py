@@ -106,3 +106,33 @@ def test_updates_with_equal_results_conflict(ring: Any, update: Any, other_is_pl
 def test_plain_puts_with_different_bytes_conflict(ring: Any) -> None:
     on_both_sides(ring, plain, lambda kv: kv.put("k", 6.0))
     assert ring.client().read("k").conflict
+
+
+@pytest.mark.parametrize("last", ["put", "delete", "other client"])
+def test_a_writer_replaces_the_second_copy_of_its_resent_put(last: str) -> None:
+    with dynamo.sim.Ring(nodes=3, seed=1, partitions=1) as ring:
+        first, *others = ring.world.table.owners(0)
+        kv = ring.client(timeout=3)
+        kv.get("k")
+        ring.partition([first])
+        kv["k"] = "resent"  # `first` stores it too, and gets no acknowledgement
+        kv["k"] = "second"
+        for name in others:  # only they knew that the put was replaced
+            ring.wipe(name)
+        ring.heal()
+        for name in others:
+            ring.start(name)
+        ring.wait_converged()
+        ring.advance(5)
+        assert "resent" in ring.client().read("k", r="all").siblings
+        if last == "delete":
+            del kv["k"]
+        else:
+            if last == "other client":
+                ring.client().put("k", "resent", context=None)
+            kv["k"] = "third"
+        siblings = {*ring.client().read("k", r="all").siblings}
+        if last == "other client":  # an equal value that was written later is not a copy
+            assert siblings >= {"resent", "third"}
+        else:
+            assert siblings == ({"third"} if last == "put" else set())

@@ -100,8 +100,7 @@ def put(
     op = calls.put_op(full, until, params, token, mode)
     yield op
     response = _put_response(calls, op, contexts)
-    siblings = response.values
-    if siblings and mode != m.BLIND and shared.are_own(full, contexts, params.payload, siblings):
+    if response.values and mode != m.BLIND and _are_own(calls, op, contexts, context is AUTO):
         repeat = calls.put_op(full, op.deadline_ms, params, response.context)
         yield repeat
         if repeat.response is not None:  # otherwise they remain siblings
@@ -110,6 +109,18 @@ def put(
         op = yield from deleting.remove_read_changes(calls, key, op)
         response = response_of(op)
     return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
+
+
+def _are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_writes: bool) -> bool:
+    """Whether all siblings of an acknowledged put are earlier writes of its caller."""
+    shared, payload, values = calls.callers.shared, op.params.payload, response_of(op).values
+    if replaces_own_writes:
+        others = shared.resent.without_copies(op.key, contexts.caller, values)
+        if len(others) < len(values):
+            if [value[1] for value in others] == ([] if op.flags & m.DELETE else [payload]):
+                return True
+            values = others
+    return shared.are_own(op.key, contexts, payload, values)
 
 
 def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bool) -> Flow[Op]:
@@ -226,6 +237,11 @@ def record_write(
     shared = calls.callers.shared
     if not values:
         shared.clear_unknown_outcomes(full)
+        if op.maybe_applied and response.stamp_ms and not response.overwritten:
+            took_ms = op.ended_ms - op.started_ms
+            shared.resent.record(
+                full, contexts.caller, op.params.payload, response.stamp_ms, took_ms
+            )
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
     covered = response.own or op.context if values or response.overwritten else context
     if response.overwritten:  # the caller has not seen the value that replaced its own

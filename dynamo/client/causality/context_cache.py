@@ -19,6 +19,7 @@ Unknown outcomes. A put that got no response may have been stored, and none of t
 covers it. Its value is remembered. If the only siblings of the next acknowledged put are such
 values, that put is repeated to replace them. A request or session never replaces another caller's
 value this way, because that caller may have repeated its put successfully in another process.
+The second copy of an acknowledged put is replaced in the same way (see `resent_puts`).
 
 Partial contexts. A read that only fallback nodes served says nothing about the replicas' versions.
 A delete with its context would leave them in place, so it counts as a delete without a read.
@@ -36,6 +37,7 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from dynamo.client.causality.archive import Archive
+from dynamo.client.causality.resent_puts import ResentPuts
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `SharedContexts` archives its keys
@@ -104,6 +106,11 @@ class ContextCache:
 
     def __len__(self) -> int:
         return len(self._keys)
+
+    @property
+    def caller(self) -> int:
+        """A number that identifies this thread, task, request or session."""
+        return self._caller
 
     def scope(self) -> int:
         """Return a number that is equal for callers that share their unknown outcomes."""
@@ -192,6 +199,7 @@ class SharedContexts:
         "archive",
         "is_shared",
         "overflowed",
+        "resent",
     )
 
     def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
@@ -202,6 +210,7 @@ class SharedContexts:
         self._limit = limit
         self._lock = lock
         self.archive = Archive(lock)
+        self.resent = ResentPuts(lock)
         self.is_shared = False  # whether any caller has used a key that another one had read
         # Threads and tasks whose own caches have dropped recent reads, by caller number.
         self.overflowed: WeakValueDictionary[int, CallerContexts] = WeakValueDictionary()
