@@ -64,6 +64,7 @@ class Write:
         "frail",
         "kept",
         "key",
+        "last_round_ms",
         "mortal",
         "opaque",
         "past",
@@ -101,6 +102,7 @@ class Write:
         self.change = ""  # the first write of the `modify` call that it is an attempt of
         self.plain = False  # its application overwrote the key without reading it
         self.requests = 0  # sent by its client, in all rounds
+        self.last_round_ms = -1  # when it last continued with the context of a conflict
         self.attempts = 1
         self.anew = False  # it got two dots in one attempt, though no disk lost it (`DotChecker`)
 

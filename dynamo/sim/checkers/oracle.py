@@ -562,6 +562,11 @@ class Oracle:
             if returned is None or not returned.bit & covered:
                 continue
             later = [write for write in happened if returned.bit & write.past]
+            # An overwrite that is still in progress may replace, in its next round, a concurrent
+            # write that replaced its previous round.
+            later = [x for x in later if x in present or x.begun_ms > returned.last_round_ms]
+            if not later:
+                continue
             # A write that may be absent exposes what it covered.
             firm = [write for write in later if write in present or not self.loss_exemption(write)]
             other = (firm or later)[0]

@@ -554,6 +554,7 @@ class SimClient(Caller):
             if following.flags & m.UNREAD:
                 self.world.mark("put beside siblings that nobody read")
             covers = seen if following.context else 0
+            write.last_round_ms = self.world.now_ms
             self.oracle.further(write, covers, shown, following.maybe_applied, following.flags)
             op = following
         return self.on_written(op, write, strict)
