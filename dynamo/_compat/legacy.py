@@ -19,6 +19,8 @@ from dynamo.core.base import frames, messages
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.quorum.sites import NodePredicate, move_quorum, sources_needed
+from dynamo.core.rows.quarantine import is_dead
+from dynamo.core.values import dvv
 
 if TYPE_CHECKING:
     from dynamo.admin.survey import Survey
@@ -208,3 +210,13 @@ def pending_bytes(database: Any, path: Path, tables: int, unflushed: int) -> int
     is_compacting = database.property_int_value("rocksdb.num-running-compactions")
     job_bytes = min(tables, COMPACTION_BYTES_MAX) if is_compacting else 0
     return min(unflushed, MEMTABLE_BYTES) + job_bytes
+
+
+def superseded_part(clock: dvv.Clock, wall_ms: int = 0) -> dvv.Clock:
+    """The superseded, deleted or expired part of `clock`: all but each entry's newest values."""
+    entries = []
+    for actor, n, values in clock:
+        top = next((i for i, value in enumerate(values) if is_dead(value, wall_ms)), len(values))
+        if n > top:
+            entries.append((actor, n - top, values[top:]))
+    return entries

@@ -87,13 +87,3 @@ def written_ms(value: dvv.Value) -> int:
 def is_dead(value: dvv.Value, wall_ms: int) -> bool:
     """Return whether a value is a tombstone, or has expired by `wall_ms`."""
     return bool(value[dvv.FLAGS] & dvv.TOMBSTONE) or 0 < value[dvv.EXPIRES_MS] <= wall_ms
-
-
-def superseded_part(clock: dvv.Clock, wall_ms: int = 0) -> dvv.Clock:
-    """The superseded, deleted or expired part of `clock`: all but each entry's newest values."""
-    entries = []
-    for actor, n, values in clock:
-        top = next((i for i, value in enumerate(values) if is_dead(value, wall_ms)), len(values))
-        if n > top:
-            entries.append((actor, n - top, values[top:]))
-    return entries

@@ -179,7 +179,7 @@ class SweepMarks:
 
     def _on_missed_collection(self, partition: int, mark: int) -> bool:
         """Handle a collection whose sweep this disk missed. Return whether rows may be outdated."""
-        # A collection up to the base may have been under way when this disk became a member. A
+        # A collection up to the base may have been in progress when this disk became a member. A
         # later one shows that the members that it knew of were outdated too.
         may_be_outdated = self.is_comparing or 0 < self._base < mark
         if may_be_outdated and self._has_others(partition):

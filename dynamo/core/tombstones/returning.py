@@ -1,4 +1,4 @@
-"""Quarantines the data of a node that is no longer in the ring, until an operator restores it.
+"""Quarantines the data of a node that is out of the ring, until an operator restores it.
 
 Purges do not wait for a removed node, and the ring forgets which put ids were superseded. So the
 node cannot tell a write that only it has from one that was deleted or overwritten in its absence.
