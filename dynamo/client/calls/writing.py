@@ -237,17 +237,14 @@ def record_write(
     shared = calls.callers.shared
     if not values:
         shared.clear_unknown_outcomes(full)
-        if op.maybe_applied and response.stamp_ms and not response.overwritten:
-            took_ms = op.ended_ms - op.started_ms
-            shared.resent.record(
-                full, contexts.caller, op.params.payload, response.stamp_ms, took_ms
-            )
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
     covered = response.own or op.context if values or response.overwritten else context
     if response.overwritten:  # the caller has not seen the value that replaced its own
         contexts.wrote(full, context)
     elif is_read or not values:
         contexts.put(full, covered, op.ended_ms, is_read, len(values))
+        if op.maybe_applied:
+            _record_resent(calls, op, response, contexts)
     else:
         contexts.wrote(full, covered)
     if not contexts.updates_shared or response.overwritten or (values and not is_read):
@@ -271,6 +268,14 @@ def record_write(
     else:  # the key may hold a value that the caller has not seen, which must not match
         written._version = etag_of_payload(covered, given)
     return written
+
+
+def _record_resent(calls: CallContext, op: Op, response: m.PutOk, contexts: ContextCache) -> None:
+    """Remember a put that may have a second copy, which its caller's next write must replace."""
+    payload, took_ms = op.params.payload, op.ended_ms - op.started_ms
+    stamps = [value[0] for value in response.values if value[1] == payload]
+    if stamp_ms := response.stamp_ms or max(stamps, default=0):
+        calls.callers.shared.resent.record(op.key, contexts.caller, payload, stamp_ms, took_ms)
 
 
 # --- siblings -------------------------------------------------------------------------------------

@@ -142,6 +142,7 @@ class Oracle:
         self.violations: list[Violation] = []
         self.exemptions: Counter[str] = Counter()  # the violations that each has excused
         self.has_few_ids = False  # nodes exceed `ids_max`, and forget superseded puts
+        self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
         self._shown: dict[str, int] = {}  # uid -> when a read first returned it
@@ -382,7 +383,8 @@ class Oracle:
         write = self.writes.get(uid)
         if write is None or (write.attempts < 2 and not write.anew):
             return False
-        if at_rest and not self.has_few_ids and self.loss_ms < write.begun_ms:
+        is_id_lost = self.has_few_ids or self.loss_ms >= write.begun_ms
+        if at_rest and not is_id_lost and uid not in self.copied_to_removed:
             return False
         return self._cuts or write.ended_ms > self.unheard_ms
 

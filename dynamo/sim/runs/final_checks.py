@@ -32,7 +32,7 @@ from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host
-from dynamo.sim.runs.restoring import excuse_offered_writes
+from dynamo.sim.runs.restoring import excuse_offered_writes, excuse_resent_puts
 
 BUSY_WRITES = 5  # a key with this many writes is read through every node
 READ_MS = 2_000
@@ -76,6 +76,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     after = _ring_times(world, began_ms)
     ring_ms = {name: min(at_ms, after.get(name, at_ms)) for name, at_ms in before.items()}
     excuse_offered_writes(world)
+    excuse_resent_puts(world)
     for key in keys:
         _check_key(world, key, readers, rows, superseded_at, ring_ms)
     _check_rows(world, rows)

@@ -9,13 +9,15 @@ from __future__ import annotations
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.coordinator.requests import response_values
+from dynamo.core.rows.quarantine import without_covered
 from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.values import dvv
 from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.checkers import crdts
-from dynamo.sim.checkers.disks import DotChecker, holds
+from dynamo.sim.checkers.disks import DotChecker, clock_of, holds
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
@@ -43,7 +45,7 @@ def excuse_offered_writes(world: World) -> None:
     offered = [row for rows in _offered(world).values() for row in rows.items()]
     if not offered:
         return
-    dots = next(checker for checker in world.judges if isinstance(checker, DotChecker))
+    dots = _dot_checker(world)
     put_ids = {uid: put_id for put_id, uid in world.uids.items()}
     for storage_key, clock in offered:
         key, counters = full_key_of(storage_key), dvv.context_of(clock)
@@ -52,6 +54,29 @@ def excuse_offered_writes(world: World) -> None:
             own_dots = dots.of(put_ids.get(write.uid, b""))
             if write.bit & seen or any(n <= counters.get(actor, 0) for actor, n in own_dots):
                 write.exemption = Exemption.ONLY_ON_REMOVED_NODES
+
+
+def excuse_resent_puts(world: World) -> None:
+    """Note the puts of which the ring has one dot, and a removed node had only another.
+
+    Only that node could tell that a context covers both. The copy that it holds is not excused.
+    """
+    for host in world.hosts.values():
+        if host.node is None or not host.node.returning.is_active:
+            continue
+        dots = _dot_checker(world)
+        for storage_key, _ in host.disk.scan(OBJECTS):
+            theirs = dvv.decode(host.node.replica.obj(storage_key))
+            counters = dvv.context_of(theirs)
+            for name in world.table.owners(partition_of_storage_key(storage_key)):
+                for obj in world.hosts[name].disk.held(storage_key):
+                    for put_id in dvv.ids_of(without_covered(clock_of(obj), theirs)):
+                        if any(n <= counters.get(actor, 0) for actor, n in dots.of(put_id)):
+                            world.oracle.copied_to_removed.add(world.uids.get(put_id, ""))
+
+
+def _dot_checker(world: World) -> DotChecker:
+    return next(checker for checker in world.judges if isinstance(checker, DotChecker))
 
 
 class _Restorer(AdminEndpoint):
