@@ -248,7 +248,7 @@ class Inspection:
             if not self._detector.usable(name):
                 continue
             since_ms, hinted_ms = self._began_ms, self._replica.hinted_ms
-            if hinted_ms - peer.refilled_ms < self._config.hint_window_ms:
+            if exchange.peer_progress.has_refilled(name, hinted_ms):
                 since_ms = max(since_ms, hinted_ms)
             late = [x for x, equal_ms in peer.partition_ids.items() if equal_ms <= since_ms]
             refused_ms = self._replica.refused_ms

@@ -88,6 +88,7 @@ class ExchangeReplies:
             lacked = [row[0] for row in theirs if len(row) > 2 and row[0] in peer.partition_ids]
             if any(map(trees.root, lacked)):
                 peer.record_refill([row[1] for row in theirs if row[1]], sent_at_ms)
+                self._peer_progress.note_refill(sender)
         superseded_ids = [
             [partition, put_ids] for partition, put_ids in self._replica.ids.ids_of(new).items()
         ]

@@ -10,11 +10,15 @@ import mmh3
 
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.spaces import META
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.ring import COPYING, Ownership
 from dynamo.core.rows.replica import Replica
 
 REFILL_STALL_MS = 1_000  # a refilling peer sends its roots every 500 ms
+# In META: peer name -> when it last synced existing rows after losing data, by the wall clock.
+REFILLED, REFILLED_END = b"refilled/", b"refilled0"
+REFILLED_STEP_MS = 60_000  # the precision of that time
 REQUESTS_KEPT = 8  # pending requests remembered per peer
 
 
@@ -32,7 +36,6 @@ class PeerSync:
         "pulls_until_ms",
         "recheck_ms",
         "refill_roots",
-        "refilled_ms",
         "skipped_rounds",
         "unsynced",
     )
@@ -44,7 +47,6 @@ class PeerSync:
         self.differing: dict[int, bool] = {}  # partition to walk -> skip confirmation
         self.deferred: dict[int, None] = {}  # left for the peer to walk; rechecked at `recheck_ms`
         self.recheck_ms = NEVER_MS
-        self.refilled_ms = -NEVER_MS  # when the peer last synced existing rows after losing data
         self.refill_roots: list[object] | None = None  # in its latest request during a refill
         self.pulls_until_ms = 0  # its refill counts as stalled after this
         self.skipped_rounds: dict[int, int] = {}  # partition -> consecutive rounds
@@ -59,7 +61,6 @@ class PeerSync:
 
     def record_refill(self, roots: list[object], now_ms: int) -> None:
         """Record a refilling peer's non-empty roots, which change as long as it receives rows."""
-        self.refilled_ms = now_ms
         if roots != self.refill_roots:
             self.refill_roots, self.pulls_until_ms = roots, now_ms + REFILL_STALL_MS
 
@@ -84,6 +85,12 @@ class PeerProgress:
         self._me = context.name
         self._turn = context.turn
         self._trees = context.component(Replica).trees
+        self._store = context.store
+        self._hint_window_ms = context.config.hint_window_ms
+        self._refilled_ms = {
+            key[len(REFILLED) :].decode(): int.from_bytes(record, "big")
+            for key, record in context.store.scan(META, REFILLED, REFILLED_END)
+        }
         self.peers: dict[str, PeerSync] = {}
         # True if something changed since `exchange` last checked for work. Most steps have none,
         # and need only test this flag.
@@ -92,6 +99,19 @@ class PeerProgress:
     def wake(self) -> None:
         """Signal that there may be new work."""
         self.has_work = self._turn.awake = True
+
+    def note_refill(self, name: str) -> None:
+        """Remember, across restarts, that a peer has lost data and syncs this node's rows."""
+        wall_ms = max(0, self._turn.wall_ms)
+        if abs(wall_ms - self._refilled_ms.get(name, -NEVER_MS)) >= REFILLED_STEP_MS:
+            self._refilled_ms[name] = wall_ms
+            self._store.put(META, REFILLED + name.encode(), wall_ms.to_bytes(8, "big"))
+
+    def has_refilled(self, name: str, at_ms: int) -> bool:
+        """Whether a peer has refilled since a hint that arrived at `at_ms` may have been stored."""
+        wall_ms = self._turn.wall_ms - (self._turn.now_ms - at_ms)
+        age_ms = wall_ms - self._refilled_ms.get(name, -NEVER_MS)
+        return age_ms < self._hint_window_ms + REFILLED_STEP_MS
 
     def follow(self, partition: int, before: Ownership, ownership: Ownership, now_ms: int) -> None:
         """Apply a change to a partition's replica set."""

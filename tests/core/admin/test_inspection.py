@@ -363,3 +363,21 @@ def test_status_reports_draining() -> None:
     send_change(hand, "n1", "drain")
     assert ask(hand, "n1", "status")["draining"] is True
     assert "drained" in ask(hand, "n1", "members")["closed"]
+
+
+@pytest.mark.parametrize("has_refilled", [False, True])
+def test_hint_after_a_restart_counts_as_behind_if_a_peer_has_refilled(has_refilled: bool) -> None:
+    hand = ManualRing(3, partitions=1, exchange_ms=1_000_000)
+    hand.put("n1", "v")
+    if has_refilled:
+        hand.kill("n3")
+        hand.wipe("n3")
+        hand.start("n3")
+    hand.run(700)
+    hand.kill("n1")
+    hand.start("n1")
+    hand.run(700)
+    node = hand.nodes["n1"]
+    assert node.inspection.behind()["arcs"] == 0
+    node.replica.hinted_ms = node.turn.now_ms
+    assert node.inspection.behind()["arcs"] == has_refilled
