@@ -32,6 +32,7 @@ class Step(msgspec.Struct, omit_defaults=True):
     over: list[str] = []
     unread: bool = False  # it replaces the value that it just found, but leaves siblings
     shows: list[str] = []
+    overwritten: bool = False  # it counts as overwritten by a concurrent plain put
     voices: int = 0  # nodes that contributed to the response
     attempts: int = 1
     twice: bool = False  # more than one node may have applied it

@@ -150,6 +150,7 @@ class HistoryWriter:
             step.kind, step.uid = GET, ""  # nothing was stored, so it counts as a read
         else:
             step.voices = len(answer.acked)
+            step.overwritten = isinstance(answer, m.PutOk) and bool(answer.overwritten)
         if split_key(op.key)[0] != MERGED:
             step.shows = [uid_of(value[1][1:].decode()) for value in answer.values]
             self._learn(op, step)

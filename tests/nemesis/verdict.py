@@ -162,6 +162,8 @@ class HistoryChecker:
         self.counts[step.status] += 1
         self.counts[f"{step.kind} {step.status}"] += 1
         write: Write = self.oracle.writes[step.uid]
+        if step.overwritten:  # it may never have been stored (I23)
+            self.oracle.of(write.key).perhaps |= write.bit
         self.oracle.end_write(write, step.status, self._now_ms, step.strict)
         if call.habit == ALONE:
             last = step.status == OK and step.kind == PUT

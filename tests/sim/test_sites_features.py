@@ -460,7 +460,12 @@ def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
         await_rows(ring, eu=0)
         ring.heal()
         ring.advance(10)
-        assert scanned(eu) == {"unsent": 1}
+        assert scanned(eu) == {}
+        holder = ring.world.hosts["n4"]
+        while holder.node.quarantined_keys.change({"do": "offer"})["more"]:
+            ring.world.wants_turn(holder)
+            ring.advance(0.5)
+        assert eu["unsent"] == 1
         with pytest.raises(dynamo.ConfigurationError):
             us.put("late", 1)
 

@@ -22,6 +22,7 @@ import pytest
 import dynamo
 from dynamo.admin.ring_change import ChangeFailed, state_hashes
 from dynamo.admin.transport import REQ
+from dynamo.cli.main import main
 from dynamo.client.calls.converged import latest_owners
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.planner import Quota
@@ -327,7 +328,10 @@ def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
         with ring.client(via="n5") as there, pytest.raises(dynamo.QuorumUnavailable):
             there.get(keys[0], timeout=1)
         if disk == "with its disk":
-            assert soon(lambda: not ask(ring, "roots", ["n5"])["n5"]["roots"]), "n5 still has rows"
+            assert soon(lambda: "n5" in ask(ring, "status", ["n1"])["n1"]["returned"])
+            assert main(["quarantine", "--restore", "--url", ring.url]) == (
+                0 if acknowledged else 4
+            )
             ring.wait_converged(REST_S)
             siblings = {key: kv.read(key, r="all").siblings for key in acknowledged}
             assert {
