@@ -20,9 +20,16 @@ def script(
     records: Records, path: Path | None, timeout: float, write: Callable[[str], None] | None
 ) -> tuple[bool, dict[str, Any]]:
     """Run the scripted demo, printing through `write` if given. Return (passed, results)."""
-    transcript = Transcript(write or (lambda line: None))
+    stop_signals = StopSignals()
+
+    def write_line(line: str) -> None:
+        stop_signals.raise_if_signalled()
+        if write is not None:
+            write(line)
+
+    transcript = Transcript(write_line)
     with ExitStack() as opened:
-        stop_signals = opened.enter_context(StopSignals())
+        opened.enter_context(stop_signals)
         demo_ring = _opened(opened, stop_signals, path, records)
         scenario = Scenario(demo_ring, transcript, timeout, stop_signals.deferred)
         try:

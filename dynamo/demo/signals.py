@@ -55,6 +55,11 @@ class StopSignals:
         if self._noted:
             _raise(self._noted[0])
 
+    def raise_if_signalled(self) -> None:
+        """Raise again for an earlier signal, in case other code has caught its exception."""
+        if self._last and not self._holding:
+            _raise(self._last)
+
     def closing(self) -> None:
         """Ignore all further stop signals."""
         for number in self._before:

@@ -20,3 +20,13 @@ def test_a_signal_during_a_finalizer_is_not_lost():
 
     with pytest.raises(SystemExit, match="143"), StopSignals():
         run()
+
+
+def test_a_signal_whose_exception_was_caught_raises_again():
+    with StopSignals() as stop_signals:
+        stop_signals.raise_if_signalled()
+        with pytest.raises(SystemExit):
+            signal.raise_signal(signal.SIGTERM)
+        with pytest.raises(SystemExit, match="143"):
+            stop_signals.raise_if_signalled()
+    stop_signals.raise_if_signalled()

@@ -329,9 +329,7 @@ def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
             there.get(keys[0], timeout=1)
         if disk == "with its disk":
             assert soon(lambda: "n5" in ask(ring, "status", ["n1"])["n1"]["returned"])
-            assert main(["quarantine", "--restore", "--url", ring.url]) == (
-                0 if acknowledged else 4
-            )
+            assert main(["quarantine", "--restore", "--url", ring.url]) == 0
             ring.wait_converged(REST_S)
             siblings = {key: kv.read(key, r="all").siblings for key in acknowledged}
             assert {
