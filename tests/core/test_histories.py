@@ -232,9 +232,8 @@ def test_put_response_includes_the_siblings_that_its_context_covers(monkeypatch)
 
 
 def answer_without_siblings(self, op) -> None:
-    op.done = True
     context = self._visibility.seal_context(op.key, op.replication.clock)
-    self.replies.reply(op.client, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
+    self.replies.succeed(op, m.PutOk(op.client_req, context, [], op.acked[:], [], b""))
 
 
 def retried_put(away_ms: int = 0, **config) -> ManualRing:

@@ -124,9 +124,7 @@ class Dispatch:
                 self._reads.start(client, request, deadline_ms, forwarded)
         except Rejected as refusal:
             self._stats["refused"] += 1
-            self._replies.fail(
-                client, request.req, refusal.code, refusal.text, refusal.required, refusal.received
-            )
+            self._replies.reply(client, refusal.response(request.req))
 
     def check_load(self) -> None:
         """Raise `Rejected` if this node has too many operations in flight."""

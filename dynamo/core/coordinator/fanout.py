@@ -393,18 +393,9 @@ class Fanout:
                 self.requeue_refused_hints(op)
                 self.send_hints(op, list(state.outstanding))
                 return
-            op.done = True
-            self._operations.close(op)
-            self.replies.fail(
-                op.client,
-                op.client_req,
-                TIMED_OUT,
-                "no other node can store the write",
-                required=op.quorum.w,
-                received=len(op.acked),
-                acked=op.acked,
-                maybe_applied=True,
-            )
+            text = "no other node can store the write"
+            why = Rejected(TIMED_OUT, text, op.quorum.w, len(op.acked))
+            self.replies.fail(op, why.response(op.client_req, acked=op.acked, maybe_applied=True))
 
     def _edited_values(self, op: PutOperation) -> list[dvv.Value]:
         """An edit's own result, even if it has been replaced since, then what replicas returned."""
@@ -414,7 +405,6 @@ class Fanout:
 
     def _respond(self, op: PutOperation) -> None:
         state = op.replication
-        op.done = True
         visible = self._visibility.live_values(state.clock) if op.update is None else []
         if op.options.flags & m.EDIT:
             values, own_context = response_values(self._edited_values(op)), b""
@@ -438,11 +428,10 @@ class Fanout:
             degraded=1 if op.may_degrade and not op.has_quorum else 0,
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
         )
-        self.replies.reply(op.client, response, op.step)
+        self.replies.succeed(op, response, op.step)
         if state.overwritten is not None:
             for other in state.overwritten:
                 if other.open:
-                    other.done = True
                     self._operations.close(other)
                     shared = replace(response, req=other.client_req, own=b"", overwritten=1)
-                    self.replies.reply(other.client, shared, op.step)
+                    self.replies.succeed(other, shared, op.step)

@@ -25,7 +25,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, Operation, Operations
+from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum.levels import is_degradable, resolve_level
 
@@ -172,7 +172,6 @@ class ForwardOperation(Operation):
             )
             self._wait_until_ms = due_ms
             return due_ms
-        self.done = True
         self._operations.close(self)
         if isinstance(self._request, m.Put) and not (self.waiting or self.maybe_applied):
             attempt = self._request.attempt  # every replica has rejected it
@@ -213,16 +212,9 @@ class ForwardOperation(Operation):
         self.on_timeout(now_ms)
 
     def on_deadline(self) -> None:
-        if not self.done:
-            self._replies.fail(
-                self.client,
-                self.client_req,
-                TIMED_OUT,
-                "no replica responded to the forwarded request",
-                required=1,
-                silent=list(self.waiting),
-                maybe_applied=self.is_put,
-            )
+        why = Rejected(TIMED_OUT, "no replica responded to the forwarded request", required=1)
+        response = why.response(self.client_req, silent=self.waiting, maybe_applied=self.is_put)
+        self._replies.fail(self, response)
 
 
 class Forwarding:
@@ -270,18 +262,19 @@ class Forwarding:
             if not op.waiting:
                 op.try_next()
             return
-        if op.waiting and op.is_put and isinstance(response, (m.Failed, m.Conflict)):
+        if not isinstance(response, (m.Failed, m.Conflict)):
+            self.replies.succeed(op, response, self.turn.step, op.key)
+            self.operations.close(op)
+            return
+        if op.waiting and op.is_put:
             # The rejection applies only to its sender. An earlier replica that has not responded
             # may have applied the put, so wait for that one.
             op.maybe_applied = op.maybe_applied or (
                 isinstance(response, m.Failed) and bool(response.maybe_applied)
             )
             return
-        if op.maybe_applied and isinstance(response, (m.Failed, m.Conflict)):
+        if op.maybe_applied:
             # The last replica's rejection says nothing about the earlier one (I2).
-            response = m.Failed(
-                op.client_req, TIMED_OUT, "a replica may have stored the write", 1, 0, [], [], 1, 0
-            )
-        op.done = True
-        self.replies.reply(op.client, response, self.turn.step, op.key)
-        self.operations.close(op)
+            why = Rejected(TIMED_OUT, "a replica may have stored the write", required=1)
+            response = why.response(op.client_req, maybe_applied=True)
+        self.replies.fail(op, response, self.turn.step, op.key)

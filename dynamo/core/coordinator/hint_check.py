@@ -59,5 +59,4 @@ class HintCheck(Operation):
         self.on_deadline()
 
     def on_deadline(self) -> None:
-        self._operations.close(self)
-        self._replies.fail(self.client, self.client_req, m.UNAVAILABLE, FAILED)
+        self._replies.fail(self, Rejected(m.UNAVAILABLE, FAILED).response(self.client_req))

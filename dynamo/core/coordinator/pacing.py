@@ -29,7 +29,7 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, Operation, Operations
+from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
 
 # Costs are in bytes of stored value. Cheaper writes start immediately.
 PACED_BYTES_MIN = 16 << 10
@@ -101,9 +101,8 @@ class CrdtPacer:
         elif self._sizes[storage_key] >= HEAVY_BYTES and self._is_redundant(
             client, request, partition
         ):
-            self._fail(
-                client, request.req, "leaves this update of a large CRDT to the first replica"
-            )
+            text = "leaves this update of a large CRDT to the first replica"
+            self._replies.reply(client, self._overloaded(request.req, text))
         elif self._is_open():
             self._run(start, cost)
         else:
@@ -140,13 +139,12 @@ class CrdtPacer:
     def reject(self, op: QueuedWrite) -> None:
         """Drop a waiting write and tell its client."""
         self._dequeue(op)
-        self._fail(
-            op.client, op.client_req, "has too many updates to large CRDTs queued: batch them"
-        )
+        text = "has too many updates to large CRDTs queued: batch them"
+        self._replies.fail(op, self._overloaded(op.client_req, text))
 
-    def _fail(self, client: Client, req: int, text: str) -> None:
+    def _overloaded(self, req: int, text: str) -> m.Failed:
         self._stats["overloaded"] += 1
-        self._replies.fail(client, req, m.OVERLOADED, f"{self._me} {text}")
+        return Rejected(m.OVERLOADED, f"{self._me} {text}").response(req)
 
     def _is_open(self) -> bool:
         return self._used < WINDOW_BYTES and self._turn.now_ms >= self._closed_until_ms

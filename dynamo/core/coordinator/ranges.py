@@ -184,21 +184,11 @@ class Ranges:
         if len(op.acked) >= op.r:
             self._operations.close(op)
             keys, upto, largest = group_pages.merged(op.pages, op.request.span)
-            self._replies.reply(op.client, m.RangeIs(op.client_req, keys, upto, largest))
+            self._replies.succeed(op, m.RangeIs(op.client_req, keys, upto, largest))
 
     def fail(self, op: RangeOperation, why: Rejected) -> None:
         """End a listing with an error."""
-        self._operations.close(op)
-        self._replies.fail(
-            op.client,
-            op.client_req,
-            why.code,
-            why.text,
-            why.required,
-            why.received,
-            op.acked,
-            list(op.waiting),
-        )
+        self._replies.fail(op, why.response(op.client_req, acked=op.acked, silent=op.waiting))
 
 
 def _is_valid(request: m.Range | m.ListRange) -> bool:

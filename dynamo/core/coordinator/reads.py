@@ -133,19 +133,10 @@ class GetOperation(Operation):
     def on_deadline(self) -> None:
         if self.repairing:
             self.reads.respond(self)
-        elif not self.done:
-            self.done = True
-            self.reads.replies.fail(
-                self.client,
-                self.client_req,
-                TIMED_OUT,
-                "too few responses by the deadline",
-                self.r,
-                len(self.acked),
-                self.acked,
-                list(self.waiting),
-                False,
-            )
+            return
+        why = Rejected(TIMED_OUT, "too few responses by the deadline", self.r, len(self.acked))
+        response = why.response(self.client_req, acked=self.acked, silent=self.waiting)
+        self.reads.replies.fail(self, response)
 
     def on_stale_epoch(self, peer: str) -> None:
         self.reads.on_stale_epoch(self, peer)
@@ -294,11 +285,8 @@ class Reads:
             self._refuse(op, refusal)
 
     def _refuse(self, op: GetOperation, refusal: Rejected) -> None:
-        op.done = True
-        self._operations.close(op)
-        self.replies.fail(
-            op.client, op.client_req, refusal.code, str(refusal), op.r, len(op.acked), op.acked
-        )
+        why = Rejected(refusal.code, refusal.text, op.r, len(op.acked))
+        self.replies.fail(op, why.response(op.client_req, acked=op.acked))
 
     def on_stale_epoch(self, op: GetOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -625,7 +613,6 @@ class Reads:
 
     def respond(self, op: GetOperation) -> None:
         """Send the merged result to the client."""
-        op.done = True
         op.repairing = False
         superseded = self._replica.superseded_ids
         if superseded and not superseded.keys().isdisjoint(dvv.ids_of(op.result)):
@@ -643,7 +630,8 @@ class Reads:
         no_replica = set(op.acked).isdisjoint(op.owners)
         if degraded and not visible and no_replica:
             text = "no synced replica responded, and no other node has a value"
-            self.replies.fail(op.client, op.client_req, m.NO_REPLICA, text, op.r, len(op.acked))
+            response = Rejected(m.NO_REPLICA, text, op.r, len(op.acked)).response(op.client_req)
+            self.replies.fail(op, response, keep_open=True)  # late replicas still get read repair
             return
         values = response_values(visible)
         responded = [*op.acked, *op.remote_rows] if op.remote_rows else op.acked[:]
@@ -651,8 +639,8 @@ class Reads:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
             remote = self._table.local(op.partition).remote if op.remote_rows else ()
             responded = tracing.acked_with_trace(op, stale, remote)
-        self.replies.reply(
-            op.client,
+        self.replies.succeed(
+            op,
             m.GetOk(
                 op.client_req,
                 self._visibility.seal_context(op.key, op.result),

@@ -99,4 +99,4 @@ class Relay:
             code = code if code in (INVALID, OVERLOADED) else m.UNAVAILABLE
             self.respond(client, m.Failed(req, code, text, retry_after_ms=retry_ms))
         else:
-            self._replies.fail(client, req, code, text)
+            self._replies.reject(client, req, code, text)

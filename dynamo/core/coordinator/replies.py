@@ -1,4 +1,8 @@
-"""Queues outgoing messages and decides which responses must wait for the commit (N1)."""
+"""Queues outgoing messages and decides which responses must wait for the commit (N1).
+
+Every operation has two exits, `succeed` and `fail`, and only its first outcome is sent (C1). One
+that passes its request on, to another operation or to `shutdown`, is closed without either.
+"""
 
 from __future__ import annotations
 
@@ -6,14 +10,11 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import pack
-from dynamo.core.base.messages import (
-    OVERLOADED,
-    Message,
-)
+from dynamo.core.base.messages import Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.sync_queue import Response, SyncQueue
 from dynamo.core.cluster import ring
-from dynamo.core.coordinator.requests import RETRY_AFTER_MS, Client
+from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
 
 
 class Replies:
@@ -23,6 +24,7 @@ class Replies:
         self._store = context.store
         self._partitions = context.config.partitions
         self._syncs = context.component(SyncQueue)
+        self._operations = context.component(Operations)
         self.outbox = context.outbox  # sent after the commit
         self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
 
@@ -42,31 +44,28 @@ class Replies:
         else:
             self.outbox.append((client, message))
 
+    def reject(self, client: Client, client_req: int, code: int, text: str) -> None:
+        """Respond FAILED to a request that has no operation."""
+        self.reply(client, Rejected(code, text).response(client_req))
+
+    def succeed(self, op: Operation, response: Message, step: int = -1, key: bytes = b"") -> None:
+        """Send an operation's result. It stays open, because replication or repair may continue."""
+        if not op.done:
+            op.done = True
+            self.reply(op.client, response, step, key)
+
     def fail(
         self,
-        client: Client,
-        client_req: int,
-        code: int,
-        text: str,
-        required: int = 0,
-        received: int = 0,
-        acked: list[str] | None = None,
-        silent: list[str] | None = None,
-        maybe_applied: bool = False,
+        op: Operation,
+        response: m.Failed | m.Conflict,
+        step: int = -1,
+        key: bytes = b"",
+        *,
+        keep_open: bool = False,
     ) -> None:
-        """Respond FAILED, with the required and received acknowledgements."""
-        retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
-        self.reply(
-            client,
-            m.Failed(
-                client_req,
-                code,
-                text,
-                required,
-                received,
-                acked or [],
-                silent or [],
-                int(maybe_applied),
-                retry_ms,
-            ),
-        )
+        """Close an operation, and send its failure unless it has already succeeded."""
+        if not keep_open:
+            self._operations.close(op)
+        if not op.done:
+            op.done = True
+            self.reply(op.client, response, step, key)

@@ -55,7 +55,7 @@ class Shutdown:
         code, text = self._cluster.closed or (m.NOT_READY, f"{self._me} was being drained")
         self._stats["refused"] += len(self.delayed)
         for client, client_req in self.delayed:
-            self._replies.fail(client, client_req, code, text)
+            self._replies.reject(client, client_req, code, text)
         self.delayed.clear()
 
     def _is_replicating(self) -> bool:

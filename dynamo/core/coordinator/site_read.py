@@ -113,5 +113,5 @@ class SiteRead(Operation):
         self._fail(Rejected(m.TIMED_OUT, text, self._quorum.size, len(self._rows)))
 
     def _fail(self, why: Rejected) -> None:
-        counts = why.required, why.received, list(self._rows), list(self.waiting)
-        self._replies.fail(self.client, self.client_req, why.code, why.text, *counts)
+        response = why.response(self.client_req, acked=self._rows, silent=self.waiting)
+        self._replies.fail(self, response)

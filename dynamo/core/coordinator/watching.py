@@ -41,14 +41,14 @@ class Watching:
     def on_wait(self, client: bytes, request: m.Wait, sent_at_ms: int) -> None:
         """Handle a WAIT. A client whose request is rejected polls instead."""
         if not request.key or groups.key_bytes(request.key) > self._config.key_bytes_max:
-            self._replies.fail(client, request.req, m.INVALID, "the key is empty or too long")
+            self._replies.reject(client, request.req, m.INVALID, "the key is empty or too long")
         elif self._cluster.closed is not None or not self._replicates(request.key):
             text = f"{self._cluster.name} is not a replica of the key"
-            self._replies.fail(client, request.req, m.NOT_A_REPLICA, text)
+            self._replies.reject(client, request.req, m.NOT_A_REPLICA, text)
         elif not self.waiters.wait(client, request, self._turn.now_ms):
             self._cluster.stats["watches_refused"] += 1
             text = f"{self._cluster.name} has too many watchers"
-            self._replies.fail(client, request.req, m.OVERLOADED, text)
+            self._replies.reject(client, request.req, m.OVERLOADED, text)
         self._replica.watched = bool(self.waiters.topics)
 
     def run(self) -> None:

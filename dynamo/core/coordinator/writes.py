@@ -426,16 +426,12 @@ class Writes:
         try:
             is_stored = self._store_locally(op)
         except Rejected as refusal:
-            op.done = True
-            self._operations.close(op)
             self._refuse(op, refusal)
             return
         if is_stored:
             self._fanout.begin(op)
             if self._reservations.reserved or self._reservations.waiting:
                 self._reservations.release(op.storage_key)
-        elif op.done:
-            self._operations.close(op)
 
     def _store_locally(self, op: PutOperation) -> bool:
         """Store the put. Return False if it has received CONFLICT or entered a waiting phase."""
@@ -512,17 +508,9 @@ class Writes:
             code, silent = TIMED_OUT, list(op.local.writers)
         if op.options.flags & EDIT and refusal.code == WRONG_TYPE:
             code = WRONG_TYPE  # an edit may be repeated, so let the client write the value itself
-        required = refusal.required or op.quorum.w
-        self.replies.fail(
-            op.client,
-            op.client_req,
-            code,
-            refusal.text,
-            required=required,
-            received=refusal.received,
-            silent=silent,
-            maybe_applied=op.maybe_applied,
-        )
+        why = Rejected(code, refusal.text, refusal.required or op.quorum.w, refusal.received)
+        response = why.response(op.client_req, silent=silent, maybe_applied=op.maybe_applied)
+        self.replies.fail(op, response)
 
     def _is_applied(self, op: PutOperation, clock: dvv.Clock) -> bool:
         put_id = op.value[dvv.PUT_ID]
@@ -555,16 +543,13 @@ class Writes:
         if op.maybe_applied or dvv.is_covered(clock, op.context):
             return self._context_to_supersede(op, clock)
         self._stats["conflicts"] += 1
-        op.done = True
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
         # After a concurrent delete, `pop` has nothing left to write.
         returns = flags & RESERVE and (visible or not flags & IF_SAME)
         reservation = self._reservations.reserve(op) if returns else 0
         context = self._visibility.seal_context(op.key, clock)
-        self.replies.reply(
-            op.client, m.Conflict(op.client_req, context, values, identical, reservation)
-        )
+        self.replies.fail(op, m.Conflict(op.client_req, context, values, identical, reservation))
         return None
 
     @staticmethod

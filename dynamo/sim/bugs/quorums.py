@@ -254,13 +254,12 @@ def superseded_hidden_and_nothing_shown(patcher: Patcher) -> None:
     """A get hides a concurrently superseded value without returning its successor."""
 
     def answer(self: Reads, op: GetOperation) -> None:
-        op.done = True
         op.repairing = False
         wall_ms, dead = self._turn.wall_ms, self._replica.superseded_ids
         shown = [value for value in dvv.live(op.result, wall_ms) if value[dvv.PUT_ID] not in dead]
         values = [[stamp_ms, payload] for _, _, stamp_ms, _, payload in shown]
         context = self._visibility.seal_context(op.key, op.result)
-        self.replies.reply(op.client, m.GetOk(op.client_req, context, values, op.acked[:]))
+        self.replies.succeed(op, m.GetOk(op.client_req, context, values, op.acked[:]))
 
     patcher.set(Reads, "respond", answer)
 

@@ -1,0 +1,62 @@
+"""Every operation ends through `Replies.succeed` or `Replies.fail`, and responds once (C1)."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+import dynamo.core
+from dynamo.core.base import messages as m
+from dynamo.core.cluster import ring
+from dynamo.core.coordinator.requests import Operation, Rejected
+from tests.support.manual_ring import ManualRing
+
+COORDINATOR = Path(dynamo.core.__file__).parent / "coordinator"
+SUCCESS = m.GetOk(req=7, context=b"", values=[], acked=[])
+FAILURE = Rejected(m.TIMED_OUT, "too late").response(7)
+
+
+def functions_with(is_match):
+    """Return the coordinator's functions that have a matching syntax node."""
+    return {
+        f"{path.stem}.{function.name}"
+        for path in COORDINATOR.glob("*.py")
+        for function in ast.walk(ast.parse(path.read_text("utf-8")))
+        if isinstance(function, ast.FunctionDef) and any(map(is_match, ast.walk(function)))
+    }
+
+
+def sets_done(node):
+    is_done = isinstance(node, ast.Attribute) and node.attr == "done"
+    return is_done and isinstance(node.ctx, ast.Store)
+
+
+def responds_to_an_operation(node):
+    if not (isinstance(node, ast.Call) and getattr(node.func, "attr", "") in ("reply", "reject")):
+        return False
+    return any(getattr(argument, "attr", "") == "client" for argument in node.args)
+
+
+def test_only_the_two_exits_set_done():
+    assert functions_with(sets_done) == {"requests.__init__", "replies.succeed", "replies.fail"}
+
+
+def test_only_the_two_exits_respond_to_the_client_of_an_operation():
+    # A draining node closes a put and leaves its rejection to `Shutdown`.
+    expected = {"replies.succeed", "replies.fail", "writes._hand_over"}
+    assert functions_with(responds_to_an_operation) == expected
+
+
+@pytest.mark.parametrize("first", [SUCCESS, FAILURE])
+@pytest.mark.parametrize("second", [SUCCESS, FAILURE])
+def test_only_the_first_outcome_is_sent_and_a_failure_closes_the_operation(first, second):
+    hand = ManualRing(3)
+    node = hand.nodes[hand.owners()[0]]
+    storage_key = ring.storage_key(hand.full(), node.table.partitions)
+    op = Operation(b"client", 7, hand.full(), storage_key, node.table.ownerships[0], 1 << 60)
+    node.operations.add(op, op.deadline_ms)
+    for response in (first, second):
+        end = node.replies.succeed if response is SUCCESS else node.replies.fail
+        end(op, response)
+    assert [message for to, message in node.replies.outbox if to == b"client"] == [first]
+    assert op.open == (first is second is SUCCESS)
