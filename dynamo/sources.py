@@ -27,7 +27,7 @@ def compiled() -> list[str]:
     suffixes = tuple(EXTENSION_SUFFIXES)
     return [
         name
-        for name, module in sys.modules.items()
+        for name, module in sys.modules.copy().items()  # another thread may be importing
         if name.startswith("dynamo.") and str(getattr(module, "__file__", "")).endswith(suffixes)
     ]
 

@@ -50,15 +50,17 @@ class Callers:
 
     def current_cache(self) -> ContextCache:
         """Return the context cache of the current request, task or thread."""
-        if UNHOOKED and len(sys.modules) != self._modules:
-            self._modules = len(sys.modules)
-            _hook()
+        if UNHOOKED and (modules := len(sys.modules)) != self._modules and _hook():
+            self._modules = modules
         active = _current() if REQUEST_LOOKUPS else _entered.get()
         if active is not None:
             return active.request.memory(self)
         events = sys.modules.get("asyncio.events")  # avoid importing asyncio if it is unused
         if events is not None:
-            loop = self.loop or events._get_running_loop()  # a system call, so avoid it
+            try:
+                loop = self.loop or events._get_running_loop()  # a system call, so avoid it
+            except AttributeError:  # another thread is importing asyncio, so no loop runs yet
+                loop = None
             task = sys.modules["asyncio"].current_task(loop) if loop is not None else None
             if task is not None:
                 return self._of_task(task)
@@ -187,16 +189,14 @@ _SCOPE = "_dynamo_request"
 _hooking = reset_on_fork(threading.RLock())
 
 
-def _hook() -> None:
-    """Subscribe to the request signals of the frameworks that have been imported so far."""
-    for name in UNHOOKED:
-        if name in sys.modules:
-            break
-    else:
-        return
+def _hook() -> bool:
+    """Subscribe to the signals of imported frameworks. False while one is still being imported."""
+    if not any(map(sys.modules.get, UNHOOKED)):
+        return True
     with _hooking:
         UNHOOKED[:] = [name for name in UNHOOKED if not subscribe(name)]
     join_request()
+    return not any(map(sys.modules.get, UNHOOKED))
 
 
 class _Signalled(request):

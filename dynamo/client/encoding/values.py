@@ -245,8 +245,8 @@ def _equal(value: Any) -> Any:
         return str.__str__(value)  # str() of a SafeString is still a SafeString
     if isinstance(value, tuple) and hasattr(kind, "_fields"):
         return tuple(value)
-    numpy = sys.modules.get("numpy")
-    if numpy is not None and isinstance(value, numpy.generic) and value.dtype.kind in "biufSU":
+    scalar: Any = getattr(sys.modules.get("numpy"), "generic", ())  # its import may be under way
+    if isinstance(value, scalar) and value.dtype.kind in "biufSU":
         plain = value.item()
         if type(plain) in _KEYS:  # item() does not convert a longdouble
             return plain
