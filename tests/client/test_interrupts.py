@@ -146,6 +146,16 @@ def test_interrupted_batch_leaves_nothing_in_flight() -> None:
         at_each_place(lambda: kv.get_many(["k"]), lambda: None, lambda: usable(kv))
 
 
+def test_interrupted_modify_leaves_the_queue_of_its_key() -> None:
+    def after() -> None:
+        usable(kv)
+        assert not kv._driver.engine.operations.queues._turns
+
+    with FakeRing(nodes=1) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        usable(kv)
+        at_each_place(lambda: kv.modify("k", lambda n: n + 1, 0), lambda: None, after)
+
+
 def interrupted(*args: object) -> None:
     raise KeyboardInterrupt
 

@@ -25,6 +25,7 @@ from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.queues import OpenOps, held_by
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -52,7 +53,7 @@ class Transport(Protocol):
         """Start an operation. `ended` is called when it completes, possibly before this returns."""
 
     def cancel(self, op: Op) -> None:
-        """Abandon an operation."""
+        """Abandon an operation in any state; see `Engine.cancel`."""
 
     def close(self) -> None:
         """Fail all operations in flight."""
@@ -92,12 +93,19 @@ class VirtualDriver:
 
     def run(self, flow: Flow[R]) -> R:
         """Run a flow to completion."""
+        queued: Op | None = None  # the last operation that had a ticket
         try:
             op = next(flow)
             while True:
+                if op.ticket is not None:
+                    queued = op
                 op = flow.send(self.run_op(op))
         except StopIteration as stop:
             return cast(R, stop.value)
+        except BaseException:
+            for op in held_by(queued):
+                self.transport.cancel(op)
+            raise
 
     def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
@@ -107,21 +115,20 @@ class VirtualDriver:
     def run_batch(self, flow: BatchFlow) -> Results:
         """Execute a batch."""
         done: list[Op] = []
-        under_way: dict[Op, None] = {}
+        open_ops = OpenOps()
         try:
             ops = next(flow)
             while True:
-                under_way.update(dict.fromkeys(ops))
+                open_ops.started(ops)
                 self._exchange(ops, done)
                 ended = done[:]
                 del done[: len(ended)]  # another thread may have appended since
-                for op in ended:
-                    del under_way[op]
+                open_ops.finished(ended)
                 ops = flow.send(ended)
         except StopIteration as stop:
             return cast(Results, stop.value)
         finally:
-            for op in under_way:  # the batch ended early
+            for op in open_ops.to_cancel():  # the batch ended early
                 self.transport.cancel(op)
 
     def _exchange(self, ops: list[Op], done: list[Op]) -> None:
@@ -197,12 +204,19 @@ class VirtualAsyncioDriver:
 
     async def run(self, flow: Flow[R]) -> R:
         """Execute a flow in this task."""
+        queued: Op | None = None  # the last operation that had a ticket
         try:
             op = next(flow)
             while True:
+                if op.ticket is not None:
+                    queued = op
                 op = flow.send(await self.run_op(op))
         except StopIteration as stop:
             return cast(R, stop.value)
+        except BaseException:
+            for op in held_by(queued):
+                self.transport.cancel(op)
+            raise
 
     async def run_op(self, op: Op) -> Op:
         """Execute one operation and return it finished."""
@@ -213,20 +227,19 @@ class VirtualAsyncioDriver:
     async def run_batch(self, flow: BatchFlow) -> Results:
         """Execute a batch in this task."""
         done: list[Op] = []
-        under_way: dict[Op, None] = {}
+        open_ops = OpenOps()
         try:
             ops = next(flow)
             while True:
-                under_way.update(dict.fromkeys(ops))
-                await self._exchange(ops, done, under_way)
+                open_ops.started(ops)
+                await self._exchange(ops, done, open_ops.pending)
                 ended, done[:] = done[:], []
-                for op in ended:
-                    del under_way[op]
+                open_ops.finished(ended)
                 ops = flow.send(ended)
         except StopIteration as stop:
             return cast(Results, stop.value)
         finally:
-            for op in under_way:
+            for op in open_ops.to_cancel():
                 self.transport.cancel(op)
 
     async def _exchange(self, ops: list[Op], done: list[Op], under_way: dict[Op, None]) -> None:

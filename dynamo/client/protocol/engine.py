@@ -238,16 +238,19 @@ class Engine:
                     self.discovery.refresh(now_ms, REFRESH_MS)
 
     def cancel(self, now_ms: int, op: Op) -> None:
-        """Drop an abandoned operation without reporting it as completed."""
+        """Release what an abandoned call holds through `op`, which is not reported as completed.
+
+        A driver cancels the call's current operation and the last one that had a ticket, finished
+        or not. That can admit other calls, so it then sends and delivers as after `submit`.
+        """
         self.single.hand_over()
-        if not op.done:
-            self.operations.end(now_ms, op)
-            self.operations.completed.remove(op)
+        self.operations.cancel(now_ms, op)
 
     def fail_all(self, now_ms: int, error: Callable[[], DynamoError]) -> None:
         """Fail every operation in flight, for example when the client is closed."""
         self.single.hand_over()
         self.operations.fail_each(now_ms, list(self.operations.active), lambda op: error())
+        self.operations.queues.clear()
 
     def take_completed(self) -> list[Op]:
         """The operations that have finished since the last call, in order."""

@@ -97,7 +97,18 @@ class OperationTable:
         for other in self.queues.overwritten_by(op):
             other.coordinator = op.coordinator
             self.end(now_ms, other, response=replace(op.response, own=b"", overwritten=1))
-        if (following := self.queues.ended(op)) is not None:
+        self._admit(now_ms, self.queues.ended(op))
+
+    def cancel(self, now_ms: int, op: Op) -> None:
+        """Drop an operation in any state, and release its call's place in the key's queue."""
+        if op in self.active:
+            self.end(now_ms, op)
+            self.completed.remove(op)
+        elif op.ticket is not None:
+            self._admit(now_ms, self.queues.abandoned(op))
+
+    def _admit(self, now_ms: int, following: Op | None) -> None:
+        if following is not None:
             self._admitted.append(following)
             if len(self._admitted) == 1:  # otherwise an outer call is already in this loop
                 while self._admitted:

@@ -4,7 +4,8 @@ Run concurrently, they would conflict, and only one would succeed per round. Ins
 when the previous one has finished, with the context that it returned, and needs no extra round.
 
 A call keeps its `QueueTicket` in the queue through all its rounds. It waits for at most half its
-timeout, because the call ahead may be running a slow user function or may have been interrupted.
+timeout, because the call ahead may be running a slow user function. A call that is abandoned gives
+up its place at once, also between two operations: see `Engine.cancel` and `OpenOps`.
 
 Of several plain puts in a row, only the last is sent. The others began before it, so they count as
 overwritten and share its response. If it fails, they are still in the queue.
@@ -12,10 +13,54 @@ overwritten and share its response. If it fails, they are still in the queue.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from typing import Any
+
 from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.core.base import messages as m
 
 OVERWRITES_MAX = 256  # per put; they are visited again each time that one fails
+
+
+def _keeps_turn(op: Op) -> bool:
+    """Whether a call may still hold its place in the queue after this finished operation."""
+    return op.ticket is not None and type(op.response) in (m.GetOk, m.Conflict)
+
+
+def held_by(*ops: Op | None) -> list[Op]:
+    """Return those of an abandoned call's operations through which it may still hold something."""
+    return [op for op in ops if op is not None and (not op.done or _keeps_turn(op))]
+
+
+class OpenOps:
+    """The operations that a driver must cancel if it abandons a batch."""
+
+    __slots__ = ("_turns", "pending")
+
+    def __init__(self) -> None:
+        self.pending: dict[Op, None] = {}  # not yet returned to the batch
+        self._turns: dict[QueueTicket, Op] = {}  # finished, but their calls have kept their places
+
+    def __bool__(self) -> bool:
+        return bool(self.pending or self._turns)
+
+    def started(self, ops: Iterable[Op]) -> None:
+        """Record the operations that the batch has yielded."""
+        self.pending.update(dict.fromkeys(ops))
+
+    def finished(self, ops: Iterable[Op]) -> None:
+        """Record the operations that are about to be returned to the batch."""
+        for op in ops:
+            if op.ticket is not None:
+                if _keeps_turn(op):
+                    self._turns[op.ticket] = op
+                else:
+                    self._turns.pop(op.ticket, None)
+            del self.pending[op]
+
+    def to_cancel(self) -> list[Op]:
+        """Return them newest first, so that none is admitted only to be cancelled."""
+        return [*reversed(self.pending), *self._turns.values()]
 
 
 class Queues:
@@ -50,9 +95,20 @@ class Queues:
         waiting = self._waiting.get(op.key, {})
         return [other for other in op.ticket.overwrites if other in waiting]
 
+    def clear(self) -> None:
+        """Forget all calls, once their operations have failed."""
+        self._turns.clear()
+
     def ended(self, op: Op) -> Op | None:
         """Record a finished operation. If that ends its call, return the next one to send."""
-        key, response = op.key, op.response
+        return self._leave(op, op.response)
+
+    def abandoned(self, op: Op) -> Op | None:
+        """End the call of an operation that is not in flight, and return the next one to send."""
+        return self._leave(op, None)
+
+    def _leave(self, op: Op, response: Any) -> Op | None:
+        key = op.key
         if self._turns.get(key) is not op.ticket:
             if op in self._waiting.get(key, ()):
                 self._stop_waiting(op)

@@ -282,9 +282,11 @@ class LoggingCaller(Caller):
             del self._calls[: LOG_LINES_MAX // 2]
 
     def cancel(self, op: Op) -> None:
-        """Stop waiting for an operation."""
-        if self._ended.pop(op, None) is not None:
-            self.engine.cancel(self.world.now_ms, op)
+        """Abandon an operation, and start those that have waited for its call."""
+        self._ended.pop(op, None)
+        self.engine.cancel(self.world.now_ms, op)
+        self._report()
+        self.world.attend(self)
 
     def close(self, error: Callable[[], Any]) -> None:
         """Fail all in-flight operations and ignore further responses."""
