@@ -435,6 +435,44 @@ def unexpected_entries(tracked: list[str]) -> list[str]:
     return sorted({path.split("/")[0] for path in tracked} - TOP_LEVEL)
 
 
+def has_quick_test(body: list[ast.stmt]) -> bool:
+    """Return whether a module or class has a test that is marked neither thorough nor slow."""
+
+    def is_quick(marks: list[ast.expr]) -> bool:
+        marked = (ast.unparse(mark) for mark in marks)
+        return not any(re.search(r"mark\.(thorough|slow)\b", text) for text in marked)
+
+    for node in body:
+        is_mark = isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "pytestmark"
+        if is_mark and not is_quick([node.value]):
+            return False
+        if isinstance(node, ast.ClassDef) and is_quick(node.decorator_list):
+            if has_quick_test(node.body):
+                return True
+        elif getattr(node, "name", "").startswith("test_") and is_quick(node.decorator_list):
+            return True
+    return False
+
+
+def packages_without_quick_tests(packages: list[str], modules: Sources) -> list[str]:
+    """Find packages for which `.ci/check` selects no file with a quick test that uses them.
+
+    It selects the deepest matching directory, so a subpackage may share its parent's tests.
+    """
+    bad = []
+    for package in packages:
+        folder = package.replace("dynamo", "tests", 1)
+        while folder not in modules and folder.count(".") > 1:
+            folder = folder.rpartition(".")[0]
+        if not any(
+            f"dynamo.{layer(package)}" in text and has_quick_test(nodes_of(text)[0].body)
+            for name, text in modules.items()
+            if name.startswith(f"{folder}.") and ".test_" in name
+        ):
+            bad.append(f"{package} has no quick test in {folder.replace('.', '/')}")
+    return bad
+
+
 # --- The rules, applied -----------------------------------------------------------------------
 
 
@@ -460,6 +498,11 @@ def test_the_product_keeps_the_rule(rule: Callable[[Sources], list[str]]) -> Non
 @pytest.mark.parametrize("rule", [wide_lines, leftovers])
 def test_every_file_keeps_the_rule(rule: Callable[[Sources], list[str]]) -> None:
     assert rule(ALL) == []
+
+
+def test_every_package_has_quick_tests() -> None:
+    folders = [file.parent.relative_to(ROOT) for file in ROOT.glob("dynamo/*/**/__init__.py")]
+    assert packages_without_quick_tests([".".join(x.parts) for x in folders], ALL) == []
 
 
 def test_the_client_session_is_pure_so_that_the_simulator_may_use_it() -> None:
@@ -665,6 +708,24 @@ def test_settings_in_the_wrong_or_in_both_files_are_found() -> None:
     assert settings_twice("[tool:pytest]\n", "[tool.pytest.ini_options]\na = 1\n")
     assert settings_twice("[mypy-zmq.*]\n", "[tool.mypy]\nstrict = true\n")
     assert not settings_twice("[tool:pytest]\n[mypy]\n", "[tool.ruff]\nline-length = 100\n")
+
+
+@pytest.mark.parametrize(
+    ("text", "is_enough"),
+    [
+        ("import dynamo.new\ndef test_it(): pass", True),
+        ("import dynamo.new\nclass TestIt:\n  def test_it(self): pass", True),
+        ("import dynamo.new", False),
+        ("def test_it(): pass", False),
+        ("import dynamo.new\n@pytest.mark.slow\ndef test_it(): pass", False),
+        ("import dynamo.new\npytestmark = [pytest.mark.thorough]\ndef test_it(): pass", False),
+    ],
+)
+def test_a_package_without_quick_tests_is_found(text: str, is_enough: bool) -> None:
+    packages = ["dynamo.new", "dynamo.new.inner"]
+    assert packages_without_quick_tests(packages, {"tests": "", "tests.test_new": text})
+    found = packages_without_quick_tests(packages, {"tests.new": "", "tests.new.test_a": text})
+    assert bool(found) != is_enough
 
 
 def test_a_new_file_at_the_top_level_is_found() -> None:

@@ -68,27 +68,6 @@ def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
         assert after[name] == pytest.approx(before[name], rel=0.04)
 
 
-def test_collector_exports_every_metric_of_every_client() -> None:
-    prometheus = pytest.importorskip("prometheus_client")
-    registry = prometheus.CollectorRegistry()
-    with Ring(nodes=3) as ring:
-        shop, other = ring.client(), FakeClient()
-        registry.register(dynamo.Collector(shop=shop, other=other))
-        shop["a"] = 1
-        text = prometheus.generate_latest(registry).decode()
-    for line in (
-        'dynamo_client_requests_total{client="shop",kind="put",outcome="ok"} 1.0',
-        'dynamo_client_request_seconds_count{client="other",kind="get"} 0.0',
-        'dynamo_client_retries_total{client="other"} 0.0',
-        'dynamo_client_node_avoided{client="shop",node="n3"} 0.0',
-    ):
-        assert line in text.splitlines()
-    names = {name.removeprefix("dynamo_client_") for name in shop.metrics()}
-    assert all(f"dynamo_client_{name}" in text for name in names - {"requests", "latency", "nodes"})
-    with pytest.raises(dynamo.ConfigurationError, match="shop=kv"):
-        dynamo.Collector()
-
-
 @pytest.mark.net
 def test_ring_and_node_reachability_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "dynamo")

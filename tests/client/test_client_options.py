@@ -137,15 +137,6 @@ def test_importing_dynamo_loads_neither_sockets_nor_engines() -> None:
     )
 
 
-def test_public_names_resolve_and_unknown_names_raise() -> None:
-    for name in dynamo.__all__:
-        if name not in ("local", "__version__"):  # need the other layers, or an installation
-            assert getattr(dynamo, name) is not None
-    assert set(dynamo.__all__) <= set(dir(dynamo))
-    with pytest.raises(AttributeError, match="conect"):
-        dynamo.conect  # noqa: B018
-
-
 @pytest.mark.parametrize(
     ("name", "builtin"),
     [

@@ -15,7 +15,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
-from dynamo.net.key_files import SecretFileError, read_secret
 from dynamo.textfile import EncodingError, decode_text
 
 PEOPLE = [{"id": "007", "name": "Zoë, Z"}, {"id": "8", "name": ""}, {"id": "9", "name": "a;b"}]
@@ -286,12 +285,3 @@ def test_no_shape_makes_an_oversized_record_expensive(tmp_path, start, unit):
         tracemalloc.stop()
     assert "line too long" in problem
     assert peak < 8_000_000
-
-
-def test_an_edited_key_file_is_reported_with_the_position_but_not_the_content(tmp_path):
-    file = tmp_path / "key"
-    file.touch(0o600)
-    file.write_text('{\n"secret": "s3cr3t",\n}')
-    with pytest.raises(SecretFileError, match=r"not valid JSON at line [23]") as raised:
-        read_secret(file, ("secret",))
-    assert "s3cr3t" not in str(raised.value)

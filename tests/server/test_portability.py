@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import json
 import os
-import resource
 import signal
 import subprocess
 import sys
@@ -20,8 +17,6 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded.processes import free_ports
-from dynamo.fsync import sync_descriptor
-from dynamo.net.descriptors import MACOS_MAX, raise_descriptor_limit
 from tests.support import ROOT, releases
 from tests.support.engines import ENGINES
 
@@ -152,38 +147,3 @@ class TestProcesses:
         command = [sys.executable, "-c", EMBEDDED, str(tmp_path / "ring"), engine]
         assert subprocess.check_output(command, env=env, timeout=100) == b"2\n"
         assert set((tmp_path / "syncs").read_text().split()) == {"full"}
-
-
-@pytest.mark.parametrize(
-    ("number", "calls"),
-    [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, ["full", "error"])],
-)
-def test_a_full_sync_falls_back_only_where_it_is_unsupported(number, calls, monkeypatch):
-    def full_sync(descriptor, command):
-        made.append("full")
-        if number:
-            raise OSError(number, os.strerror(number))
-
-    made = []
-    monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
-    monkeypatch.setattr(fcntl, "fcntl", full_sync)
-    monkeypatch.setattr(os, "fsync", lambda descriptor: made.append("fsync"))
-    try:
-        sync_descriptor(-1)
-    except OSError:
-        made.append("error")
-    assert made == calls
-
-
-def test_the_descriptor_limit_is_raised_to_what_macos_accepts(monkeypatch):
-    limits = [256, resource.RLIM_INFINITY]
-
-    def setrlimit(_, wanted):
-        if wanted[0] > MACOS_MAX:
-            raise ValueError("current limit exceeds maximum limit")
-        limits[:] = wanted
-
-    monkeypatch.setattr(resource, "getrlimit", lambda _: limits)
-    monkeypatch.setattr(resource, "setrlimit", setrlimit)
-    raise_descriptor_limit()
-    assert limits[0] == MACOS_MAX

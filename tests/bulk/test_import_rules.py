@@ -10,7 +10,7 @@ import pytest
 
 from dynamo import number_key
 from dynamo.cli.common import exits
-from tests.cli.test_import import contents, kv, load, ring
+from tests.bulk.test_import import contents, kv, load, ring
 
 __all__ = ["kv", "load", "ring"]
 pytestmark = [pytest.mark.net, pytest.mark.thorough]

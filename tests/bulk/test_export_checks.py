@@ -22,8 +22,6 @@ from dynamo.cli.common import exits
 from dynamo.core.cluster.ring import full_key
 from tests.support.commands import run_json, run_text
 
-pytestmark = pytest.mark.thorough
-
 LINES = [format_line(full_key(b"b", b"k%d" % at), [b"\x01\x07"], b"") for at in range(5)]
 KEYS = {f"user:{number}": number for number in range(40)} | {"other": 0}
 
@@ -85,6 +83,7 @@ def ring(tmp_path_factory):
         yield ring
 
 
+@pytest.mark.thorough
 @pytest.mark.net
 class TestCommands:
     @pytest.fixture(autouse=True)

@@ -23,7 +23,6 @@ from tests.support.commands import run_json, run_text
 from tests.support.engines import ENGINES
 from tests.support.repetitions import slow_after
 
-pytestmark = pytest.mark.thorough
 _numbers = count()
 
 
@@ -90,6 +89,7 @@ def sim():
         yield sim
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(4, [0, 2, 5, 7, 1, 3, 4, 6]))
 def test_any_history_is_undone_despite_an_interruption_and_a_stale_replica(sim, seed, monkeypatch):
     rng, real, puts = random.Random(seed), Raw.put, count()
@@ -166,6 +166,7 @@ def ring(request, tmp_path_factory):
         yield ring
 
 
+@pytest.mark.thorough
 @pytest.mark.net
 class TestCommand:
     @pytest.fixture

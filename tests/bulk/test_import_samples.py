@@ -11,7 +11,7 @@ from uuid import UUID
 import pytest
 
 from dynamo.cli.common import exits
-from tests.cli.test_import import contents, kv, load, ring
+from tests.bulk.test_import import contents, kv, load, ring
 from tests.support import ROOT
 from tests.support.commands import run_text
 
