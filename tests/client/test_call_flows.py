@@ -587,6 +587,6 @@ def test_longest_and_newest() -> None:
 
 def test_dict_union_on_a_put_prefers_the_value_being_put() -> None:
     client = ScriptedClient(merge.union)
-    client.put({"a": 1}, put_ok(b"c", {"a": 1}, {"a": 0}))
+    client.put({"a": 1}, put_ok(b"c", {"a": 1}, {"a": 0}), context=None)
     client.put({"a": 2}, put_ok(b"d"))
     assert client.last[2] == {"a": 2}

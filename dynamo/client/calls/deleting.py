@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from dynamo.client.calls import buckets
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.overwrite import follow_up
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.results import expiry_of
 from dynamo.client.causality.context import Context
@@ -57,12 +58,10 @@ def finish_conditional(calls: CallContext, key: Key, op: Op) -> Flow[Op]:
     return (yield from remove_read_changes(calls, key, op))
 
 
-def delete_survivors(calls: CallContext, op: Op) -> Flow[Op]:
+def delete_survivors(op: Op) -> Flow[Op]:
     """Delete the values that other replicas returned to an acknowledged delete's coordinator."""
     params = replace(op.params, flags=op.flags & ~m.RESERVE, reservation=0)
-    return (
-        yield from _follow_up(calls.put_op(op.key, op.deadline_ms, params, op.response.context))
-    )
+    return (yield from _follow_up(follow_up(op, params, m.CAUSAL)))
 
 
 def remove_read_changes(calls: CallContext, key: Key, op: Op) -> Flow[Op]:

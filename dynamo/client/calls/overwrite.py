@@ -13,6 +13,12 @@ All rounds share one put id. Otherwise, a first attempt that was stored late, re
 would not be recognized, and the next round would overwrite its replacement. A merged value is a
 different put and gets a new id.
 
+A coordinator that lags behind the other replicas accepts a put without replacing the current value.
+The acknowledgement then lists both, and the client writes its value again, as a new put:
+
+    PUT v, with the last known context       stored; another replica holds x: PUT_OK, with v and x
+    PUT v, with the context of both          stored, replacing them
+
 Unread siblings are kept unless they are identical plain puts or a merge function absorbs them.
 After one merge, every later round must merge too. A delete removes all siblings.
 
@@ -84,6 +90,42 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
             op = next_round(op, context, mode, flags | (m.UNREAD if is_late else 0))
         yield op
     return op
+
+
+def replace_missed_value(op: Op) -> Flow[Op]:
+    """Replace the current value if an acknowledged overwrite has missed it. Return the last put.
+
+    That put may have failed. Nothing else would remove the value, because later overwrites take
+    the two for a conflict. Nodes before 0.7.0 cannot tell it from one (see `core.rows.forks`), so
+    there it is replaced only if the put has replaced nothing.
+    """
+    response = op.response
+    if not op.flags & m.PLAIN or response.overwritten or (op.context and not response.behind):
+        return op
+    payloads = [value[m.VALUE_PAYLOAD] for value in response.values]
+    if len(payloads) != 2 or op.params.payload not in payloads:
+        return op
+    params = replace(op.params, flags=op.flags & ~(m.RESERVE | m.UNREAD), reservation=0)
+    repeat = follow_up(op, params, m.AUTO)
+    yield repeat
+    if type(repeat.response) is m.Conflict:
+        if any(value not in repeat.response.values for value in response.values):
+            return op  # a concurrent write has replaced them
+        repeat = next_round(repeat, response.context, m.CAUSAL, params.flags)
+        yield repeat
+    return op if repeat.response is None and op.may_degrade else repeat
+
+
+def follow_up(op: Op, params: PutParams, mode: int) -> Op:
+    """Build a write that replaces all values in the acknowledgement of `op`.
+
+    Time may be short, so it skips the nodes that `op` has asked in vain.
+    """
+    following = Op(m.Put, op.key, op.deadline_ms, params, mode, op.response.context, op.tries)
+    following.uncertain = True
+    following.asked = [node for node in op.asked if node.name != op.coordinator]
+    following.tries += len(following.asked)
+    return following
 
 
 def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:

@@ -22,7 +22,12 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import deleting
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
-from dynamo.client.calls.overwrite import continue_overwrite, is_last_round, next_round
+from dynamo.client.calls.overwrite import (
+    continue_overwrite,
+    is_last_round,
+    next_round,
+    replace_missed_value,
+)
 from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Written, etag_of_payload
 from dynamo.client.causality.context import AUTO, Auto, Context
@@ -80,6 +85,8 @@ def put(
                 if is_forgotten:
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
+            if op.response is not None and op.response.values:
+                op = yield from replace_missed_value(op)
             response = _put_response(calls, op, contexts)
             if is_delete:
                 op = yield from _finish_unread_delete(calls, key, op, is_forgotten)
@@ -129,7 +136,7 @@ def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bo
     response = response_of(op)
     must_choose = calls.merge is merges.raise_ and len(response.values) > 1
     if response.values and not (response.overwritten or is_forgotten or must_choose):
-        op = yield from deleting.delete_survivors(calls, op)
+        op = yield from deleting.delete_survivors(op)
     return (yield from deleting.remove_read_changes(calls, key, op))
 
 

@@ -71,7 +71,7 @@ class SingleCall:
 
     def begin(self, now_ms: int, op: Op) -> bool:
         """Take an operation that is ready to be sent, if its first attempt is an ordinary one."""
-        if op.pin or op.sites or op.sent or op.notes is not None or self._outbox.nodes:
+        if op.pin or op.sites or op.sent or op.asked or op.notes is not None or self._outbox.nodes:
             return False
         ring = self._discovery.ring
         assert ring is not None, "operations wait until the ring is known"

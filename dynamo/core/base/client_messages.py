@@ -288,11 +288,12 @@ class PutOk(WithValues, tag=16):
     # 1: the put counts as overwritten by a concurrent one, which the other fields describe.
     overwritten: int = 0
     stamp_ms: int = 0  # the put's timestamp, if it is the only visible value; 0 before 0.5.0
+    behind: int = 0  # 1: its coordinator had missed the other `values` (`forks`); 0 before 0.7.0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-3))[index]
+            return Message.__getitem__(self, slice(-4))[index]
 
 
 class GetOk(WithValues, tag=17):

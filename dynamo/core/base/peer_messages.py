@@ -30,6 +30,7 @@ class ReplicateOk(Message, tag=33):
     status: int  # STORED, or why not
     seen: int
     obj: bytes  # the stored object; b"" if it equals the one sent
+    ahead: int = 0  # 1: `obj` has newer values, rather than those of a fork; 0 before 0.7.0
 
 
 class Fetch(Request, tag=34):

@@ -300,6 +300,8 @@ class Fanout:
             return
         if message.obj:
             self._merge_returned(op, message.obj)
+            if not message.ahead:
+                self._replica.forks.add(op.value[dvv.PUT_ID])
         op.replication.outstanding.pop(hint_target or sender, None)
         if not op.done:
             op.count_ack(sender, hint_target)
@@ -427,6 +429,7 @@ class Fanout:
             own_context,
             degraded=1 if op.may_degrade and not op.has_quorum else 0,
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
+            behind=1 if values and op.value[dvv.PUT_ID] not in self._replica.forks.put_ids else 0,
         )
         self.replies.succeed(op, response, op.step)
         if state.overwritten is not None:

@@ -108,7 +108,8 @@ class Serving:
             self._turn.sync = True
         if req:
             returned = b"" if result == obj else result
-            self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned)))
+            ahead = 1 if returned and not self._replica.forks.include(obj) else 0
+            self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned, ahead)))
 
     def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
         """Return the local object and whether it counts toward R."""

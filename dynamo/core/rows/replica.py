@@ -21,6 +21,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import ExpiryIndex
+from dynamo.core.rows.forks import Forks
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.loss_ledger import LossLedger
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
@@ -60,6 +61,7 @@ class Replica:
         self.watched = False  # whether a client is watching any key on this node
         self.written: list[bytes] = []  # if so, the storage keys written in this step
         self.ids = PutIds(context, self.obj)
+        self.forks = Forks()
         # The same dict: every read and merge consults it.
         self.superseded_ids = self.ids.superseded_ids
         self.identity = ReplicaIdentity(context, self.ids)
@@ -458,6 +460,8 @@ class Replica:
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return stored, seen
+            if not (superseded and all(x in self.superseded_ids for x in superseded)):
+                self.forks.record(mine, theirs, actor)
         self.ids.remember_all(superseded, partition, storage_key)
         merged = dvv.merge(mine, theirs)
         if self.has_old_members and dvv.release(mine, NEVER_MS) == dvv.release(theirs, NEVER_MS):

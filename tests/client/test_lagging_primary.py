@@ -1,0 +1,122 @@
+"""A plain put or delete replaces the current value even if its coordinator has not received it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import dynamo
+import dynamo.sim
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.ring import partition_of
+from dynamo.sim.clients.caller import Caller
+from dynamo.sim.hardware.network import Network
+
+KEY = "k"
+LAG_MS = 1_500
+
+
+@pytest.fixture
+def ring() -> Iterator[dynamo.sim.Ring]:
+    with dynamo.sim.Ring(nodes=3, seed=1) as ring:
+        yield ring
+
+
+def replicas(ring: dynamo.sim.Ring) -> list[str]:
+    """The key's replicas in the first site, starting with its primary."""
+    table, local = ring.world.table, next(iter(ring.sites.values()), ring.nodes)
+    owners = table.owners(partition_of(b"\x07default" + KEY.encode(), table.partitions))
+    return [name for name in owners if name in local]
+
+
+def lag(
+    patch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, lag_ms: int, client_ms: int = 1
+) -> list[str]:
+    """Delay the messages that the primary receives from its peers, and return the replicas."""
+    names = replicas(ring)
+
+    def delay_ms(network: Network, source: str, target: str) -> int:
+        if source not in ring.nodes or target not in ring.nodes:
+            return client_ms
+        return lag_ms if target == names[0] else 1
+
+    patch.setattr(Network, "_delay_ms", delay_ms)
+    patch.setattr(Network, "plain_delay_ms", lambda *_: -1)
+    return names
+
+
+def stored(ring: dynamo.sim.Ring) -> list[Any]:
+    return sorted(ring.client().read(KEY, r="all", timeout=10).siblings)
+
+
+@pytest.mark.parametrize(
+    ("sites", "lag_ms", "client_ms"),
+    [(None, 100, 1), (None, LAG_MS, 1), (None, LAG_MS, 70), ({"east": 3, "west": 1}, 100, 1)],
+)
+def test_successive_writes_of_several_clients_leave_one_value(
+    monkeypatch: pytest.MonkeyPatch, sites: Any, lag_ms: int, client_ms: int
+) -> None:
+    with dynamo.sim.Ring(sites=sites, seed=1) as ring:
+        _, second, _ = lag(monkeypatch, ring, lag_ms, client_ms)
+        lasting = ring.client(via=second, timeout=3)
+        for number in range(0, 6, 2):
+            assert not lasting.put(KEY, number).siblings
+            assert not ring.client(timeout=3).put(KEY, number + 1).siblings
+        assert stored(ring) == [5]
+        lasting.put(KEY, 6)
+        ring.client(timeout=3).delete(KEY)
+        assert stored(ring) == []
+
+
+@pytest.mark.parametrize("is_retried", [False, True])
+def test_unread_siblings_are_kept_if_the_primary_has_only_one(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, is_retried: bool
+) -> None:
+    ring.client().put(KEY, "first", w="all")
+    _, second, _ = lag(monkeypatch, ring, LAG_MS if is_retried else 100)
+    ring.client(via=second).put(KEY, "sibling", context=None)
+    ring.client().put(KEY, "plain")
+    assert stored(ring) == ["plain", "sibling"]
+
+
+def test_a_value_from_across_a_network_partition_is_kept(ring: dynamo.sim.Ring) -> None:
+    primary, *others = replicas(ring)
+    near, far = ring.client(via=primary), ring.client(via=others[0])
+    ring.partition({primary}, others)
+    near.put(KEY, "near", w=1)
+    far.put(KEY, "far")
+    ring.heal()
+    near.put(KEY, "again")
+    assert stored(ring) == ["again", "far"]
+
+
+@pytest.mark.parametrize(("earlier", "left"), [([], [2]), ([0], [1, 2])])
+def test_with_old_nodes_a_value_is_replaced_only_if_it_cannot_be_a_sibling(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, earlier: list[int], left: list[int]
+) -> None:
+    receive = Caller.receive
+
+    def without_behind(caller: Any, now_ms: int, frame: Any) -> None:
+        body = [replace(x, behind=0) if type(x) is m.PutOk else x for x in frame.body]
+        receive(caller, now_ms, frame._replace(body=body))
+
+    monkeypatch.setattr(Caller, "receive", without_behind)
+    for value in earlier:
+        ring.client().put(KEY, value, w="all")
+    _, second, _ = lag(monkeypatch, ring, 100)
+    ring.client(via=second).put(KEY, 1)
+    ring.client().put(KEY, 2)
+    assert stored(ring) == left
+
+
+def test_a_put_raises_if_it_has_no_time_to_replace_the_current_value(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring
+) -> None:
+    primary, second, _ = lag(monkeypatch, ring, 600)
+    ring.client(via=second).put(KEY, 1)
+    with pytest.raises(dynamo.QuorumTimeout) as caught:
+        ring.client(via=primary).put(KEY, 2)
+    assert caught.value.maybe_applied
