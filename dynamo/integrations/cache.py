@@ -6,6 +6,9 @@ has read before. The newest sibling wins, which needs no bucket property.
 Integers are pickled with a fixed width, so that a node can increment them without unpickling (see
 `core.coordinator.editing`). Every release can load that form.
 
+A touch or an increment that is concurrent with a delete would keep the old value alive. One replica
+therefore coordinates all of them, even for a client with `via=`.
+
 With `always_available`, even the conditional calls degrade: a cache is not a lock in any case. A
 delete that reaches no replica raises an error, and one without a quorum logs a warning.
 """
@@ -37,7 +40,7 @@ from dynamo.client.errors import (
     Overtaken,
     QuorumUnavailable,
 )
-from dynamo.core.base.messages import VALUE_PAYLOAD
+from dynamo.core.base.messages import VALUE_PAYLOAD, WITH_EDITS
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
@@ -83,7 +86,7 @@ class Cache:
             view = self._location.open().with_options(write_back=False)
             bucket = view.bucket(view.name, codec="raw", merge=merge.newest)
             bucket._calls.conditional_availability = bucket._calls.availability
-            self._opened = os.getpid(), bucket
+            self._opened = os.getpid(), _with_one_coordinator(bucket)
         return self._opened[1]
 
     def _key(self, key: str) -> bytes:
@@ -268,11 +271,20 @@ class Cache:
         return None
 
     def _delete_all(self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None) -> int:
-        bucket = self._bucket.with_options(sites=1)
+        bucket = _with_one_coordinator(self._bucket.with_options(sites=1))
         with request():
-            flow = clearing.delete_all(bucket._calls, prefix, clearing.RATE, None, selects)
+            flow = clearing.delete_all(
+                bucket._calls, prefix, clearing.RATE, None, selects, clearing.invalidate
+            )
             deleted: int = bucket._driver.run_batch(flow)
         return deleted
+
+
+def _with_one_coordinator(bucket: Bucket[bytes]) -> Bucket[bytes]:
+    """Make a `via` node forward this view's writes to the replica that other clients use."""
+    if bucket._calls.options.via:
+        bucket._calls._default_put_flags |= WITH_EDITS
+    return bucket
 
 
 def _encoded(key: str) -> bytes:

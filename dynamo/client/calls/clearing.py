@@ -1,9 +1,14 @@
-"""The flow behind `delete_all`: scan a bucket, and delete the versions that the scan read.
+"""The flows behind `delete_all` and a cache's invalidations: scan a bucket, and delete its keys.
 
-A range delete is impossible because a bucket's keys are hashed over all partitions. In a
-last-write-wins bucket, an ordinary delete would also remove newer versions. These deletes therefore
-use IF_SAME and carry the scanned version's timestamp (see `core.values.last_write_wins`). Values
-are never decoded, so the flow works with any codec.
+A range delete is impossible because a bucket's keys are hashed over all partitions. Values are
+never decoded, so the flows work with any codec.
+
+`delete_all` removes only the versions that the scan read. In a last-write-wins bucket, an ordinary
+delete would also remove newer versions. Its deletes therefore use IF_SAME and carry the scanned
+version's timestamp (see `core.values.last_write_wins`).
+
+An invalidation also removes newer versions, because a touch or an increment carries the old value
+into one. It cannot tell those from a new value, whose loss costs a cache only a miss.
 """
 
 from __future__ import annotations
@@ -16,11 +21,14 @@ from msgspec.structs import replace
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
 from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
+from dynamo.client.calls.overwrite import next_round, overwrite
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 
 RATE = 5_000  # default limit, in keys per second
 GROUP_KEYS = 100  # deletes in flight at once
@@ -33,13 +41,17 @@ def delete_all(
     rate: float | None,
     progress: Progress | None,
     selects: Callable[[ScannedKey], bool] | None = None,
+    delete: Callable[[CallContext, ScannedKey], Flow[bool]] | None = None,
 ) -> Generator[list[Op], list[Op], int]:
-    """Delete the keys that start with `prefix` and pass `selects`, and return their number."""
+    """Delete the keys that start with `prefix` and pass `selects`, and return their number.
+
+    `delete` is the flow for one key, by default `delete_scanned`.
+    """
     if rate is not None and (type(rate) not in (int, float) or not rate > 0):
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
     if progress is not None and not callable(progress):
         raise ConfigurationError(f"progress must be a function, not {progress!r}")
-    walk = calls.scan(prefix)
+    walk, delete = calls.scan(prefix), delete or delete_scanned
     size = GROUP_KEYS if rate is None else int(max(1, min(GROUP_KEYS, rate / 10)))
     deleted = next_ms = 0
     try:
@@ -50,7 +62,7 @@ def delete_all(
                 if rate is not None:
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
                 group = [scanned._replace(pr=walk.covering_pr(scanned.full)) for scanned in group]
-                flows = ((scanned.full, delete_scanned(calls, scanned)) for scanned in group)
+                flows = ((scanned.full, delete(calls, scanned)) for scanned in group)
                 results = yield from batch(flows, False, calls.options)
                 deleted += sum(results.found.values())
                 if progress is not None:
@@ -104,6 +116,34 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
             yield op
             latest = op.response or latest
         if op.error is not None and not getattr(op.error, "retryable", False):
+            response_of(op)
+    error = op.error or overtaken(full, maybe_applied)
+    error.maybe_applied = maybe_applied
+    raise error
+
+
+def invalidate(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
+    """Delete a scanned key, even if it has changed. Returns False if another delete came first."""
+    full, context = scanned.full, scanned.response.context
+    params = calls.put_params(flags=m.DELETE | m.RESERVE)
+    maybe_applied = False
+    for _ in range(ATTEMPTS):
+        # With IF_SAME, even a last-write-wins bucket reports that the value has gone.
+        op = calls.put_op(full, calls.deadline_ms(), params.with_flags(m.IF_SAME), context, m.AUTO)
+        yield op
+        if isinstance(op.response, m.Conflict) and op.response.values:
+            op = next_round(op, op.response.context, m.AUTO, params.flags)
+            op = yield from overwrite(op, lambda *siblings: b"")
+        maybe_applied |= isinstance(op.response, m.PutOk) or op.maybe_applied
+        if op.response is not None and not covers(peek(op.response.context), peek(context)):
+            op = calls.put_op(full, calls.deadline_ms(), params, context)  # the coordinator lags
+            yield op
+            maybe_applied |= op.error is None or op.maybe_applied
+        if op.response is not None:
+            if not op.response.values:
+                return maybe_applied
+            context = op.response.context  # other replicas have returned further values
+        elif not getattr(op.error, "retryable", False):
             response_of(op)
     error = op.error or overtaken(full, maybe_applied)
     error.maybe_applied = maybe_applied

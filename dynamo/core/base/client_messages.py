@@ -66,6 +66,7 @@ MODIFY = 1 << 16  # part of a read-modify-write, which does not degrade under la
 RESERVE = 1 << 17  # PUT: the client sends another round after a CONFLICT (see `reservations`)
 EDIT = 1 << 18  # PUT with UPDATE: `value` holds an edit instead of CRDT operations (see `editing`)
 NO_HINTS = 1 << 19  # GET: fail unless no fallback node has a hint for the key (see `hint_check`)
+WITH_EDITS = 1 << 20  # PUT: forward it to the replica that coordinates edits; ignored before 0.7.0
 
 
 def is_plain_overwrite(flags: int) -> bool:

@@ -13,6 +13,9 @@ c is never stored: it counts as overwritten by b. A reservation is this node's l
 number, so it proves that b sent its last round after c had begun. The order "c, then b" therefore
 agrees with everything that any client can observe. A burst of any size takes two writes.
 
+A conditional put, such as a touch, waits only for a delete. Otherwise a series of them could keep a
+value alive, by always being faster than the delete's second round.
+
 Only liveness depends on time. A reservation lapses and a waiting put continues after
 `replica_timeout_ms`, because the client that holds the reservation may never return.
 
@@ -47,8 +50,8 @@ class Reservations:
         self._first_req = context.request_id_base
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
-        # Storage key -> the holder's put id and when the reservation lapses, oldest first.
-        self.reserved: OrderedDict[bytes, tuple[bytes, int]] = OrderedDict()
+        # Storage key -> the holder's put id, the expiry and whether it is a delete, oldest first.
+        self.reserved: OrderedDict[bytes, tuple[bytes, int, bool]] = OrderedDict()
         # Storage key -> each waiting put, with the function that continues it, oldest first.
         self.waiting: dict[bytes, dict[PutOperation, Callable[[PutOperation], None]]] = {}
         self._is_resuming = False
@@ -58,15 +61,18 @@ class Reservations:
         reserved, now_ms = self.reserved, self._turn.now_ms
         while reserved and next(iter(reserved.values()))[1] <= now_ms:
             reserved.popitem(last=False)
-        reserved[op.storage_key] = op.value[dvv.PUT_ID], now_ms + self._config.replica_timeout_ms
+        until_ms = now_ms + self._config.replica_timeout_ms
+        reserved[op.storage_key] = op.value[dvv.PUT_ID], until_ms, op.options.flags & m.DELETE != 0
         reserved.move_to_end(op.storage_key)
         return self._operations.last_req
 
     def must_wait(self, op: PutOperation, clock: dvv.Clock) -> bool:
         """Whether the key is reserved for another put. A late holder may still win the race."""
-        holder, until_ms = self.reserved.get(op.storage_key, (b"", 0))
+        holder, until_ms, is_delete = self.reserved.get(op.storage_key, (b"", 0, False))
         if until_ms <= self._turn.now_ms or holder == op.value[dvv.PUT_ID]:
             return False
+        if op.options.flags & m.IF_SAME:
+            return is_delete
         return not (op.request.reservation and dvv.is_covered(clock, op.context))
 
     def wait(self, op: PutOperation, resume: Callable[[PutOperation], None]) -> None:

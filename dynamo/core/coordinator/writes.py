@@ -151,7 +151,7 @@ class Writes:
             self._check_can_coordinate(op)
         if flags & RESERVE and not request.attempt:
             is_overwrite = request.mode == AUTO and not (op.last_write_wins or flags & IF_SAME)
-            op.may_wait = is_overwrite or flags & EDIT != 0
+            op.may_wait = is_overwrite or flags & EDIT != 0 or flags & (IF_SAME | DELETE) == IF_SAME
         if (
             op.at_most_once
             and checked.attempt
@@ -197,7 +197,8 @@ class Writes:
         siblings while clients disagree about which replica is slow, as they do when it recovers.
         """
         request = op.request
-        if not request.flags & EDIT and (request.routing != m.SUBSTITUTE or request.mode != AUTO):
+        is_substituted = request.routing == m.SUBSTITUTE and request.mode == AUTO
+        if not (is_substituted or request.flags & (EDIT | m.WITH_EDITS)):
             return True
         return not self._detector.any_up(self._detector.preferred_to_self(op.local.readers))
 
