@@ -18,6 +18,7 @@ import msgspec
 
 from dynamo.client.drivers.asyncio_driver import AsyncioDriver
 from dynamo.client.drivers.thread_driver import BlockingDriver
+from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Queues
@@ -27,7 +28,7 @@ from dynamo.core.values.context import peek
 from dynamo.sim.checkers.crdts import BUCKET as MERGED
 from dynamo.sim.checkers.crdts import may_apply_twice
 from dynamo.sim.checkers.history import FAIL, INFO, OK
-from tests.nemesis.history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, uid_of
+from tests.nemesis.history import DELETE, GET, PUT, UPDATE, Call, Step, now_us, text_of, uid_of
 
 Flow = Generator[Op, Op, Any]
 
@@ -37,6 +38,8 @@ def watch() -> None:
     for core in (BlockingDriver, AsyncioDriver):
         core.run = _watched(core.run)  # type: ignore[attr-defined, method-assign]
     Queues.ended = _heeding_turns(Queues.ended)  # type: ignore[method-assign]
+    # An early read would give a put a context that no recorded response has.
+    FirstCalls.on_connected = lambda *_: None  # type: ignore[method-assign]
 
 
 def _watched(run: Any) -> Any:
@@ -65,6 +68,7 @@ def _heeded(flow: Flow) -> Flow:
         op = next(flow)
         while True:
             if op.kind in (m.Put, m.Get):
+                _distinguish_repeat(op, recorder, steps)
                 sent, step = op, recorder.begin(op)
                 _under_way[sent] = step
                 try:
@@ -77,6 +81,15 @@ def _heeded(flow: Flow) -> Flow:
             op = flow.send(op)
     except StopIteration as stop:
         return stop.value
+
+
+def _distinguish_repeat(op: Op, recorder: HistoryWriter, steps: list[Step]) -> None:
+    """Give a put that repeats an acknowledged one a value of its own, as it is another write."""
+    is_repeat = any(step.kind == PUT and step.status == OK for step in steps)
+    if is_repeat and op.kind == m.Put and op.flags & m.PLAIN and not op.put_id:
+        payload = op.params.payload[:1] + text_of(recorder.uid()).encode()
+        op.params = msgspec.structs.replace(op.params, payload=payload)
+        op.uncertain = False  # that refers to the first put
 
 
 _open: ContextVar[tuple[HistoryWriter, list[Step]]] = ContextVar("open")

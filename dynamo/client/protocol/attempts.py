@@ -39,7 +39,9 @@ class Attempts:
         """Schedule the timeout of the attempt that was just added, or an earlier check of it."""
         asked = len(op.asked)
         due_ms = op.deadline_ms
-        if asked < op.tries:
+        # A new, distant client may have no time for a retry, which could only duplicate a write.
+        is_last = self._discovery.connecting_until_ms and due_ms - now_ms < 2 * node.round_trip_ms
+        if asked < op.tries and not is_last:
             due_ms = now_ms + node.attempt_timeout_ms(
                 due_ms - now_ms, op.tries - asked + 1, self._has_via
             )

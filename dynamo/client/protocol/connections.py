@@ -10,6 +10,7 @@ from typing import Any
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outage import Outage
@@ -29,6 +30,7 @@ class ConnectionEvents:
         router: RequestRouter,
         attempts: Attempts,
         deadlines: Deadlines,
+        first_calls: FirstCalls,
     ) -> None:
         self._operations = operations
         self._discovery = discovery
@@ -36,12 +38,14 @@ class ConnectionEvents:
         self._router = router
         self._attempts = attempts
         self._deadlines = deadlines
+        self._first_calls = first_calls
 
     def unsent(
         self, now_ms: int, node: NodeState, messages: list[Any], why: str, gone: bool
     ) -> None:
         """Withdraw the attempts of a frame that could not be sent."""
         first = node.refused(now_ms, why, gone)
+        first = first or (not node.reached and now_ms < self._discovery.connecting_until_ms)
         if not first and not node.avoided:
             node.failed(now_ms)
             self._discovery.refresh(now_ms)
@@ -71,6 +75,7 @@ class ConnectionEvents:
     def lost(self, now_ms: int, node: NodeState) -> None:
         """Retry the requests of a broken connection on other nodes."""
         node.note = "its connection broke"
+        self._first_calls.on_lost(node)
         if not node.avoided:
             node.failed(now_ms)
         for item in [item for item in node.waiting.values() if item.sent]:
@@ -102,6 +107,7 @@ class ConnectionEvents:
     def reachable(self, now_ms: int, node: NodeState) -> None:
         """Send the operations that wait for a connection, and ask for the ring if it is needed."""
         self._outage.end()
+        took_ms = now_ms - node.refused_ms if node.refused_ms >= 0 else 0
         if not node.connected():
             self._discovery.probe(now_ms, node)
         for op in list(node.blocked_ops):
@@ -112,3 +118,4 @@ class ConnectionEvents:
         )
         if seeking and not node.waiting:
             self._discovery.ask(now_ms, node)
+        self._first_calls.on_connected(node, took_ms)

@@ -52,6 +52,7 @@ class RingDiscovery:
         "_older_ms",
         "_outbox",
         "confirmed_ms",
+        "connecting_until_ms",
         "due_ms",
         "nodes",
         "ring",
@@ -71,6 +72,7 @@ class RingDiscovery:
         self.due_ms = NEVER_MS  # when the next seed is asked
         self.confirmed_ms = -1  # when the latest request that a node has answered was sent
         self._confirming_ms = -1
+        self.connecting_until_ms = 0  # not 0 while seeds may serve requests (see `first_calls`)
         self.via = via
         self._outbox = outbox
         self._heard: m.RingIs | None = None  # the ring's response, without its request number
@@ -201,6 +203,7 @@ class RingDiscovery:
         """Forget the ring, so that the seeds are asked again."""
         self.ring = self._heard = None
         self.due_ms = NEVER_MS
+        self.connecting_until_ms = 0
         for node in self.nodes.values():
             node.reset()
 
@@ -227,6 +230,8 @@ class RingDiscovery:
         node = self.nodes.get(address)
         if node is None:
             return True
+        if self.connecting_until_ms and node in self.seeds:
+            return False
         if node.blocked_ops or any(item.op is not None for item in node.waiting.values()):
             return False
         node.waiting.clear()

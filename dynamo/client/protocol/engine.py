@@ -13,7 +13,8 @@ request number. The engine is the drivers' interface, and passes each event to o
     a timer             `hedging`, `retries` or `deadlines`
 
 All of them finish operations through `operations`, and read the ring from `discovery`. An operation
-that is alone takes a shorter path with the same result (see `single_call`).
+that is alone takes a shorter path with the same result (see `single_call`). The first
+operations of a distant client take one with fewer round trips (see `first_calls`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -38,6 +39,7 @@ from dynamo.client.protocol.deadlines import STALL_MS, Deadlines
 from dynamo.client.protocol.degrading import Degradation, probe_due_ms
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import REFRESH_MS, RingDiscovery
+from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.hedging import HedgedReads
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import CLIENT, PAUSE, Op
@@ -105,6 +107,7 @@ class Engine:
         self._direct = DirectReads(operations, discovery, attempts)
         self._waits = Waits(operations, discovery, attempts, timers)
         self.single = SingleCall(operations, discovery, attempts, self._outbox, self._direct)
+        self._first_calls = FirstCalls(operations, discovery, self._outbox, timers)
         self._router = RequestRouter(
             operations=operations,
             discovery=discovery,
@@ -116,6 +119,7 @@ class Engine:
             single=self.single,
             degradation=self._degradation,
             waits=self._waits,
+            first_calls=self._first_calls,
         )
         operations.send_next = self._router.route
 
@@ -147,6 +151,7 @@ class Engine:
             others=self._others,
             router=router,
             attempts=self._attempts,
+            first_calls=self._first_calls,
         )
         self._responses = ResponseHandler(
             operations=operations,
@@ -167,6 +172,7 @@ class Engine:
             router=router,
             attempts=self._attempts,
             deadlines=self._deadlines,
+            first_calls=self._first_calls,
         )
 
     @property

@@ -313,6 +313,20 @@ class Attempt:
         return op.request(self.req, now_ms, version, timeout_ms_max, attempt, self.flags)
 
 
+class EarlyRead(Attempt):
+    """A read that accompanies a RING request and, like it, is not retried (see `first_calls`)."""
+
+    __slots__ = ("_read",)
+
+    def __init__(self, req: int, read: Op, node: NodeState) -> None:
+        super().__init__(req, None, node)
+        self._read = read
+
+    def message(self, now_ms: int, version: int, timeout_ms_max: int) -> Message:
+        self.sent, self.sent_ms = True, now_ms
+        return self._read.request(self.req, now_ms, version, timeout_ms_max, 0, 0)
+
+
 class NodeState:
     """One node address, with its pending requests and its health."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.op import UNANSWERED, Attempt, NodeState, Op
+from dynamo.client.protocol.op import UNANSWERED, Attempt, EarlyRead, NodeState, Op
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base.messages import Message, Ring
@@ -28,6 +28,14 @@ class Outbox:
         """Queue an attempt with a new request number. If `op` is None, it asks for the ring."""
         self.last_req = req = self.last_req + 1
         node.waiting[req] = item = Attempt(req, op, node, flags)
+        node.outbox.append(item)
+        self.nodes[node] = None
+        return item
+
+    def add_early(self, read: Op, node: NodeState) -> EarlyRead:
+        """Queue a read for a seed, although the ring is not known yet."""
+        self.last_req = req = self.last_req + 1
+        node.waiting[req] = item = EarlyRead(req, read, node)
         node.outbox.append(item)
         self.nodes[node] = None
         return item

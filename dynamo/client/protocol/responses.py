@@ -9,7 +9,7 @@ from typing import Any
 
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import RESPONSES, NodeState, Op, Relayable
+from dynamo.client.protocol.op import RESPONSES, EarlyRead, NodeState, Op, Relayable
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outage import Outage
@@ -67,6 +67,10 @@ class ResponseHandler:
             is_typical = op is not None and op.kind is not m.Wait and not op.sites
             node.record_latency(now_ms - item.sent_ms, is_typical)
             if op is None:
+                if type(item) is EarlyRead:
+                    if held := self._updates.first_calls.on_read(now_ms, item, message):
+                        self._router.route(now_ms, held)
+                    continue
                 self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)
                 self._updates.slow.on_probe(node, item.sent_ms, now_ms)
                 self._updates.learn(now_ms, node, message, tag)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import NodeState
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.other_rings import OtherRings
@@ -33,6 +34,7 @@ class RingUpdates:
         others: OtherRings,
         router: RequestRouter,
         attempts: Attempts,
+        first_calls: FirstCalls,
     ) -> None:
         self._operations = operations
         self._discovery = discovery
@@ -40,6 +42,7 @@ class RingUpdates:
         self._others = others
         self._router = router
         self._attempts = attempts
+        self.first_calls = first_calls
         self.slow = SlowNodes(discovery)
 
     def learn(self, now_ms: int, node: NodeState, message: Message, tag: bytes) -> None:
@@ -64,6 +67,7 @@ class RingUpdates:
             return
         if is_first and isinstance(message, m.RingIs):
             discovery.ring_id = RingId(message.cluster, tag or discovery.ring_id.tag)
+            self.first_calls.on_first_ring(now_ms, node)
         parked, operations.parked = operations.parked, {}
         for op in parked:
             self._router.route(now_ms, op)

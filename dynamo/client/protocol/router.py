@@ -13,6 +13,7 @@ from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.degrading import Degradation
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
+from dynamo.client.protocol.first_calls import FirstCalls
 from dynamo.client.protocol.op import CLIENT, Op
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.selection import NodeSelector
@@ -38,6 +39,7 @@ class RequestRouter:
         degradation: Degradation,
         waits: Waits,
         discovery: RingDiscovery,
+        first_calls: FirstCalls,
     ) -> None:
         self._operations = operations
         self._timers = timers
@@ -49,6 +51,7 @@ class RequestRouter:
         self._degradation = degradation
         self._waits = waits
         self._discovery = discovery
+        self._first_calls = first_calls
 
     def route(self, now_ms: int, op: Op, direct: bool = True, alone: bool = False) -> None:
         """Send the operation to the best node, or hold it until that node is reachable.
@@ -66,6 +69,10 @@ class RequestRouter:
             self._timers.add(op, op.started_ms + (op.deadline_ms - op.started_ms) // 2)
             op.note(now_ms, CLIENT, "waits for its other calls on the key")
             return
+        if self._discovery.connecting_until_ms and self._first_calls.is_connecting(now_ms):
+            if self._first_calls.waits_for_read(now_ms, op):
+                return
+            direct = alone = False
         if op.may_degrade and not self._degradation.prepare(now_ms, op):
             self._timers.add(op, now_ms + 1)
             return
@@ -76,6 +83,8 @@ class RequestRouter:
         except ConfigurationError as error:
             self._operations.end(now_ms, op, error=error)
             return
+        if self._discovery.connecting_until_ms:
+            node = self._first_calls.connected_node(now_ms, op, node)
         if node.blocked_ms > now_ms:
             self._attempts.wait_for_node(now_ms, op, node)
             return

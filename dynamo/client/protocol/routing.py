@@ -103,7 +103,7 @@ class RoutingTable:
 
     def last_resort(self, partition: int, asked: list[NodeState]) -> NodeState:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
-        nodes = self._nodes_near(partition) if len(self.sites) > 1 else self.nodes
+        nodes = self.nodes_near(partition) if len(self.sites) > 1 else self.nodes
         for node in nodes:
             if not node.avoided and node not in asked:
                 return node
@@ -114,7 +114,7 @@ class RoutingTable:
         """Whether a request for this node must be relayed, because it may be in another site."""
         return len(self.sites) > 1 and name not in self.by_name
 
-    def _nodes_near(self, partition: int) -> tuple[NodeState, ...]:
+    def nodes_near(self, partition: int) -> tuple[NodeState, ...]:
         """The nodes in a partition's site. While the oldest site retires, two sites are listed."""
         primary = self.owners[partition][0].name
         names = [name for site in self.sites if primary in site.nodes for name in site.nodes]

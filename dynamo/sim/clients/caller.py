@@ -100,8 +100,9 @@ class Caller:
         frames = self.engine.outgoing(self.world.now_ms)
         outgoing = [(self.world.addresses[address], messages) for address, messages in frames]
         for node, messages in outgoing if self.site else ():
-            # Any seed may be asked for the ring.
-            is_request = any(type(message) is not m.Ring for message in messages)
+            # Any seed may be asked for the ring, and may get early reads until that is known.
+            allowed = (m.Ring,) if self.engine.ring else (m.Ring, m.Get)
+            is_request = any(type(message) not in allowed for message in messages)
             name = self.world.clones.names.get(node, node)  # a clone is in the site of its original
             if is_request and self.world.network.site_of(name) != self.site:
                 text = f"{self.name} of the site {self.site} sends {node} {messages}"
