@@ -33,6 +33,7 @@ from dynamo.client.calls.results import Written, etag_of_payload
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import (
+    BadContext,
     ConflictError,
     ContextLost,
     KeyMissing,
@@ -48,6 +49,8 @@ from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.quorum.levels import is_degradable
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 
 Key = SortKey
 MUTABLE = (list, dict, set)
@@ -106,6 +109,8 @@ def put(
         )
     op = calls.put_op(full, until, params, token, mode)
     yield op
+    if op.error is not None and context is AUTO:
+        op = yield from _with_new_seal(calls, op)
     response = _put_response(calls, op, contexts)
     if response.values and mode != m.BLIND and _are_own(calls, op, contexts, context is AUTO):
         repeat = calls.put_op(full, op.deadline_ms, params, response.context)
@@ -116,6 +121,33 @@ def put(
         op = yield from deleting.remove_read_changes(calls, key, op)
         response = response_of(op)
     return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
+
+
+def _with_new_seal(calls: CallContext, op: Op) -> Flow[Op]:
+    """Repeat a failed put if the ring no longer accepts the seal of its cached context.
+
+    That happens after an offline rotation, one with nodes before 0.7.0, or a downgrade. A new
+    context is used only if it covers nothing that the caller has not read. Otherwise a put replaces
+    nothing, and a delete fails.
+    """
+    if not isinstance(op.error, BadContext):
+        return op
+    read = calls.get_before(op.params, op.key, op.deadline_ms, calls.availability)
+    yield read
+    if read.response is None:
+        return op
+    try:
+        seen, current = peek(op.context), peek(read.response.context)
+    except m.Malformed:
+        return op
+    # To a client, an offline rotation differs from a recreated ring only by the actors of its keys.
+    is_other_ring = calls.has_switched_ring() and seen.keys().isdisjoint(current)
+    if is_other_ring or (op.flags & m.DELETE and seen != current):
+        return op
+    context = read.response.context if covers(seen, current) else b""
+    repeat = next_round(op, context, m.CAUSAL, op.flags)
+    yield repeat
+    return repeat
 
 
 def _are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_writes: bool) -> bool:
