@@ -374,12 +374,12 @@ def _ring_settings(readers: Mapping[str, SalvageReader]) -> _RingSettings:
 def _secret_of(store: SalvageReader) -> bytes:
     """The secret that seals contexts of a store's ring, if its file is next to the data."""
     from dynamo.net.key_files import SecretFileError
-    from dynamo.server.keyring import read_ring_secret
+    from dynamo.server.keyring import read_ring_file
 
     for folder in store.path.resolve().parents[:2]:
         with suppress(SecretFileError, OSError):
             if (folder / _SECRET).exists():
-                ident, secret = read_ring_secret(folder / _SECRET)
-                if f"/{ident}," in store.identity.get("cluster", ""):
-                    return secret
+                secret = read_ring_file(folder / _SECRET)
+                if f"/{secret.id}," in store.identity.get("cluster", ""):
+                    return secret.sealing_key()
     return b""

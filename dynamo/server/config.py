@@ -706,4 +706,5 @@ def _missing_secret(path: Path, is_founder: bool) -> ConfigError:
 def identity_of(name: str, secret: RingSecret) -> ClusterIdentity:
     """Return the identity of the cluster that has this name and secret file."""
     used, *others = secret.keys()
-    return ClusterIdentity(name, used, b"".join(others), bytes.fromhex(secret.tag))
+    tag, context_key = bytes.fromhex(secret.tag), bytes.fromhex(secret.context_key)
+    return ClusterIdentity(name, used, b"".join(others), tag, context_key)

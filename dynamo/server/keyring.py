@@ -1,8 +1,8 @@
 """The ring's shared secret, and the access keys of nodes and clients.
 
-    cluster.secret   shared by all nodes: the ring's random id and the secret that authenticates
-                     contexts. The server keys of both ports are derived from it. During a rotation,
-                     it has a second secret (see `secret_rotation`)
+    cluster.secret   shared by all nodes: the ring's random id and its secret, from which the server
+                     keys of both ports and the key that seals contexts are derived. A rotation adds
+                     a second secret for a while, and retains that key (see `secret_rotation`)
     n1.key           the key with which n1 authenticates to other nodes
     admin.key        a client's key, and the public key of the client port
 
@@ -118,6 +118,7 @@ class RingSecret(NamedTuple):
     next: str = ""  # installed, but not in use yet
     previous: str = ""  # replaced, but not retired yet
     tag: str = ""  # the cluster tag, which an online rotation must not change
+    context_key: str = ""  # seals contexts once the secret that it was derived from is replaced
 
     def __repr__(self) -> str:
         return f"RingSecret({self.id!r})"
@@ -147,11 +148,22 @@ class RingSecret(NamedTuple):
         """Begin a rotation."""
         return self._replace(next=os.urandom(SECRET_BYTES).hex(), tag=tag.hex())
 
+    def sealing_key(self) -> bytes:
+        """Return the key that seals contexts."""
+        return bytes.fromhex(self.context_key) or self.keys()[0]
+
+    def with_next_in_use(self) -> RingSecret:
+        """Switch to the installed secret. Contexts keep their key."""
+        context_key = self.sealing_key().hex()
+        return self._replace(
+            secret=self.next, next="", previous=self.secret, context_key=context_key
+        )
+
     def is_valid(self) -> bool:
         """Return whether every field has its size, or is optional and empty."""
-        sizes = (2 * ID_BYTES, 2 * SECRET_BYTES, 2 * SECRET_BYTES, 2 * SECRET_BYTES, 2 * TAG_BYTES)
+        sizes = (ID_BYTES, SECRET_BYTES, SECRET_BYTES, SECRET_BYTES, TAG_BYTES, SECRET_BYTES)
         return bool(self.id and self.secret) and all(
-            re.fullmatch(f"([0-9a-fA-F]{{{size}}})?", x)
+            re.fullmatch(f"([0-9a-fA-F]{{{2 * size}}})?", x)
             for x, size in zip(self, sizes, strict=True)
         )
 
@@ -159,7 +171,8 @@ class RingSecret(NamedTuple):
         """Encrypt the contents for the holder of an access key."""
         from nacl.public import PublicKey, SealedBox
 
-        return SealedBox(PublicKey(z85.decode(public))).encrypt(msgspec.json.encode(self)).hex()
+        fields = self if self.context_key else self[:5]  # 0.6.0 rejects a longer array
+        return SealedBox(PublicKey(z85.decode(public))).encrypt(msgspec.json.encode(fields)).hex()
 
     @staticmethod
     def unseal(sealed: object, key: KeyPair) -> RingSecret | None:
@@ -183,7 +196,7 @@ def make_ring_secret(path: Path) -> None:
 def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
     """Rotate the secret of a stopped ring, and update the server key in client key files.
 
-    The ring id is kept, because the data directories refer to it.
+    Only the ring id is kept, because the data directories refer to it.
     """
     clients = [file for file in client_files if read_client_key(file)]
     secret = RingSecret(read_ring_file(path).id, os.urandom(SECRET_BYTES).hex())
@@ -196,7 +209,9 @@ def read_ring_file(path: Path, private: bool = True) -> RingSecret:
 
     `private=False` skips the permission check, for backup media that do not preserve modes.
     """
-    fields = read_secret(path, ("id", "secret"), private, ("next", "previous", "tag"))
+    fields = read_secret(
+        path, ("id", "secret"), private, ("next", "previous", "tag", "context_key")
+    )
     secret = RingSecret(**fields) if fields else RingSecret("", "")
     if not secret.is_valid():
         raise SecretFileError(

@@ -1,9 +1,12 @@
 """A node's part in replacing the ring's secret while it serves. `dynamo secret` drives the phases.
 
-    phase     listens and seals contexts with   also connects and accepts contexts with
-    install   the old secret                    the new secret
-    use       the new secret                    the old secret
+    phase     listens with     also connects with
+    install   the old secret   the new secret
+    use       the new secret   the old secret
     retire    the new secret
+
+Contexts stay sealed with the ring's first key, which `use` adds to the secret file, so those that
+clients hold remain valid. With nodes before 0.7.0, their key changes with the secret instead.
 
 The secret file records the phase, so a restart continues in it. Each request carries the whole file
 in a box that only this node's access key opens, because whoever has the old secret can pose as a
@@ -22,6 +25,7 @@ from typing import Any
 from dynamo.core.base import reports
 from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.cluster.releases import CONTEXT_KEY
 from dynamo.core.node import Node
 from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import Settings, identity_of
@@ -34,7 +38,7 @@ log = logging.getLogger("dynamo.server")
 
 DRAIN_MS_MAX = 3_000
 REPLY_MS = 250  # for the response to the request to be sent, on a node that does not drain
-CHECK_MS = 1_000  # how often the secret file is looked for
+CHECK_MS = 1_000  # how often the secret file and the members' releases are checked
 
 
 def with_current_secret(settings: Settings) -> Settings:
@@ -64,6 +68,7 @@ class SecretRotation:
             "server_keys": server_keys(self._applied.secrets),
             "public": key.public if key else "",
             "members": {name: newest.get(name, shared) for name in cluster.table.names},
+            "keeps_context_key": True,
         }
 
     def change(self, body: dict[str, Any]) -> dict[str, str]:
@@ -94,6 +99,7 @@ class SecretRotation:
             state = "rotating" if wanted.other_secret else ""
             has_file = os.path.exists(self._settings.secret_file)
             node.configured["secret"] = state if has_file else "missing"
+            self._choose_sealing_keys()
         if wanted == self._applied:
             return
         if wanted.secret != self._applied.secret and self._began_ms < 0:
@@ -108,9 +114,13 @@ class SecretRotation:
             if self._is_draining:
                 node.cluster.drain(False)
         self._server.use_secrets(wanted.secrets, rebind=wanted.secret != self._applied.secret)
-        node.visibility.use_secrets(wanted.secret, wanted.other_secret)
         self._applied = wanted
+        self._choose_sealing_keys()
         log.info("the secret file has changed", extra={"data": {"secrets": len(wanted.secrets)}})
+
+    def _choose_sealing_keys(self) -> None:
+        has_old_nodes = bool(self._node.gossip.releases.behind(CONTEXT_KEY))
+        self._node.visibility.use_secrets(*self._applied.sealing_keys(has_old_nodes))
 
     def _can_drain(self) -> bool:
         """Return whether this node is serving, and its clients could use another one."""

@@ -9,6 +9,8 @@ from pathlib import Path
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from nacl.public import PrivateKey, SealedBox
+from zmq.utils import z85
 
 import dynamo
 from dynamo.admin.changes import send_change
@@ -18,9 +20,11 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
+from dynamo.core.node import ClusterIdentity
 from dynamo.net.key_files import SecretFileError, read_client_key
-from dynamo.server.keyring import RingSecret, new_pair, read_ring_file
-from dynamo.server.secret_rotation import REPLY_MS, SecretRotation
+from dynamo.server.config import identity_of
+from dynamo.server.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
+from dynamo.server.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing, strict_load
 from tests.support.secure_ring import ring as ring
@@ -59,13 +63,44 @@ def test_only_the_addressed_node_can_read_a_sealed_secret() -> None:
         assert RingSecret.unseal(invalid, node) is None
 
 
-@pytest.mark.parametrize("field", ["next", "previous", "tag"])
+def test_a_sealed_secret_without_a_context_key_has_the_five_fields_of_0_6_0() -> None:
+    secret, node = RingSecret("ab" * 8, "cd" * 32).with_next(b"8 bytes."), new_pair()
+    box = SealedBox(PrivateKey(z85.decode(node.secret)))
+    assert len(json.loads(box.decrypt(bytes.fromhex(secret.seal(node.public))))) == 5
+
+
+@pytest.mark.parametrize("field", ["next", "previous", "tag", "context_key"])
 @pytest.mark.parametrize("value", ["abc", 7, None])
 def test_a_secret_file_with_an_invalid_phase_is_rejected(tmp_path: Path, field, value) -> None:
     (file := tmp_path / "secret").touch(0o600)
     file.write_text(json.dumps({"id": "ab" * 8, "secret": "cd" * 32, field: value}))
     with pytest.raises(SecretFileError, match="is not a secret file"):
         read_ring_file(file)
+
+
+def test_only_an_offline_rotation_replaces_the_key_that_seals_contexts(tmp_path: Path) -> None:
+    secret = RingSecret("ab" * 8, "cd" * 32)
+    key, _ = identity_of("ring", secret).sealing_keys()
+    for _ in range(2):
+        installed = secret.with_next(b"8 bytes.")
+        in_use = installed.with_next_in_use()
+        secret = in_use._replace(previous="")
+        for phase in (installed, in_use, secret):
+            assert identity_of("ring", phase).sealing_keys()[0] == phase.sealing_key() == key
+    secret.write(file := tmp_path / "secret")
+    assert read_ring_file(file) == secret
+    replace_ring_secret(file, [])
+    assert key not in identity_of("ring", read_ring_file(file)).sealing_keys()
+
+
+def test_contexts_are_sealed_with_the_secret_while_an_older_node_is_a_member() -> None:
+    identity, node = ClusterIdentity("ring", b"secret", context_key=b"kept"), MagicMock()
+    rotation = SecretRotation(Mock(cluster=identity, secret_file=""), node, Mock())
+    node.gossip.releases.behind.side_effect = [["n2"], []]
+    rotation.poll(0)
+    node.visibility.use_secrets.assert_called_with(b"secret", b"kept")
+    rotation.poll(CHECK_MS)
+    node.visibility.use_secrets.assert_called_with(b"kept", b"secret")
 
 
 @on_processes
@@ -82,6 +117,8 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
         admin.ring()
         contexts = [kv.with_session(session).put(key, 1).context for key in "ab"]
         token = session.to_token()
+        kv.put_many(dict.fromkeys(("mine", "shared", "tagged"), 1), w="all")
+        etag = [kv.read(key).etag for key in ("mine", "shared", "tagged")][-1]
         assert "no new secret" in refusal(capsys, "use", "--yes")
         assert phases(capsys, "install", "shop.key") == ["installed"] * 3
         assert "not in use yet" in refusal(capsys, "retire")
@@ -93,8 +130,12 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
         assert phases(capsys, "retire", "shop.key") == ["current"] * 3
         assert kv.with_session(dynamo.Session.from_token(token)).get("a") == 2
         assert len(admin.ring().nodes) == 3
-        with pytest.raises(dynamo.BadContext):
-            kv.put("b", 2, context=contexts[1])
+        assert kv.put("b", 2, context=contexts[1]).siblings == []
+        assert kv.put("mine", 2).siblings == []
+        with dynamo.request():
+            kv["shared"] = "theirs"
+        assert set(kv.put("shared", "ours").siblings) == {"ours", "theirs"}
+        assert kv.read("tagged").etag == etag
     new = read_ring_file(Path(SECRET))
     assert (new.id, new.next, new.previous) == (old.id, "", "")
     assert new.secret != old.secret
@@ -109,6 +150,8 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
     ring.kill(*NAMES)
     ring.start(*NAMES)
     ring.await_health()
+    with dynamo.connect(timeout=5) as kv:
+        kv.put("tagged", 2, if_match=etag)
 
 
 @on_processes
@@ -206,7 +249,7 @@ def test_a_node_that_cannot_drain_responds_before_it_binds_its_ports_again() -> 
     node, server, settings = MagicMock(), Mock(), Mock()
     node.cluster.closed = "not serving"
     rotation = SecretRotation(settings, node, server)
-    rotation._wanted, rotation._check_ms = Mock(secrets=[b"new", b"old"]), 2 * REPLY_MS
+    rotation._wanted, rotation._check_ms = MagicMock(secrets=[b"new", b"old"]), 2 * REPLY_MS
     for now_ms in 0, 1, REPLY_MS - 1:
         rotation.poll(now_ms)
         server.use_secrets.assert_not_called()
@@ -249,7 +292,8 @@ def test_a_client_whose_first_seed_is_dead_recovers_from_an_offline_rotation(
     ring.start(*NAMES)
     ring.await_health()
     with dynamo.connect(timeout=20) as kv:
-        kv.put("a", 1, w="all")
+        kv.put_many({"a": 1, "read": 1}, w="all")
+        assert kv["read"] == 1
         ring.kill(*NAMES)
         run_json(capsys, "keys", "renew", SECRET, "ring/admin.key")
         for name in NAMES:
@@ -263,3 +307,4 @@ def test_a_client_whose_first_seed_is_dead_recovers_from_an_offline_rotation(
                 return False
 
         assert wait_until(is_readable, 40, 0.1)
+        assert kv.put("read", 2).siblings == []

@@ -48,7 +48,7 @@ MISTAKES = (
 def secrets_in_files() -> set[str]:
     files = [*Path().glob("*/*.key"), *Path().glob("*/cluster.secret")]
     fields = [json.loads(file.read_text()) for file in files]
-    return {x[name] for x in fields for name in ("secret", "next") if name in x}
+    return {x[name] for x in fields for name in ("secret", "next", "context_key") if name in x}
 
 
 def described(call) -> str:

@@ -104,6 +104,12 @@ class _Rotation:
 
     def distribute(self, secret: keyring.RingSecret, phase: str) -> None:
         """Write the secret file and the key files, and then bring each node to `phase`."""
+        if old := [name for name, x in self._states.items() if not x.get("keeps_context_key")]:
+            secret = secret._replace(context_key="")  # they would omit it from their files
+            self._shell.notify(
+                f"This rotation invalidates contexts and etags, because 0.7.0 or later is not "
+                f"running on {join_words(old)}."
+            )
         secret.update(self._file)
         self.secret = secret
         keyring.update_client_keys(self._clients, secret)
@@ -202,7 +208,7 @@ def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: b
     if held.next:
         effect = "This locks out every client whose key file has not been updated"
         confirm(shell, rotation.ring.cluster, yes, effect)
-        held = held._replace(secret=held.next, next="", previous=held.secret)
+        held = held.with_next_in_use()
     rotation.distribute(held, IN_USE)
     rotation.print("The new secret is in use.", rotation.command("retire"))
 
@@ -214,8 +220,7 @@ def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: b
 def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> None:
     """Make every node reject the old secret.
 
-    Contexts that were issued before `use` then raise BadContext. Deploy the updated key files:
-    until then, clients still trust a server that has the old secret.
+    Deploy the updated key files: until then, clients still trust a server that has the old secret.
     """
     rotation = _Rotation(shell, file, clients)
     if rotation.secret.next:

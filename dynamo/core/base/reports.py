@@ -636,6 +636,7 @@ class SecretState(TypedDict):
     server_keys: list[str]  # of the client port: for the secret in use, and for a second one
     public: str  # the node's own access key
     members: dict[str, list[str]]  # the newest access key of each member, unless it is revoked
+    keeps_context_key: NotRequired[bool]  # absent before 0.7.0
 
 
 class BackupContents(TypedDict):

@@ -42,6 +42,7 @@ SITES = 4  # the ring can have several sites, and change its replication factor
 SCATTER_WIDTH = 5  # a site can limit the peers of each node
 RELEASED_VALUES = 6  # a merge prefers the tombstone that has replaced an expired value
 REMOVED_QUARANTINE = 6  # a member accepts no handover from a removed node
+CONTEXT_KEY = 6  # contexts keep their sealing key when the secret is rotated
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255
