@@ -1,7 +1,8 @@
 """A fixed-window rate limiter, shared by all processes of an application.
 
-* In a healthy ring, the limit is never exceeded. Each call increments the counter before reading
-  it, so concurrent calls may be rejected slightly below the limit.
+* Within one healthy site, the limit is never exceeded. Each call increments the counter before
+  reading it, so concurrent calls may be rejected slightly below the limit.
+* Other sites' calls count once they are replicated, so a burst can reach the limit in every site.
 * During a network partition, each side enforces the limit separately.
 * If the counter is unavailable, `unsure` decides whether the call is allowed.
 * Windows start at the same time for all users, so a burst across a window boundary can reach twice

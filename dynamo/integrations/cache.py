@@ -160,10 +160,17 @@ class Cache:
             _warn_degraded_delete()
         return data is not None
 
-    def increment(self, key: str, delta: object, change: Callable[[bytes | None], bytes]) -> bytes:
+    def increment(
+        self,
+        key: str,
+        delta: object,
+        change: Callable[[bytes | None], bytes],
+        to_greatest: bool = False,
+    ) -> bytes:
         """Have a node add `delta` to an integer. Otherwise, `update` the value with `change`.
 
-        `change` must produce integers with `pickled_integer`.
+        `change` must produce integers with `pickled_integer`. With `to_greatest`, the node adds to
+        the greatest sibling instead of the newest.
         """
         calls, rounds = self._bucket._calls, count()
 
@@ -176,7 +183,7 @@ class Cache:
 
         if type(delta) is not int or abs(delta) > INTEGER_MAX:
             return self.update(key, change)
-        increment = Increment(bytes([RAW]) + INTEGER_PREFIX, INTEGER_SUFFIX, delta)
+        increment = Increment(bytes([RAW]) + INTEGER_PREFIX, INTEGER_SUFFIX, delta, to_greatest)
         while True:  # at most twice
             try:
                 values = calls.driver.run(edit(calls, calls.full_key(self._key(key)), increment))

@@ -1,7 +1,9 @@
 """A storage for the `limits` package, and thus for Flask-Limiter and slowapi.
 
 Importing this module registers the scheme `dynamo://`. Counters are cache entries that a node
-increments, so they are exact in a healthy ring, and may miscount during failures (see `cache`).
+increments, so they are exact within one healthy site, and may miscount during failures (see
+`cache`). Sites overwrite each other's concurrent hits, so each site can admit the whole limit. It
+cannot admit more, because a hit adds to the greatest of the concurrent counts.
 """
 
 from __future__ import annotations
@@ -53,7 +55,7 @@ class DynamoStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
                 raise _NoCounter
             return _encode(_decode(data) + amount)
 
-        return _decode(self._cache.increment(key, amount, incremented))
+        return _decode(self._cache.increment(key, amount, incremented, to_greatest=True))
 
     def get(self, key: str) -> int:
         return _decode(self._cache.get(key))

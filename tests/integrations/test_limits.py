@@ -16,6 +16,7 @@ from limits.storage import storage_from_string
 
 import dynamo
 from dynamo.integrations.limits import DynamoStorage
+from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support.web_apps import serve
 
@@ -121,3 +122,30 @@ def test_flask_limiter_under_gunicorn_keeps_its_limit_while_a_node_is_killed(str
         counts = statuses("failing", LIMIT // 2)
         assert counts.keys() == {200, 429}
         assert abs(counts[200] - LIMIT) <= 2 * threads
+
+
+def admitted_by_sites(count, hits, pause_s=0.0):
+    """Repeat hits in these sites, by number, until a limit of 20 is exhausted everywhere."""
+    limit, names = limits.parse("20/day"), ["eu", "us", "asia"][:count]
+    with Ring(sites=dict.fromkeys(names, 3), rtt=0.3, partitions=1, seed=1) as ring:
+        storages = [DynamoStorage(ring.client(site=name)) for name in names]
+        limiters = [strategies.FixedWindowRateLimiter(storage) for storage in storages]
+        assert all(storage.check() for storage in storages)  # connects
+        admitted = 0
+        while passed := sum(limiters[site].hit(limit, "ada") for site in hits):
+            admitted += passed
+            ring.advance(pause_s)
+        return admitted
+
+
+@pytest.mark.parametrize("count", [2, 3])
+def test_each_site_admits_up_to_the_whole_limit(count):
+    assert 20 * (count - 1) < admitted_by_sites(count, range(count)) <= 20 * count
+
+
+def test_limiters_that_use_the_same_site_are_exact():
+    assert admitted_by_sites(2, [0, 0]) == 20
+
+
+def test_a_hit_in_another_site_does_not_erase_a_burst():
+    assert admitted_by_sites(2, [0] * 8 + [1], pause_s=0.3) <= 2 * 20

@@ -61,22 +61,22 @@ class Edit:
         if not visible:
             raise Rejected(WRONG_TYPE, "the key has no value to edit")
         if isinstance(self._edit, Increment):
-            return self._incremented(self._edit, value, visible[0])
+            return self._incremented(self._edit, value, _base(self._edit, visible))
         return self._merged_session(self._edit.record, value, visible)
 
-    def _incremented(self, edit: Increment, value: dvv.Value, newest: dvv.Value) -> dvv.Value:
-        """Add to the newest sibling, which is the one that a cache reads, and keep its expiry."""
-        number = unpack_integer(edit.prefix, edit.suffix, newest[dvv.PAYLOAD])
-        if number is None or newest[dvv.FLAGS] & dvv.CRDT:
+    def _incremented(self, edit: Increment, value: dvv.Value, base: dvv.Value) -> dvv.Value:
+        """Add to one sibling, and keep its expiry."""
+        number = unpack_integer(edit.prefix, edit.suffix, base[dvv.PAYLOAD])
+        if number is None or base[dvv.FLAGS] & dvv.CRDT:
             raise Rejected(WRONG_TYPE, "the value is not a 64-bit integer")
         payload = pack_integer(edit.prefix, edit.suffix, number + edit.delta)
         if payload is None:
             raise Rejected(WRONG_TYPE, "the result is not a 64-bit integer")
-        stamp_ms = max(value[dvv.STAMP_MS], newest[dvv.STAMP_MS])
+        stamp_ms = max(value[dvv.STAMP_MS], base[dvv.STAMP_MS])
         result = value[dvv.PUT_ID], 0, stamp_ms, 0, payload
         # An inferred default may be the entry's own timeout, and a rate limit must expire.
-        default_ttl_ms = self._default_ttl_ms if newest[dvv.FLAGS] & dvv.KNOWN_TTL else 0
-        return with_expiry(result, KEEP_TTL, [], {}, [newest], default_ttl_ms)
+        default_ttl_ms = self._default_ttl_ms if base[dvv.FLAGS] & dvv.KNOWN_TTL else 0
+        return with_expiry(result, KEEP_TTL, [], {}, [base], default_ttl_ms)
 
     def _merged_session(
         self, change: web_session.Record, value: dvv.Value, visible: list[dvv.Value]
@@ -102,3 +102,10 @@ class Edit:
                 f"{self._size_max:,} fit",
             )
         return value[dvv.PUT_ID], dvv.CRDT, value[dvv.STAMP_MS], expires_ms, payload
+
+
+def _base(edit: Increment, visible: list[dvv.Value]) -> dvv.Value:
+    """Return the sibling to increment: by default the newest, which is what a cache reads."""
+    if not edit.to_greatest:
+        return visible[0]
+    return max(visible, key=lambda x: unpack_integer(edit.prefix, edit.suffix, x[dvv.PAYLOAD]) or 0)
