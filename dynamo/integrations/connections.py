@@ -45,6 +45,7 @@ _Key = tuple[int, str, frozenset[tuple[str, Any]]]
 
 # The default for a directory, whose node has no replica to fail over to.
 DIRECTORY_TIMEOUT_S = 10
+URL_SEPARATOR = re.compile(r"\s*[;,]\s*(?=dynamo://)")
 
 _lock = reset_on_fork(threading.RLock())
 _clients: dict[_Key, Client] = {}
@@ -153,15 +154,16 @@ def joined(store: Any) -> Any:
 
     They are given as a list, or as URLs separated by commas or semicolons, as for Redis.
     """
-    if isinstance(store, str) and len(urls := re.split(r"\s*[;,]\s*(?=dynamo://)", store)) > 1:
-        store = urls
+    if isinstance(store, str) and URL_SEPARATOR.search(store):
+        store = [store]
     if not isinstance(store, list | tuple):
         return store
     if not all(isinstance(item, str) and _is_address(item) for item in store):
         if len(store) == 1:
             return store[0]
         raise ConfigurationError(f"expected a list of URLs or of host:port, not {store!r:.60}")
-    urls = [item if "://" in item else f"dynamo://{item}" for item in store]
+    items = [part for item in store for part in URL_SEPARATOR.split(item)]
+    urls = [item if "://" in item else f"dynamo://{item}" for item in items]
     seeds = ",".join(seed for url in urls for seed in parse_url(url).seeds)
     parts = [urlsplit(url) for url in urls]
     paths, queries = {x.path for x in parts} - {"", "/"}, {x.query for x in parts} - {""}

@@ -3,9 +3,12 @@
 import os
 import subprocess
 import sys
+from importlib.util import find_spec
+from pathlib import Path
 
 import pytest
 
+import dynamo
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -16,6 +19,26 @@ SECRET_KEY = "test"
 INSTALLED_APPS = ["django.contrib.sessions", "dynamo.integrations.django"]
 SESSION_ENGINE = "dynamo.integrations.django.sessions"
 MIDDLEWARE = ["django.contrib.sessions.middleware.SessionMiddleware"]
+"""
+SENTRY = """
+import sys
+sys.path.append({path!r})
+import sentry_sdk
+from sentry_sdk.integrations.django import DjangoIntegration
+integrations = [DjangoIntegration(cache_spans={spans})]
+sentry_sdk.init(integrations=integrations, auto_enabling_integrations=False)
+cache = dict(BACKEND="dynamo.integrations.django.cache.DynamoCache", OPTIONS=dict(timeout=10))
+CACHES = {{alias: cache | dict(LOCATION=at) for alias, at in {locations!r}.items()}}
+"""
+USE_CACHES = """
+import django
+from django.core.cache import caches
+from django.core.management import call_command
+django.setup()
+call_command("check")
+for cache in caches.all():
+    cache.set("a", 1)
+    assert cache.get("a") == 1
 """
 MANAGE = "from django.core.management import execute_from_command_line; execute_from_command_line()"
 
@@ -73,3 +96,17 @@ def test_sessions_in_a_cache_that_ignores_errors(tmp_path, engine, alias, has_ap
 def test_without_the_app_the_warning_is_logged_at_startup(tmp_path):
     program = "from django.core.wsgi import get_wsgi_application; get_wsgi_application()"
     assert "dynamo.W001" in run(tmp_path, "INSTALLED_APPS = []", "-c", program, url=STAGING)
+
+
+def test_every_form_of_location_works_under_sentry(tmp_path):
+    if (sentry := find_spec("sentry_sdk")) is None:
+        pytest.skip("needs the test-thorough extra")
+    with dynamo.local(nodes=1, partitions=4, durability="memory") as ring:
+        seeds = f"{ring.url},localhost:{ring.url.rpartition(':')[2]}"
+        unparsable = {"seeds": f"{seeds}/pages", "urls": f"{ring.url};{ring.url}"}
+        locations = {"default": "", "one": ring.url, "list": [seeds], **unparsable}
+        for spans in True, False:
+            path = str(Path(sentry.origin).parents[1])
+            settings = SENTRY.format(path=path, spans=spans, locations=locations)
+            output = run(tmp_path, settings, "-W", "ignore", "-c", USE_CACHES, url=seeds)
+            assert output.count("dynamo.W003") == spans * len(unparsable)

@@ -18,7 +18,7 @@ from dynamo.client.options import CACHE_OPTIONS, Options, with_keywords
 from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import ClientOptions, Store, joined
-from dynamo.integrations.django import checks
+from dynamo.integrations.django import checks, sentry
 from dynamo.integrations.django.async_methods import threaded
 from dynamo.integrations.patterns import escape
 
@@ -37,6 +37,7 @@ class DynamoCache(checks.CheckedCache, BaseCache):
         self._ignored = IgnoredErrors(options.pop(OPTION, False))
         store = joined(location or getattr(settings, "DYNAMO_URL", None))
         self._cache = Cache(store, "django:", _client_options(options))
+        sentry.rewrite_location(location)
         reverse = params.get("REVERSE_KEY_FUNCTION")
         self._reverse_key = import_string(reverse) if isinstance(reverse, str) else reverse
 
@@ -242,3 +243,4 @@ def _client_options(options: ClientOptions) -> ClientOptions:
 
 
 checks.log_unless_installed(checks.check_session_cache)
+checks.log_unless_installed(checks.check_cache_locations)

@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 from dynamo.client.errors import ConfigurationError
 from dynamo.integrations.cache_errors import OPTION
 from dynamo.integrations.connections import Location, joined
+from dynamo.integrations.django import sentry
 from dynamo.integrations.sessions import BUCKET, log
 
 APP = "dynamo.integrations.django"
@@ -61,6 +62,26 @@ def check_session_cache(**options: Any) -> list[checks.CheckMessage]:
     return [checks.Warning(message, hint=hint, id="dynamo.W002")]
 
 
+def check_cache_locations(**options: Any) -> list[checks.CheckMessage]:
+    """Warn about each cache whose LOCATION Sentry's cache spans cannot parse."""
+    warnings = []
+    for alias, config in settings.CACHES.items():
+        location = config.get("LOCATION")
+        if isinstance(location, sentry.RewrittenLocation) or (
+            sentry.cannot_parse(location) and "dynamo://" in location
+        ):
+            message = (
+                f"Sentry cannot parse the LOCATION of the cache {alias!r}, a URL with several "
+                "seeds. The backend therefore replaces that setting with a list at run time."
+            )
+            hint = (
+                'Put the URL in a list, as in "LOCATION": ["dynamo://db1:7001,db2:7001"], or '
+                "remove LOCATION and set DYNAMO_URL."
+            )
+            warnings.append(checks.Warning(message, hint=hint, id="dynamo.W003"))
+    return warnings
+
+
 def log_unless_installed(check: Callable[[], list[checks.CheckMessage]] | None = None) -> None:
     """Log a warning in a project without the app, whose checks run before this is imported."""
     if apps.ready and not apps.is_installed(APP):
@@ -91,3 +112,4 @@ def _ignored_bucket() -> list[checks.CheckMessage]:
 
 checks.register(check_session_bucket, checks.Tags.security)
 checks.register(check_session_cache, checks.Tags.security, checks.Tags.caches)
+checks.register(check_cache_locations, checks.Tags.caches)
