@@ -41,7 +41,8 @@ class Cache:
 
     def forget(self, key: str) -> None:
         """Invalidate an entry. Raises DynamoError on failure."""
-        self._cached.delete(key, timeout=1.0)
+        with dynamo.request():  # otherwise it would delete only what this thread has read
+            self._cached.delete(key, timeout=1.0)
 
 
 def main(ring: Any, sleep: Callable[[float], None] = time.sleep) -> None:

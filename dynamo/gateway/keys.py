@@ -88,6 +88,11 @@ def _value(entry: Entry[bytes], accept: str) -> Response:
             f"{entry.key!r} has {len(entry.siblings)} concurrent values. To replace them, send "
             "this response's Dynamo-Context header with a PUT"
         )
+        if len(set(entry.siblings)) == 1:
+            message += (
+                ". They are equal. For a cache, use a separate bucket with last write wins: "
+                "`dynamo bucket set NAME --conflicts newest`"
+            )
         state = msgspec.structs.asdict(values.entry_json(entry))
         details = {name: value for name, value in state.items() if value is not msgspec.UNSET}
         return HttpError(409, message, error="ConflictError", details=details).response()

@@ -177,6 +177,16 @@ def test_feature_flags_and_cache_work_while_the_ring_is_unavailable() -> None:
     assert cache.get("k", lambda: 3) == 3
 
 
+def test_cache_forgets_a_value_that_another_process_has_stored() -> None:
+    with Ring(nodes=1, partitions=1) as ring:
+        here, there = Cache(ring.client(), ttl=10), Cache(ring.client(), ttl=10)
+        here.get("k", lambda: "first")
+        ring.advance(11)
+        there.get("k", lambda: "outdated")
+        here.forget("k")
+        assert there.get("k", lambda: "current") == "current"
+
+
 def test_request_concurrent_with_a_login_does_not_log_the_user_out() -> None:
     with FakeClient() as kv:
         site, browser = Sessions(shop, kv), Browser()

@@ -135,6 +135,15 @@ def test_a_pickle_is_neither_loaded_nor_accepted(api, kv):
     assert Recorded.loads == 1
 
 
+def test_equal_siblings_name_last_write_wins(api):
+    context = api.get("/keys/page").headers["Dynamo-Context"]
+    for _ in range(2):
+        api.put("/keys/page", "equal", dynamo_context=context)
+    conflict = api.get("/keys/page")
+    assert cause(conflict) == (409, "ConflictError")
+    assert "--conflicts newest" in conflict.json()["message"]
+
+
 def test_concurrent_writes_are_siblings_until_a_write_has_their_context(api, kv):
     missing = api.get("/keys/cart")
     assert cause(missing) == (404, "KeyMissing")

@@ -55,6 +55,22 @@ from dynamo.core.values.crdt import covers
 Key = SortKey
 MUTABLE = (list, dict, set)
 
+LAST_WRITE_WINS = (
+    "use a separate bucket and configure it once: "
+    'kv.bucket(name).set_properties(conflicts="newest"), or in a shell '
+    "`dynamo bucket set NAME --conflicts newest`"
+)
+DIFFERENT_SIBLINGS = (
+    "Inspect .siblings and call .resolve(value). To prevent conflicts, change values with "
+    "modify(key, function); use a CRDT such as kv.set(key) or kv.counter(key); or give the bucket "
+    f"a merge function, kv.bucket(name, merge=...). If the last write should win, {LAST_WRITE_WINS}"
+)
+EQUAL_SIBLINGS = (
+    "They are equal. If any of them will do, read with get(key, merge=dynamo.merge.newest). "
+    f"For a cache, {LAST_WRITE_WINS}. If each is a separate change, such as an increment, call "
+    ".resolve(value), and make such changes with modify(key, function)"
+)
+
 # Takes a response's values and context. Returns the payload and flags that replace the values, or
 # None to leave them unchanged.
 Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
@@ -373,14 +389,16 @@ def conflict_error(
         siblings=siblings,
         context=seen,
         resolve=lambda value, ttl: calls.driver.run(resolve(calls, key, value, seen, ttl, expiry)),
-        hint="Inspect .siblings and call .resolve(value). To prevent conflicts, change "
-        "values with modify(key, function); use a CRDT such as kv.set(key) or "
-        "kv.counter(key); or give the bucket a merge function, kv.bucket(name, merge=...). "
-        "If the last write should win, use a separate bucket "
-        'and configure it once: kv.bucket(name).set_properties(conflicts="newest"), or in a '
-        "shell `dynamo bucket set NAME --conflicts newest`",
+        hint=EQUAL_SIBLINGS if _are_equal(siblings) else DIFFERENT_SIBLINGS,
         maybe_applied=maybe_applied,
     )
+
+
+def _are_equal(siblings: list[Any]) -> bool:
+    try:
+        return all(sibling == siblings[0] for sibling in siblings[1:])
+    except Exception:  # such as arrays, whose comparison has no truth value
+        return False
 
 
 # --- read, decide, write --------------------------------------------------------------------------
