@@ -6,7 +6,7 @@ from dynamo.core.base import messages as m
 from tests.support.ring_changes import commit, stage
 from tests.support.site_ring import SiteRing
 
-pytestmark = pytest.mark.thorough
+thorough = pytest.mark.thorough
 
 ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
 
@@ -15,6 +15,14 @@ def two_sites(founders=3, **config):
     hand = SiteRing(founders, **config)
     hand.put("n1", "old", "other")
     hand.add_site("us")
+    hand.until(lambda: is_current(hand))
+    return hand
+
+
+def small_sites():
+    hand = SiteRing(2, partitions=1)
+    hand.put("n1", "old", "other")
+    hand.add_site("us", nodes=1, replicas=1)
     hand.until(lambda: is_current(hand))
     return hand
 
@@ -45,12 +53,14 @@ def put(hand, via="n1", **options):
     return hand.now
 
 
+@thorough
 def test_a_ring_with_one_site_sends_no_polls():
     hand = SiteRing()
     assert hand.nodes["n1"].site_lag.report()["sites"] == {}
     assert not any(isinstance(message, m.AskLag) for *_, message in hand.sent)
 
 
+@thorough
 def test_there_is_no_bound_for_a_site_that_lacks_partitions():
     hand = SiteRing()
     hand.stage_site("us")
@@ -60,6 +70,7 @@ def test_there_is_no_bound_for_a_site_that_lacks_partitions():
     assert hand.lag() is None
 
 
+@thorough
 def test_an_open_put_and_then_its_hint_hold_the_bound_back():
     hand = two_sites()
     stop_rows(hand)
@@ -68,6 +79,7 @@ def test_an_open_put_and_then_its_hint_hold_the_bound_back():
     assert_covers_until_healed(hand, written_ms)
 
 
+@thorough
 @pytest.mark.parametrize("fault", ["restart", "wipe", "remove"])
 def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     hand = two_sites(4)
@@ -87,6 +99,7 @@ def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     assert_covers_until_healed(hand, written_ms)
 
 
+@thorough
 def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     hand = two_sites(4)
     removed, via = hand.owners()[:2]
@@ -108,6 +121,7 @@ def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     assert_covers_until_healed(hand, hand.now + 100)
 
 
+@thorough
 def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
     hand = two_sites()
     hints = hand.nodes["n1"].hints
@@ -117,6 +131,7 @@ def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
     assert hand.lag() >= 300
 
 
+@thorough
 def test_the_bound_covers_a_refused_hint():
     hand = two_sites(hint_bytes_max=1)
     stop_rows(hand)
@@ -130,6 +145,7 @@ def test_the_bound_covers_a_refused_hint():
     assert_covers_until_healed(hand, written_ms)
 
 
+@thorough
 def test_a_fallback_node_sends_its_hint_to_the_other_site_if_the_coordinator_is_lost():
     hand = two_sites(4, exchange_ms=600_000)
     coordinator, *others = hand.owners()[:3]
@@ -148,6 +164,7 @@ def test_a_fallback_node_sends_its_hint_to_the_other_site_if_the_coordinator_is_
     assert [name for name in hand.holders("v") if name[0] == "u"] == ["u1", "u2", "u3"]
 
 
+@thorough
 def test_the_bound_recovers_after_a_restart_although_a_hot_key_never_matches():
     hand = two_sites()
     hand.hold = lambda source, target, x: source[0] != target[0] and isinstance(x, m.Replicate)
@@ -161,6 +178,7 @@ def test_the_bound_recovers_after_a_restart_although_a_hot_key_never_matches():
     assert hand.lag() < 50
 
 
+@thorough
 def test_the_surviving_site_keeps_ageing_the_last_bound():
     hand = two_sites()
     hand.run(300)
@@ -173,6 +191,7 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
     assert between_steps["sites"]["eu"]["us"] >= hand.lag() + 700
 
 
+@thorough
 def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
     hand = SiteRing(exchange_ms=600_000)
     hand.add_site("us", replicas=1)
@@ -188,3 +207,37 @@ def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
     hand.heal()
     hand.until(lambda: is_current(hand))
     assert len(hand.holders("v")) == 6
+
+
+def test_a_comparison_from_before_a_restart_does_not_count_toward_the_bound():
+    """The coordinator forgets its put, so only the other replica can notice that it is missing."""
+    hand = small_sites()
+    coordinator, other = hand.owners()[:2]
+    view = hand.nodes[other].site_lag.report()["view"]
+    stop_rows(hand)
+    written_ms = put(hand, coordinator)
+    hand.kill(coordinator)
+    hand.wipe(coordinator)
+    hand.start(coordinator)
+    hand.until(lambda: hand.nodes[other].site_lag.report()["view"] != view)
+    for _ in range(20):
+        hand.run(50)
+        assert hand.nodes[other].site_lag.report()["own"] == {}
+        lags = [node.site_lag.report()["sites"].get("eu", {}) for node in hand.nodes.values()]
+        assert all(lag["us"] >= hand.now - written_ms for lag in lags if "us" in lag)
+    hand.heal()
+    hand.until(lambda: is_current(hand))
+    assert "u1" in hand.holders("v")
+
+
+def test_the_bound_of_a_member_that_has_not_noticed_a_restart_does_not_count(monkeypatch):
+    hand = small_sites()
+    unaware, observer = hand.nodes["n2"].site_lag, hand.nodes["u1"].site_lag
+    view = unaware.report()["view"]
+    monkeypatch.setattr(unaware, "_view_of", lambda site: view)
+    hand.kill("n1")
+    restarted_ms = hand.now
+    restarted = hand.start("n1").site_lag
+    hand.until(lambda: restarted.report()["own"])
+    hand.run(3 * hand.config.probe_ms)
+    assert observer.report(hand.now)["sites"]["eu"]["us"] >= hand.now - restarted_ms

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, DUE, OBJECTS
+from dynamo.core.rebalancing.row_handover import SCAN_MS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
@@ -145,6 +146,29 @@ def test_unreachable_non_replica_also_blocks_collection():
     assert hand.read(first) == []
     assert is_collected(hand)
     assert hand.read(away) == []
+
+
+@pytest.mark.parametrize("is_counted", [True, False], ids=["counted", "uncounted"])
+def test_row_on_a_former_replica_blocks_collection(is_counted: bool, monkeypatch):
+    """Its handover would bring the deleted value back."""
+    hand = collecting_ring(partitions=1)
+    first, former = hand.owners()[0], outsider(hand)
+    hand.put(first, "v")
+    hand.lose = lambda src, dst, message: isinstance(message, m.Offer)
+    replica = hand.nodes[former].replica
+    replica.merge(0, hand.storage_key(), hand.record(first)[CHECKSUM_BYTES:])
+    if not is_counted:  # as after a crash, until the partition's tree has been rebuilt
+        monkeypatch.setattr(replica.trees, "known", lambda partition: False)
+        monkeypatch.setattr(replica.trees.tree(0), "rows", 0)
+        monkeypatch.setattr(hand.nodes[former].row_handover, "run", lambda now_ms: None)
+    delete(hand)
+    hand.run(8 * QUIET_MS)
+    assert all(hand.row(name) for name in hand.owners()), "the tombstone is kept"
+    assert list(kept_by(hand)) == [former]
+    monkeypatch.undo()
+    hand.settle()
+    hand.run(SCAN_MS)
+    assert is_collected(hand)
 
 
 def test_pending_hint_blocks_collection():

@@ -1,0 +1,84 @@
+"""Only comparisons that began after a verification was restarted count toward it (Z4)."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo.core.base import messages as m
+from tests.support.site_ring import SiteRing
+
+
+@pytest.fixture(scope="module")
+def hand():
+    hand = SiteRing(1, partitions=1)
+    hand.put("n1")
+    hand.add_site("us", nodes=1, replicas=1)
+    return hand
+
+
+@pytest.fixture
+def verification(hand):
+    verification = hand.nodes["n1"].exchange.verification
+    hand.until(lambda: not verification.unverified_sites())
+    return verification
+
+
+def latest_request(hand):
+    """Start a comparison of roots, and return its request number."""
+    hand.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.RootsAre)
+    hand.nodes["n1"].exchange.compare([0], hand.now)
+    hand.until(lambda: hand.held)
+    return hand.held[-1][2].req
+
+
+def walk(first_req, unconfirmed):
+    """A complete walk, with a replacement for `TreeWalk.unconfirmed`."""
+    return SimpleNamespace(
+        partition=0, peer="u1", first_req=first_req, peer_remains=True, unconfirmed=unconfirmed
+    )
+
+
+def test_equal_roots_from_before_the_restart_do_not_count(hand, verification):
+    latest_request(hand)
+    verification.restart()
+    hand.release()
+    hand.run(1)
+    assert verification.unverified_sites() == ["us"]
+    latest_request(hand)
+    hand.release()
+    hand.run(1)
+    assert verification.unverified_sites() == []
+
+
+def test_a_replica_that_was_verified_before_the_restart_is_verified_again(hand, verification):
+    verification.restart()
+    req = latest_request(hand)
+    hand.release()
+    verification.on_equal(0, "u1", req)
+    assert not verification.needs(0, "u1")
+    verification.restart()
+    assert verification.needs(0, "u1")
+
+
+@pytest.mark.parametrize("ends_before_restart", [True, False])
+@pytest.mark.parametrize("pushed", [{}, {b"row": {}}])
+def test_a_walk_from_before_the_restart_does_not_count(
+    hand, verification, ends_before_restart, pushed
+):
+    verification.restart()
+    earlier = walk(latest_request(hand), lambda _: pushed)
+    hand.release()
+    if ends_before_restart:
+        verification.on_walk(earlier)
+    verification.restart()
+    if not ends_before_restart:
+        verification.on_walk(earlier)
+    assert verification.needs(0, "u1")
+
+    # A second walk needs to confirm only the rows that the first one pushed.
+    later = walk(latest_request(hand), lambda first: {b"new row": {}} if first is None else {})
+    hand.release()
+    verification.on_walk(later)
+    assert verification.needs(0, "u1")
+    verification.on_walk(later)
+    assert not verification.needs(0, "u1")
