@@ -30,6 +30,7 @@ import dynamo.cli
 import dynamo.client
 import dynamo.core
 import dynamo.sim
+from dynamo.core.base.messages import KINDS
 
 ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = {
@@ -98,6 +99,8 @@ FOUNDATIONS = {
     *("dynamo.client.formatting", "dynamo.client.parsing"),
 }
 
+MESSAGES = {kind.__name__ for kind in KINDS.values()}
+POSITIONAL_FIELDS_MAX = 2  # the first fields, such as `req` and `timeout_ms`, are never options
 FUNCTION_LINES_MAX = 70
 COLUMNS_MAX = 100
 # Spelt backwards, so that this file passes its own check.
@@ -379,6 +382,33 @@ def nondeterministic_code(modules: Sources) -> list[str]:
     return bad
 
 
+# --- Messages ---------------------------------------------------------------------------------
+
+
+def positional_messages(modules: Sources) -> list[str]:
+    """Find messages and their options that are built by position, so that a field can be misplaced.
+
+    The simulator is exempt, like the tests.
+    """
+    bad = []
+    for name, text in modules.items():
+        if layer(name) == "sim":
+            continue
+        builders = {f"{module}.{kind}" for module in ("m", "messages") for kind in MESSAGES}
+        builders |= {"PutOptions", "self.kind", "op.kind", *(f"{x}Params" for x in MESSAGES)}
+        for node in import_nodes(text):
+            if (getattr(node, "module", None) or "").endswith("messages"):
+                builders |= {x.asname or x.name for x in node.names if x.name in MESSAGES}
+        for node in nodes_of(text):
+            if not isinstance(node, ast.Call):
+                continue
+            is_unpacked = any(isinstance(argument, ast.Starred) for argument in node.args)
+            is_positional = is_unpacked or len(node.args) > POSITIONAL_FIELDS_MAX
+            if is_positional and (called := ast.unparse(node.func)) in builders:
+                bad.append(f"{name}:{node.lineno}: build {called} by field name")
+    return bad
+
+
 # --- Size and leftovers -----------------------------------------------------------------------
 
 
@@ -488,6 +518,7 @@ def packages_without_quick_tests(packages: list[str], modules: Sources) -> list[
         import_cycles,
         upward_imports_in_packages,
         nondeterministic_code,
+        positional_messages,
         long_functions,
     ],
 )
@@ -685,6 +716,21 @@ def test_what_differs_from_process_to_process_is_found(text: str) -> None:
 def test_ordered_and_order_free_uses_of_sets_are_allowed() -> None:
     text = "sorted(set(y))\nlen({1})\nx in {1, 2}\nmax(set(y))\nimport random\nrandom.Random(7)\n"
     assert nondeterministic_code({"dynamo.core.b": text}) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "m.Put(1, 2, key)",
+        "m.Put(*fields)",
+        "PutParams(w, pw, flags)",
+        "self.kind(req, left_ms, *astuple(params))",
+        "from dynamo.core.base.messages import Fetch as Ask\nAsk(1, 2, key)",
+    ],
+)
+def test_a_message_that_is_built_by_position_is_found(text: str) -> None:
+    assert positional_messages({"dynamo.client.a": text})
+    assert not positional_messages({"dynamo.client.a": "m.Put(1, 2, key=key)\nRange(a, b, c)"})
 
 
 def test_a_function_of_71_lines_is_found() -> None:

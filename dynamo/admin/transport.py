@@ -117,9 +117,8 @@ class AdminTransport:
 
         See `dynamo.core.admin.inspection` for the queries, and `request` for `enough`.
         """
-        return self._json(
-            self.request(nodes, m.Status(REQ, _ms(timeout), str(what)), timeout, enough)
-        )
+        request = m.Status(req=REQ, timeout_ms=_ms(timeout), what=str(what))
+        return self._json(self.request(nodes, request, timeout, enough))
 
     def status_each(
         self,
@@ -128,7 +127,10 @@ class AdminTransport:
         timeout: float,
     ) -> dict[str, reports.Reply]:
         """Like `status`, with a different query for each node named in `queries`."""
-        messages = {name: m.Status(REQ, _ms(timeout), str(what)) for name, what in queries.items()}
+        messages = {
+            name: m.Status(req=REQ, timeout_ms=_ms(timeout), what=str(what))
+            for name, what in queries.items()
+        }
         replies = self.request_each({name: nodes[name] for name in queries}, messages, timeout)
         return cast("dict[str, reports.Reply]", self._json(replies))
 
@@ -141,7 +143,8 @@ class AdminTransport:
         and an overloaded node rejects it.
         """
         messages: dict[str, Message] = {
-            name: m.Faults(REQ, _ms(timeout), blocked.get(name, [])) for name in nodes
+            name: m.Faults(req=REQ, timeout_ms=_ms(timeout), blocked=blocked.get(name, []))
+            for name in nodes
         }
         confirmed: list[str] = []
         left, until = dict(nodes), time.monotonic() + timeout
@@ -161,7 +164,9 @@ class AdminTransport:
         A rejection has an "error" field, and may suggest a command in "try". None means that there
         was no response within `timeout` seconds, so the change may have been applied.
         """
-        message = m.Change(REQ, _ms(timeout), str(verb), msgspec.json.encode(body))
+        message = m.Change(
+            req=REQ, timeout_ms=_ms(timeout), verb=str(verb), body=msgspec.json.encode(body)
+        )
         reply = self.request({"": address}, message, timeout).get("")
         if reply is None:
             return None
@@ -175,7 +180,8 @@ class AdminTransport:
     def backup(self, address: Address, into: str, timeout: float) -> tuple[reports.Backup, str]:
         """Ask one node to back itself up to a directory. On failure, return {} and the error."""
         empty = cast(reports.Backup, {})
-        reply = self.request({"": address}, m.Backup(REQ, _ms(timeout), into), timeout).get("")
+        request = m.Backup(req=REQ, timeout_ms=_ms(timeout), path=into)
+        reply = self.request({"": address}, request, timeout).get("")
         if reply is None:
             return empty, f"no response within {timeout:g} s; the backup may still complete"
         if not isinstance(reply, m.StatusIs):
@@ -186,7 +192,8 @@ class AdminTransport:
 
     def ring(self, nodes: Mapping[str, Address], timeout: float, enough: int = 1) -> dict[str, Any]:
         """Return the RING_IS, with all sites, of the first nodes that respond (see `request`)."""
-        messages = dict.fromkeys(nodes, m.Ring(REQ, _ms(timeout), 0, site=m.ALL_SITES))
+        request = m.Ring(req=REQ, timeout_ms=_ms(timeout), known_version=0, site=m.ALL_SITES)
+        messages = dict.fromkeys(nodes, request)
         responses = self._exchange(nodes, messages, timeout, enough)
         if self.pin is not None and not self.pin.tag:
             self.pin.tag = next((response.tag for response in responses.values()), b"")

@@ -205,7 +205,14 @@ def _pages(
 
     def request(partition: int, node: str) -> Flow[m.ScanIs]:
         fields = ScanParams(
-            partition, survey.ring.version, 0, match, starts[partition], PAGE_ROWS, "", 1
+            partition=partition,
+            ver=survey.ring.version,
+            phase=0,
+            match=match,
+            start=starts[partition],
+            limit=PAGE_ROWS,
+            node="",
+            groups=1,
         )
         # The client knows the names of only one site's nodes.
         pin = str(survey.ring.nodes[node]) if survey.ring.is_multi_site else node

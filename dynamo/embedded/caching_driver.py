@@ -103,7 +103,13 @@ class CachingDriver:
             return cache.table.token(op.key, at_ms)
         cache.hits += 1
         values = [list(value) for value in entry.values]
-        op.response = m.GetOk(0, entry.context, values, [entry.node], identical=entry.identical)
+        op.response = m.GetOk(
+            req=0,
+            context=entry.context,
+            values=values,
+            acked=[entry.node],
+            identical=entry.identical,
+        )
         op.started_ms = op.ended_ms = at_ms
         op.done = True
         return None

@@ -312,7 +312,7 @@ class BackupRunner:
     def respond(self, client: Any, req: int, outcome: object) -> None:
         """Queue an error, bytes or a report for the client."""
         if isinstance(outcome, Exception):
-            self.responses.append((client, m.Failed(req, INVALID, str(outcome))))
+            self.responses.append((client, m.Failed(req=req, code=INVALID, text=str(outcome))))
         else:
             body = outcome if isinstance(outcome, bytes) else msgspec.json.encode(outcome)
             self.responses.append((client, m.StatusIs(req, body)))

@@ -151,7 +151,7 @@ class Guard:
         self._stats["refused_requests"] += 1
         self._limited_log.log("a request was refused", f"role {role}", now_ms, by=name, lacks=role)
         text = "this client's key was revoked" if holder is None else holder.denial(role)
-        return m.Failed(message.req, DENIED, text)
+        return m.Failed(req=message.req, code=DENIED, text=text)
 
     @staticmethod
     def _audit(name: str, message: m.Change | m.Faults) -> None:

@@ -46,14 +46,14 @@ _CODES: dict[type[BaseException], tuple[int, str]] = {
     errors.BadContext: (m.BAD_CONTEXT, "the context was made for another key or another cluster"),
 }
 _RING_IS = m.RingIs(
-    0,
-    "fake",
-    1,
-    len(NAMES),
-    PARTITIONS,
-    CONFIG.r,
-    CONFIG.w,
-    [
+    req=0,
+    cluster="fake",
+    version=1,
+    n=len(NAMES),
+    partitions=PARTITIONS,
+    r=CONFIG.r,
+    w=CONFIG.w,
+    members=[
         [name, *_split]
         for name, _split in zip(
             NAMES,
@@ -61,8 +61,8 @@ _RING_IS = m.RingIs(
             strict=True,
         )
     ],
-    b"\x03\x00\x00\x00\x01\x00\x02",
-    [CONFIG.key_bytes_max, CONFIG.value_bytes_max, CONFIG.timeout_ms_max],
+    owners=b"\x03\x00\x00\x00\x01\x00\x02",
+    limits=[CONFIG.key_bytes_max, CONFIG.value_bytes_max, CONFIG.timeout_ms_max],
     sites=[m.Site(CONFIG.first_site, len(NAMES), m.SERVING, NAMES)],  # any `sites` is accepted
 )
 
@@ -266,15 +266,15 @@ class FakeTransport:
             acked, silent = (), ()
         retry_after_ms = 50 if code == m.OVERLOADED else 0
         return m.Failed(
-            0,
-            code,
-            text,
-            needed,
-            received,
-            list(acked),
-            list(silent),
-            int(maybe),
-            retry_after_ms,
+            req=0,
+            code=code,
+            text=text,
+            required=needed,
+            received=received,
+            acked=list(acked),
+            silent=list(silent),
+            maybe_applied=int(maybe),
+            retry_after_ms=retry_after_ms,
         )
 
     def refused(self, op: Op, code: int, text: str) -> errors.DynamoError:

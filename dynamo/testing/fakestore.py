@@ -11,7 +11,7 @@ from itertools import count, islice
 from typing import Any
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import groups
@@ -69,11 +69,8 @@ class FakeStore:
         properties = buckets.properties_of(self._properties, op.key)
         if op.kind is m.Put and not op.put_id:
             op.put_id = self._next_id()
-        request: m.Put | m.Get = (
-            m.Get(0, 0, op.key, 0, 0, *astuple(op.params))
-            if op.kind is m.Get
-            else m.Put(0, 0, op.key, 0, 0, op.mode, op.context, op.put_id, 0, *astuple(op.params))
-        )
+        request = op.request(req=0, now_ms=0, version=0, timeout_ms_max=1, attempt=0, flags=0)
+        assert isinstance(request, (m.Put, m.Get)), "the other kinds are handled above"
         if why := buckets.mismatch(properties, request):
             raise Refusal(m.WRONG_TYPE, why)
         request = buckets.with_defaults(properties, request, len(NAMES))
@@ -96,9 +93,9 @@ class FakeStore:
                 self._properties, len(NAMES), msgspec.json.decode(op.params.body)
             )
         except Unwanted as refusal:
-            return m.Changed(0, 0, msgspec.json.encode(refusal.report()))
+            return m.Changed(req=0, done=0, body=msgspec.json.encode(refusal.report()))
         self._properties[name] = made
-        return m.Changed(0, 1, msgspec.json.encode(buckets.bucket_report(name, made)))
+        return m.Changed(req=0, done=1, body=msgspec.json.encode(buckets.bucket_report(name, made)))
 
     def _get(self, request: m.Get, wall_ms: int) -> Message:
         key = request.key
@@ -107,7 +104,13 @@ class FakeStore:
         context = seal(_SECRET, key, clock)
         shown = self._live(key, clock, wall_ms)
         identical = int(dvv.are_identical(shown))
-        return m.GetOk(0, context, response_values(shown), list(NAMES[:count]), identical=identical)
+        return m.GetOk(
+            req=0,
+            context=context,
+            values=response_values(shown),
+            acked=list(NAMES[:count]),
+            identical=identical,
+        )
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
         """One page of keys with a value, in the ring's order, after `start`."""
@@ -120,7 +123,7 @@ class FakeStore:
             for _, key in page[:limit]
             if groups.matches(key, match) and self._live(key, self._rows[key], wall_ms)
         ]
-        return m.ScanIs(0, keys, upto, 1, op.params.node)
+        return m.ScanIs(req=0, keys=keys, upto=upto, stamp=1, node=op.params.node)
 
     def _range(self, head: bytes, span: m.Span, wall_ms: int) -> Message:
         """One page of a group's keys with a value, in order."""
@@ -128,7 +131,7 @@ class FakeStore:
         rows = sorted((key for key in self._rows if low <= key < high), reverse=span.reverse)
         live = (key[len(head) :] for key in rows if self._live(key, self._rows[key], wall_ms))
         keys = list(islice(live, span.limit))
-        return m.RangeIs(0, keys, keys[-1] if len(keys) == span.limit else b"")
+        return m.RangeIs(req=0, keys=keys, upto=keys[-1] if len(keys) == span.limit else b"")
 
     def _put(self, request: m.Put, wall_ms: int) -> Message:
         key, mode, put_id, w = request.key, request.mode, request.put_id, request.w
@@ -160,7 +163,12 @@ class FakeStore:
             raise Refusal(error.code, error.text) from None
         if context is None:
             identical = int(dvv.are_identical(visible))
-            return m.Conflict(0, seal(_SECRET, key, clock), response_values(visible), identical)
+            return m.Conflict(
+                req=0,
+                context=seal(_SECRET, key, clock),
+                values=response_values(visible),
+                identical=identical,
+            )
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)
         clock = _put(clock, context, value)
@@ -184,12 +192,12 @@ class FakeStore:
         acked = list(NAMES[: self.level(w, CONFIG.w)])
         own = sorted({**context, **dvv.dot_of(clock, put_id)}.items())
         return m.PutOk(
-            0,
-            seal(_SECRET, key, clock),
-            [] if alone else response_values(live),
-            acked,
-            [],
-            b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
+            req=0,
+            context=seal(_SECRET, key, clock),
+            values=[] if alone else response_values(live),
+            acked=acked,
+            stand_ins=[],
+            own=b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
             stamp_ms=live[0][dvv.STAMP_MS] if live and alone else 0,
         )
 

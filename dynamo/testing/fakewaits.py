@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from dynamo.client.errors import ClientClosed
 from dynamo.client.protocol.op import Op
@@ -63,7 +63,7 @@ class FakeWaits:
             self.close()
         elif isinstance(op, Wait):
             op.replicas = 1
-            request = m.Wait(self._req, 0, *astuple(op.params))
+            request = m.Wait(req=self._req, timeout_ms=0, **op.params.message_fields())
             if op.index or not self._waiters.wait(b"", request, now_ms):
                 self.finish(op)
         elif isinstance(op, Interrupt):

@@ -19,6 +19,7 @@ import pytest
 
 import dynamo
 from dynamo.client.deadlines import now_ms
+from dynamo.client.protocol.params import GetParams
 from dynamo.core.base.spaces import HINTS, META, OBJECTS, RING
 from dynamo.embedded import processes, read_cache
 from dynamo.embedded.pidfile import until
@@ -28,6 +29,7 @@ from dynamo.storage import MemoryStore
 from dynamo.testing import FakeClient
 from tests.support import releases
 from tests.support.commands import run_text
+from tests.support.message_fields import changed, names_of
 
 pytestmark = pytest.mark.net
 thorough = pytest.mark.thorough
@@ -519,3 +521,12 @@ def test_a_failed_invalidation_withdraws_the_table_and_the_write_succeeds(publis
     monkeypatch.setattr(os, "pwrite", fail)
     store.put(OBJECTS, b"0000a", b"new")
     assert (token(), store.get(OBJECTS, b"0000a")) == (b"", b"new")
+
+
+# No flag changes the response of a single node, and traced gets bypass the cache.
+@pytest.mark.parametrize("name", [name for name in names_of(GetParams) if name != "flags"])
+def test_a_get_with_other_options_is_not_a_hit(kv, name):
+    kv["k"] = 1
+    full, cache, params = kv._calls.full_key("k"), kv._driver._cache, GetParams()
+    assert until(lambda: is_hit(kv, "k") and cache.lookup(full, params, now_ms()), 30)
+    assert cache.lookup(full, changed(params, name), now_ms()) is None

@@ -128,7 +128,9 @@ def _responding(
 ) -> dict[str, LocalRing]:
     """Return the rings that respond at these addresses, by cluster tag."""
     asked = {at: place for at, place in places.items() if not is_free(place.port, place.host)}
-    question = m.Ring(1, int(PROBE_TIMEOUT_S * 1000), 0, site=m.ALL_SITES)
+    question = m.Ring(
+        req=1, timeout_ms=int(PROBE_TIMEOUT_S * 1000), known_version=0, site=m.ALL_SITES
+    )
     replies = transport.request(asked, question, PROBE_TIMEOUT_S) if asked else {}
     rings: dict[str, LocalRing] = {}
     for at in asked:

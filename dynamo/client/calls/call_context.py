@@ -154,7 +154,7 @@ class CallContext:
         self.conditional_availability = 0
         # Most calls give no options of their own.
         self._default_get = GetParams(
-            options.r, options.pr, self._flags(None, False), options.sites
+            r=options.r, pr=options.pr, flags=self._flags(None, False), sites=options.sites
         )
         self._default_put_flags = self._flags(None, None)
 
@@ -223,10 +223,10 @@ class CallContext:
         options, params = self.options, self._default_get
         if read.r is not None or read.pr is not None or read.sloppy is not None:
             params = GetParams(
-                options.r if read.r is None else level("r", read.r),
-                options.pr if read.pr is None else level("pr", read.pr),
-                self._flags(read.sloppy, False),
-                options.sites,
+                r=options.r if read.r is None else level("r", read.r),
+                pr=options.pr if read.pr is None else level("pr", read.pr),
+                flags=self._flags(read.sloppy, False),
+                sites=options.sites,
             )
         if read.sites is not None:
             params = replace(params, sites=site_count("sites", read.sites))
@@ -275,7 +275,7 @@ class CallContext:
         if found_no_replica(op) and (
             self.session is None or op.key not in self.session.min_versions
         ):
-            return m.GetOk(0, b"", [], [], degraded=1)
+            return m.GetOk(req=0, context=b"", values=[], acked=[], degraded=1)
         response: m.GetOk = response_of(op)
         return response
 
@@ -294,11 +294,11 @@ class CallContext:
         else:
             flags |= self._flags(write.sloppy, write.durable)
         return PutParams(
-            options.w if write.w is None else level("w", write.w),
-            options.pw if write.pw is None else level("pw", write.pw),
-            flags,
-            0 if write.ttl is None else seconds_ms("ttl", write.ttl),
-            payload,
+            w=options.w if write.w is None else level("w", write.w),
+            pw=options.pw if write.pw is None else level("pw", write.pw),
+            flags=flags,
+            ttl_ms=0 if write.ttl is None else seconds_ms("ttl", write.ttl),
+            payload=payload,
             sites=options.sites if write.sites is None else site_count("sites", write.sites),
         )
 

@@ -18,12 +18,13 @@ WHOLE_RING = RingParams(site=m.ALL_SITES)
 
 def ring_request(node: str, deadline_ms: int) -> Op:
     """Ask a node for all sites. A `via` node before 0.5.0 returns its own instead."""
-    return Relayable(m.Ring, b"", deadline_ms, RingParams(0, node, m.ALL_SITES), pin=node, tries=1)
+    params = RingParams(node=node, site=m.ALL_SITES)
+    return Relayable(m.Ring, b"", deadline_ms, params, pin=node, tries=1)
 
 
 def status_request(node: str, query: str, deadline_ms: int, actors: Iterable[bytes] = ()) -> Op:
     """Ask a node for a report."""
-    params = StatusParams(query, node, list(actors))
+    params = StatusParams(what=query, node=node, actors=list(actors))
     return Relayable(m.Status, b"", deadline_ms, params, pin=node, tries=1)
 
 

@@ -128,7 +128,9 @@ def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
     """Return a result on which these listings, earliest first, agree, as if a get had read it."""
     page, names = lists[0].page, [listing.name for listing in lists]
     op = Op(m.Get, full, page.deadline_ms)
-    op.response = m.GetOk(0, row.context, row.values, names, identical=row.identical)
+    op.response = m.GetOk(
+        req=0, context=row.context, values=row.values, acked=names, identical=row.identical
+    )
     op.started_ms, op.ended_ms = page.started_ms, page.ended_ms
     op.done, op.coordinator, op.asked = True, page.coordinator, page.asked
     return ScannedKey(full, op, lists[0].began)
@@ -405,7 +407,9 @@ class ScanWalk:
         first: Op | None = None
         # Replicas that are being skipped have no share. If they are needed after all, gets follow.
         sharing = [x for x in self._asked(partition) if not self._left_out.get(x)]
-        share = (sharing.index(name), len(sharing)) if self._with_values and name in sharing else ()
+        share = (
+            (sharing.index(name), len(sharing)) if self._with_values and name in sharing else (0, 0)
+        )
         upto, stamp, rows, began = start, -1, self._pace, self._clock()
         while rows > 0:
             op = self._page_op(name, (partition, upto), min(rows, PAGE_ROWS), full_timeout, share)
@@ -438,7 +442,7 @@ class ScanWalk:
         heard[partition, name] = _Listing(keys, values, upto, max(stamp, 0), name, first, began)
 
     def _page_op(
-        self, name: str, spot: Position, rows: int, full_timeout: bool, share: tuple[int, ...]
+        self, name: str, spot: Position, rows: int, full_timeout: bool, share: tuple[int, int]
     ) -> Op:
         assert self._ring is not None, "the ring is fetched first"
         # Leave the rest of the time for a retry, in case a node has just crashed.
@@ -446,7 +450,19 @@ class ScanWalk:
         via = self._options.via  # if set, that node relays the request
         replica = name if via else ""
         (partition, start), version = spot, self._ring.version
-        params = ScanParams(partition, version, 0, self.match, start, rows, replica, 1, *share)
+        index, shares = share
+        params = ScanParams(
+            partition=partition,
+            ver=version,
+            phase=0,
+            match=self.match,
+            start=start,
+            limit=rows,
+            node=replica,
+            groups=1,
+            share=index,
+            shares=shares,
+        )
         return Op(m.Scan, b"", until_ms, params, tries=TRIES, pin=via or name)
 
     def _checked(self, keys: list[Any], partition: int) -> list[bytes]:

@@ -44,7 +44,9 @@ class DirectReads:
         flags = params.flags & _COORDINATOR_FLAGS
         if params.pr or params.sites or flags != m.SLOPPY or op.pin or op.notes is not None:
             return ()
-        needed = resolve_level(params.r, ring.r, ring.n)
+        needed = params.r or ring.r
+        if not 0 < needed <= ring.n:  # most reads have a plain count, and save this call
+            needed = resolve_level(params.r, ring.r, ring.n)
         return owners[:needed] if 2 <= needed <= len(owners) else ()
 
     def ask(self, now_ms: int, op: Op) -> bool:
@@ -121,4 +123,6 @@ def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:
     acked: list[str] = []
     for part in parts:
         acked += part.acked
-    return m.GetOk(0, whole.context, whole.values, acked, identical=whole.identical)
+    return m.GetOk(
+        req=0, context=whole.context, values=whole.values, acked=acked, identical=whole.identical
+    )

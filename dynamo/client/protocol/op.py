@@ -16,8 +16,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import astuple
-
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.params import NO_PARAMS, GetParams, Params, PutParams
 from dynamo.client.protocol.ring_identity import RingConstraint
@@ -65,7 +63,7 @@ class QueueTicket:
 class Op:
     """One logical request, and what became of it.
 
-    `params` holds the last fields of its message, in the `Params` class for its `kind`.
+    `params` holds the options of its message, in the `Params` class for its `kind`.
     `pin` names the only node, by name or address, that may be asked.
     """
 
@@ -207,18 +205,48 @@ class Op:
             left_ms = timeout_ms_max
         if left_ms < 1:
             left_ms = 1
-        key, params = self.key, self.params
+        params = self.params
+        # Puts and gets list their parameters, because `message_fields` is too slow for them.
         if self.kind is m.Put:
-            mode, context, put_id, rest = self.mode, self.context, self.put_id, astuple(params)
-            put = m.Put(req, left_ms, key, version, 0, mode, context, put_id, attempt, *rest)
+            put = m.Put(
+                req=req,
+                timeout_ms=left_ms,
+                key=self.key,
+                ver=version,
+                phase=0,
+                mode=self.mode,
+                context=self.context,
+                put_id=self.put_id,
+                attempt=attempt,
+                w=params.w,
+                pw=params.pw,
+                flags=params.flags,
+                ttl_ms=params.ttl_ms,
+                value=params.payload,
+            )
+            # CPython passes more than 15 keywords through a dict, which doubles the time.
+            put.expires_ms = params.expires_ms
+            put.stamp_ms = params.stamp_ms
+            put.reservation = params.reservation
+            put.sites = params.sites
             put.routing = self.routing
             return put
         if self.kind is m.Get:
-            flags |= params.flags
-            return m.Get(req, left_ms, key, version, 0, params.r, params.pr, flags, params.sites)
+            return m.Get(
+                req=req,
+                timeout_ms=left_ms,
+                key=self.key,
+                ver=version,
+                phase=0,
+                r=params.r,
+                pr=params.pr,
+                flags=flags | params.flags,
+                sites=params.sites,
+            )
+        fields = {"req": req, "timeout_ms": left_ms, **params.message_fields()}
         if self.kind is m.Range:
-            return m.Range(req, left_ms, key, *astuple(params))
-        return self.kind(req, left_ms, *astuple(params))
+            fields["key"] = self.key
+        return self.kind(**fields)
 
     def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
@@ -305,7 +333,7 @@ class Attempt:
         self.sent_ms = now_ms
         if op is None:
             self.sent = True
-            return m.Ring(self.req, RING_TIMEOUT_MS, version)
+            return m.Ring(req=self.req, timeout_ms=RING_TIMEOUT_MS, known_version=version)
         # An update that cannot have been applied is sent as a first attempt.
         attempt = 0 if op.at_most_once and not op.maybe_applied else op.sent
         self.sent = True  # only now, because it affects `maybe_applied`

@@ -1,4 +1,7 @@
-"""The parameters of each kind of operation: the last fields of its message, in the same order.
+"""The parameters of each kind of operation: the fields of its message that the caller chooses.
+
+They reach the message by name, so their order does not matter. The contributing guide lists the
+steps for adding an option.
 
 They are msgspec structs because one is built for every request, and a named tuple takes several
 times as long. mypyc cannot compile this module.
@@ -6,14 +9,23 @@ times as long. mypyc cannot compile this module.
 
 from __future__ import annotations
 
+from typing import Any
+
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from dynamo.core.base import messages as m
+
+# The parameters that have another name in their message.
+_MESSAGE_NAMES = {"partition": "arc", "payload": "value", "topic": "key"}
 
 
 class Params(msgspec.Struct, frozen=True, gc=False):
     """The base class of `Op.params`. An operation that sends nothing has no parameters."""
+
+    def message_fields(self) -> dict[str, Any]:
+        """Return the parameters as keyword arguments for their message."""
+        return {_MESSAGE_NAMES.get(name, name): value for name, value in asdict(self).items()}
 
 
 class GetParams(Params, frozen=True):

@@ -16,7 +16,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from msgspec.structs import replace
+
 from dynamo.client.protocol.op import Op, QueueTicket
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
 OVERWRITES_MAX = 256  # per put; they are visited again each time that one fails
@@ -150,5 +153,7 @@ def _leading_overwrites(waiting: dict[Op, None]) -> list[Op]:
     return run
 
 
-def _options(put: Op) -> tuple[int, ...]:
-    return put.flags, put.sites, *put.levels
+def _options(put: Op) -> PutParams:
+    """Return the parameters that must be equal: all but the value, its expiry and the round."""
+    params: PutParams = put.params
+    return replace(params, payload=b"", ttl_ms=0, expires_ms=0, reservation=0)

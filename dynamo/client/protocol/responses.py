@@ -81,7 +81,8 @@ class ResponseHandler:
                 continue
             if type(message) is m.RingIs and type(op) is not Relayable and is_incomplete(message):
                 text = f"{node.name} has not received its ring yet"
-                self._retries.on_failed(now_ms, op, node, m.Failed(message.req, m.NOT_READY, text))
+                response = m.Failed(req=message.req, code=m.NOT_READY, text=text)
+                self._retries.on_failed(now_ms, op, node, response)
             elif type(message) is m.Failed:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)

@@ -33,7 +33,7 @@ class SiteRefusals:
             serving = [site.name for site in response.sites if site.state == m.SERVING]
             if response.site != self._site or self._site not in serving:
                 text = "the node in via= does not serve it" if response.sites else NO_SITES
-                response = m.Failed(0, m.INVALID, text)
+                response = m.Failed(req=0, code=m.INVALID, text=text)
         before = self._refusals.pop(node, None)
         if not isinstance(response, m.Failed) or response.code not in (m.INVALID, m.NOT_READY):
             return False

@@ -36,7 +36,11 @@ class Wait(Op):
         self, topic: bytes, index: int, last: m.WaitOk | None, hold_ms: int, deadline_ms: int
     ) -> None:
         cursor = (0, 0, 0) if last is None else (last.watcher, last.epoch, last.position)
-        super().__init__(m.Wait, b"", deadline_ms, WaitParams(topic, *cursor, hold_ms), tries=1)
+        watcher, epoch, position = cursor
+        params = WaitParams(
+            topic=topic, watcher=watcher, epoch=epoch, position=position, hold_ms=hold_ms
+        )
+        super().__init__(m.Wait, b"", deadline_ms, params, tries=1)
         self.topic = topic
         self.index = index
         self.replicas = 0  # the length of the preference list, once it is known

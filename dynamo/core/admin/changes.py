@@ -155,7 +155,8 @@ class ChangeHandler:
         except Refusal as refusal:
             ok, reply = 0, refusal.report()
         outbox = self._outbox
-        outbox.append((client, m.Changed(message.req, ok, msgspec.json.encode(reply))))
+        response = m.Changed(req=message.req, done=ok, body=msgspec.json.encode(reply))
+        outbox.append((client, response))
 
     def _request_versions(self, refusal: UnknownVersions) -> Refusal:
         """Gossip with the nodes of unknown version. Unless one is down, a retry will succeed."""

@@ -156,7 +156,7 @@ class Inspection:
         else:
             reply = self.handlers.get(what, dict)()
         body = msgspec.json.encode(reply)
-        self._relay.respond(client, m.StatusIs(message.req, body, message.node))
+        self._relay.respond(client, m.StatusIs(req=message.req, body=body, node=message.node))
 
     # --- replies ----------------------------------------------------------------------------------
 

@@ -127,21 +127,21 @@ class RingListing:
         is_known = request.known_version >= table.version and listing.is_stable
         is_supported = not self._why_unsupported()
         return m.RingIs(
-            request.req,
-            self._ring_name,
-            table.version,
-            n,
-            table.partitions,
-            default_level(config, config.r, n),
-            default_level(config, config.w, n),
-            members,
-            b"" if is_known else listing.owners,  # the client already has this large table
-            [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max],
-            self._down(listing.names),
-            listing.site if is_supported else "",
-            self._sites if is_supported else [],
-            list(self._detector.outliers),
-            int(not (cluster.confirmed and self._identity.serves_any_reads)),
+            req=request.req,
+            cluster=self._ring_name,
+            version=table.version,
+            n=n,
+            partitions=table.partitions,
+            r=default_level(config, config.r, n),
+            w=default_level(config, config.w, n),
+            members=members,
+            owners=b"" if is_known else listing.owners,  # the client already has this large table
+            limits=[config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max],
+            down=self._down(listing.names),
+            site=listing.site if is_supported else "",
+            sites=self._sites if is_supported else [],
+            slow=list(self._detector.outliers),
+            unsynced=int(not (cluster.confirmed and self._identity.serves_any_reads)),
         )
 
     def _down(self, names: list[str]) -> list[str]:

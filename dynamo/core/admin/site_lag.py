@@ -131,7 +131,9 @@ class SiteLag:
     def on_ask(self, sender: str, message: m.AskLag, sent_at_ms: int) -> None:
         self._update_own()
         unsynced = int(bool(self._exchange.sync_status.unsynced) or not self._cluster.confirmed)
-        response = m.LagIs(message.req, self._view, self._ages(self._own), unsynced)
+        response = m.LagIs(
+            req=message.req, view=self._view, ages_ms=self._ages(self._own), unsynced=unsynced
+        )
         self._outbox.append((sender, response))
 
     # --- all sites --------------------------------------------------------------------------------

@@ -245,7 +245,7 @@ class Exchange:
             partition_ids, state = self.peer_progress.state(peer)
             req = self._note_sent(name, partition_ids, False)
             wait_ms = self._config.background_timeout_ms
-            self._outbox.append((name, m.State(req, wait_ms, state)))
+            self._outbox.append((name, m.State(req=req, timeout_ms=wait_ms, hash=state)))
 
     def awaited_down_nodes(self, partition_ids: Iterable[int]) -> dict[str, int]:
         """For each down node, the number of unsynced partitions that are waiting for it."""
@@ -274,7 +274,8 @@ class Exchange:
             else [partition, trees.root(partition)]
             for partition in partition_ids
         ]
-        self._outbox.append((name, m.Roots(req, self._config.background_timeout_ms, asked)))
+        request = m.Roots(req=req, timeout_ms=self._config.background_timeout_ms, roots=asked)
+        self._outbox.append((name, request))
         self.stats["compare_bytes"] += DIGEST_BYTES * len(asked)
 
     def _run_copies(self, now_ms: int) -> None:
@@ -368,8 +369,7 @@ class Exchange:
         other = self.sync_status.merge_ballots(sender, ballots)
         for partition in list(other)[:OWNERSHIPS_SENT_MAX]:
             ownership = self._table.ownerships[partition]
-            current, next_owners = list(ownership.current), list(ownership.next)
-            update = m.Register(next(self._reqs), partition, *ownership[:3], current, next_owners)
+            update = m.Register(next(self._reqs), partition, **ownership.fields)
             self._outbox.append((sender, update))
         return other
 

@@ -70,7 +70,7 @@ class ExchangeReplies:
         unsynced = [
             partition for partition in partition_ids if not self._sync_status.counts(partition)
         ]
-        self._outbox.append((sender, m.StateIs(message.req, int(same), unsynced)))
+        self._outbox.append((sender, m.StateIs(req=message.req, same=int(same), unsynced=unsynced)))
 
     def on_roots(self, sender: str, message: m.Roots, sent_at_ms: int) -> None:
         """Report which roots differ, plus put ids and ballots for an unsynced replica."""
@@ -94,7 +94,13 @@ class ExchangeReplies:
         ]
         coverage = self._replica.coverage(row[0] for row in theirs)
         reply = m.RootsAre(
-            message.req, differing, unsynced, ballots, superseded_ids, unknown, coverage
+            req=message.req,
+            differing=differing,
+            unsynced=unsynced,
+            ballots=ballots,
+            dead=superseded_ids,
+            unknown=unknown,
+            coverage=coverage,
         )
         self._outbox.append((sender, reply))
 
@@ -105,7 +111,8 @@ class ExchangeReplies:
             raise Malformed("PARENTS must have 64 hashes for a valid partition")
         wait_ms = self._sender.repair_wait_ms(sender) if message.may_wait else 0
         if wait_ms and self._sync_status.counts(partition):
-            self._outbox.append((sender, m.Leaves(message.req, 0, 0, [], wait_ms)))
+            response = m.Leaves(req=message.req, known=0, counts=0, groups=[], wait_ms=wait_ms)
+            self._outbox.append((sender, response))
             return
         known = self._replica.trees.known(partition)
         groups: list[list[Any]] = []
@@ -114,7 +121,14 @@ class ExchangeReplies:
             groups = [[at, tree.leaves(at)] for at in unequal(tree.parents(), message.parents)]
         counts = int(self._sync_status.counts(partition))
         coverage = self._replica.coverage([partition])
-        reply = m.Leaves(message.req, int(known), counts, groups, 0, coverage)
+        reply = m.Leaves(
+            req=message.req,
+            known=int(known),
+            counts=counts,
+            groups=groups,
+            wait_ms=0,
+            coverage=coverage,
+        )
         self._outbox.append((sender, reply))
 
     def on_keys(self, sender: str, message: m.Keys, sent_at_ms: int) -> None:
@@ -149,4 +163,7 @@ class ExchangeReplies:
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
         counts = int(self._sync_status.counts(message.arc))
         coverage = self._replica.coverage([message.arc])
-        self._outbox.append((sender, m.KeysAre(message.req, want, objs, upto, counts, coverage)))
+        response = m.KeysAre(
+            req=message.req, want=want, objs=objs, upto=upto, counts=counts, coverage=coverage
+        )
+        self._outbox.append((sender, response))

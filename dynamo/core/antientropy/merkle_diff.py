@@ -148,7 +148,13 @@ class MerkleDiff:
             self._sender.send(walk.peer, walk.kind, self._page(walk, req), timeout_ms)
             return
         wait_ms = self._config.background_timeout_ms
-        request = m.Parents(req, wait_ms, walk.partition, tree.parents(), may_wait)
+        request = m.Parents(
+            req=req,
+            timeout_ms=wait_ms,
+            arc=walk.partition,
+            parents=tree.parents(),
+            may_wait=may_wait,
+        )
         self._sender.send(walk.peer, walk.kind, request, timeout_ms, 2 * GROUP_BYTES)
         self.stats["compare_bytes"] += GROUP_BYTES
 
@@ -164,7 +170,16 @@ class MerkleDiff:
         wait_ms = self._config.background_timeout_ms
         self.stats["exchange_pages"] += 1
         self.stats["compare_bytes"] += sum([len(row[0]) + DIGEST_BYTES for row in page])
-        return m.Keys(req, wait_ms, walk.partition, walk.at, upto, page, asked, size)
+        return m.Keys(
+            req=req,
+            timeout_ms=wait_ms,
+            arc=walk.partition,
+            start=walk.at,
+            end=upto,
+            rows=page,
+            spans=asked,
+            page_bytes=size,
+        )
 
     def on_leaves(self, walk: TreeWalk, message: m.Leaves, now_ms: int) -> None:
         """Find the leaves that differ. A walk that is not `immediate` must then `confirm` them."""
@@ -290,17 +305,17 @@ class MerkleDiff:
             ownership = self._table.ownerships[walk.partition]
             wait_ms = self._config.background_timeout_ms
             message: Message = m.Replicate(
-                0,
-                wait_ms,
-                full_key_of(storage_key),
-                ownership.ver,
-                ownership.phase,
-                "",
-                0,
-                0,
-                b"",
-                superseded_ids,
-                obj,
+                req=0,
+                timeout_ms=wait_ms,
+                key=full_key_of(storage_key),
+                ver=ownership.ver,
+                phase=ownership.phase,
+                home="",
+                needed=0,
+                durable=0,
+                actor=b"",
+                dead=superseded_ids,
+                obj=obj,
             )
             self._outbox.append((walk.peer, message))
             walk.bytes += len(storage_key) + len(obj)

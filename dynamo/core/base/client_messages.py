@@ -155,7 +155,7 @@ class Put(Request, tag=1):
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-5))[index]
+            return Message.__getitem__(self, slice(15))[index]
 
 
 class Get(Request, tag=2):
@@ -170,7 +170,7 @@ class Get(Request, tag=2):
     if not TYPE_CHECKING:  # programs of earlier releases expect `flags` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-1))[index]
+            return Message.__getitem__(self, slice(9))[index]
 
 
 class Ring(Request, tag=3):
@@ -294,7 +294,7 @@ class PutOk(WithValues, tag=16):
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 
         def __getitem__(self, index):
-            return Message.__getitem__(self, slice(-4))[index]
+            return Message.__getitem__(self, slice(7))[index]
 
 
 class GetOk(WithValues, tag=17):

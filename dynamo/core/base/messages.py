@@ -5,6 +5,7 @@ The classes are defined in `client_messages` and `peer_messages`. Import them fr
     DO NOT RENUMBER, REORDER OR REUSE. Different releases communicate with each other.
     Append a new field, with a default that is correct for senders that omit it.
     Give a new message type a new number.
+    Build a message by field name. The contributing guide lists the steps for a new option.
 
 A message is encoded as the array [number, field, ...] (see `frames`). Decoding checks each field's
 type, but handlers must validate the contents of lists. Diagrams write `ReplicateOk` as

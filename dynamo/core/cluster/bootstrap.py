@@ -105,7 +105,9 @@ class Bootstrap:
             self._disk = int.from_bytes(stored, "big")
 
     def on_ask(self, sender: str, message: m.AskFounder, sent_at_ms: int) -> None:
-        reply = m.FounderIs(message.round, self._disk, self._founders, self._settings)
+        reply = m.FounderIs(
+            round=message.round, disk=self._disk, founders=self._founders, settings=self._settings
+        )
         self._outbox.append((sender, reply))
 
     def on_founder(self, sender: str, message: m.FounderIs, sent_at_ms: int) -> None:
@@ -151,7 +153,12 @@ class Bootstrap:
         """Tell unreached seeds of this ring, in case its founders have created another there."""
         cluster = self._cluster
         if self._lineage.origin.ring and cluster.joined_names and cluster.is_member(cluster.name):
-            message = m.FounderIs(RECALL, 0, sorted(cluster.desired_statuses), self._settings)
+            message = m.FounderIs(
+                round=RECALL,
+                disk=0,
+                founders=sorted(cluster.desired_statuses),
+                settings=self._settings,
+            )
             self._outbox.extend((seed, message) for seed in self._gossip.unreached_seeds())
 
     def _is_done(self) -> bool:

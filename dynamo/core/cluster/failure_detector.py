@@ -278,7 +278,10 @@ class FailureDetector:
             self._set_timer(name, peer, self._ran_ms)
 
     def on_ping(self, sender: str, message: m.Ping, sent_at_ms: int) -> None:
-        self._outbox.append((sender, m.Pong(message.seq, self.wall_ms, self.opinion, self.speed)))
+        response = m.Pong(
+            seq=message.seq, wall_ms=self.wall_ms, slow=self.opinion, speed=self.speed
+        )
+        self._outbox.append((sender, response))
 
     def responded(self, name: str) -> None:
         """Record a response to any probe, which proves that this node's messages reach a peer."""

@@ -260,7 +260,10 @@ class Gossip:
         """Start an exchange with a peer or a seed address."""
         if receiver[:1] == "@" or self._detector.state(receiver) is not UP:
             self._introduce(receiver)
-        self._send(receiver, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL))
+        gossip = m.Gossip(
+            promise=self._settings, life=self._run_id, hash=self._cluster.hash, level=LEVEL
+        )
+        self._send(receiver, gossip)
         if self._cluster.confirmed and self._cluster.has_departed(self._cluster.name):
             self._send_hashes(receiver)  # see `on_buckets`
         elif (peer := self._peer_records.get(receiver)) and self._detector.state(receiver) is UP:
@@ -500,9 +503,10 @@ class Gossip:
         for claimed in [_read("n", item) for key, item in items if key == "n/" + sender]:
             if claimed is not None:
                 address = f"@{claimed.host}:{claimed.peer_port}"
-                self._send(
-                    address, m.Gossip(self._settings, self._run_id, self._cluster.hash, LEVEL)
+                gossip = m.Gossip(
+                    promise=self._settings, life=self._run_id, hash=self._cluster.hash, level=LEVEL
                 )
+                self._send(address, gossip)
 
     def _peer_record(self, sender: str) -> _PeerRecord:
         peer = self._peer_records.get(sender)
@@ -567,13 +571,23 @@ class Gossip:
         peer = self._peer_records.get(receiver)
         heard = peer.run_id if peer is not None else 0
         grouped = int(self._cluster.turn.grouped)
-        message = m.Items(self._settings, self._run_id, heard, step, items, buckets, LEVEL, grouped)
+        message = m.Items(
+            promise=self._settings,
+            life=self._run_id,
+            heard=heard,
+            step=step,
+            items=items,
+            buckets=buckets,
+            level=LEVEL,
+            grouped=grouped,
+        )
         message.purged_ms = self.purged_ms if items else 0
         self._send(receiver, message)
 
     def _send_hashes(self, receiver: str) -> None:
         hashes = self._cluster.buckets()
-        self._send(receiver, m.Buckets(self._settings, self._run_id, hashes, LEVEL))
+        buckets = m.Buckets(promise=self._settings, life=self._run_id, hashes=hashes, level=LEVEL)
+        self._send(receiver, buckets)
 
     def _send(self, receiver: str, message: Message) -> None:
         self.stats["gossip_messages"] += 1

@@ -99,7 +99,8 @@ class Lineage:
     def stamp(self, messages: list[Message]) -> list[Message]:
         """Return the contents of an outgoing frame."""
         if self._cluster.turn.has_sites:
-            return [m.Origin(self.origin.ring, self.origin.generation, 1), *messages]
+            origin = m.Origin(ring=self.origin.ring, generation=self.origin.generation, sites=1)
+            return [origin, *messages]
         return self._header + messages if self._header else messages
 
     def admit(self, sender: str, messages: list[Message], now_ms: int) -> list[Message]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base.config import Config
-from dynamo.core.quorum.levels import default_level
+from dynamo.core.quorum.levels import default_level, resolve_level
 from dynamo.core.quorum.sites import Names, SiteMap
 
 
@@ -15,6 +15,7 @@ class LocalReplicas:
 
     __slots__ = (
         "default_r",
+        "default_read_size",
         "default_w",
         "others",
         "readers",
@@ -43,6 +44,7 @@ class LocalReplicas:
         )
         most = max(map(len, self.write_sets))
         self.default_r = default_level(config, config.r, most)
+        self.default_read_size = resolve_level(0, self.default_r, len(self.readers))
         self.default_w = default_level(config, config.w, most)
         self.refusal = ""  # why the node cannot serve the partition yet
         if not readers or not sites.knows(self.targets):

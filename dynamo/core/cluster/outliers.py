@@ -193,7 +193,12 @@ class Outliers:
 
     def _probe(self, names: list[str], now_ms: int) -> None:
         self._stats["probe_rounds"] += 1
-        ping = m.Ping(-1 - now_ms, self._detector.opinion, list(self._alerts), self._has_stalled)
+        ping = m.Ping(
+            seq=-1 - now_ms,
+            slow=self._detector.opinion,
+            suspects=list(self._alerts),
+            has_stalled=self._has_stalled,
+        )
         self._alerts, self._has_stalled = {}, False
         self._rounds.append(_Round(now_ms, dict.fromkeys(names, NEVER_MS)))
         for name in names:

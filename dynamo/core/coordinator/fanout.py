@@ -157,12 +157,12 @@ class Fanout:
         state = op.replication
         ownership, needed = op.ownership, not (op.done or optional)
         return m.Replicate(
-            op.req,
-            self._operations.remaining_ms(op),
-            op.key,
-            ownership.ver,
-            ownership.phase,
-            hint_target,
+            req=op.req,
+            timeout_ms=self._operations.remaining_ms(op),
+            key=op.key,
+            ver=ownership.ver,
+            phase=ownership.phase,
+            home=hint_target,
             needed=1 if needed else 0,
             durable=1 if op.options.flags & DURABLE else 0,
             actor=state.actor,
@@ -421,12 +421,12 @@ class Fanout:
         is_only_value = len(visible) == 1 and visible[0][dvv.PUT_ID] == op.value[dvv.PUT_ID]
         acked = tracing.acked_with_trace(op, []) if op.options.flags & EXPLAIN else op.acked[:]
         response = m.PutOk(
-            op.client_req,
-            self._visibility.seal_context(op.key, state.clock),
-            values,
-            acked,
-            state.fallbacks[:],
-            own_context,
+            req=op.client_req,
+            context=self._visibility.seal_context(op.key, state.clock),
+            values=values,
+            acked=acked,
+            stand_ins=state.fallbacks[:],
+            own=own_context,
             degraded=1 if op.may_degrade and not op.has_quorum else 0,
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
             behind=1 if values and op.value[dvv.PUT_ID] not in self._replica.forks.put_ids else 0,

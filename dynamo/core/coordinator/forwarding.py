@@ -167,9 +167,13 @@ class ForwardOperation(Operation):
             due_ms = self.due_ms(now_ms, wait_ms, both_ms if self._is_up(owner) else 0)
             if not self.open:
                 self._operations.add(self, due_ms)
-            self._replies.ahead.append(
-                (owner, m.Forward(self.req, pack(request), *self.ownership.epoch))
+            message = m.Forward(
+                req=self.req,
+                request=pack(request),
+                ver=self.ownership.ver,
+                phase=self.ownership.phase,
             )
+            self._replies.ahead.append((owner, message))
             self._wait_until_ms = due_ms
             return due_ms
         self._operations.close(self)

@@ -43,7 +43,14 @@ class HintCheck(Operation):
         left_ms = self._operations.remaining_ms(self)
         for name in names:
             self.waiting[name] = ""
-            fetch = m.Fetch(self.req, left_ms, self.key, *self.ownership.epoch, b"")
+            fetch = m.Fetch(
+                req=self.req,
+                timeout_ms=left_ms,
+                key=self.key,
+                ver=self.ownership.ver,
+                phase=self.ownership.phase,
+                check=b"",
+            )
             self._replies.ahead.append((name, fetch))
 
     def on_fetched(self, sender: str, message: m.Fetched) -> None:

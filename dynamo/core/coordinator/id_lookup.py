@@ -69,10 +69,11 @@ class IdLookup:
             timeout_ms = self._config.replica_timeout_ms
             op.retry_at_ms[name] = op.due_ms(self._turn.now_ms, timeout_ms, round_trip_ms)
         lookup = m.AskId(
-            op.req,
-            self._operations.remaining_ms(op),
-            op.key,
-            *op.ownership.epoch,
+            req=op.req,
+            timeout_ms=self._operations.remaining_ms(op),
+            key=op.key,
+            ver=op.ownership.ver,
+            phase=op.ownership.phase,
             put_id=op.value[dvv.PUT_ID],
             failback_ms=self._failback.remaining_ms(),
         )

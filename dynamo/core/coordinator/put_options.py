@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 import msgspec
 
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.requests import Rejected
+
+# The fields of `messages.Put` that may differ between a put and one that overwrites it on a hot
+# key. Every other field must be in `PutOptions`, or the overwritten put would ignore it.
+NOT_COMPARED = (
+    *("req", "timeout_ms", "ver", "phase", "attempt", "reservation", "routing"),  # its delivery
+    "key",  # only puts of the same key are compared
+    *("context", "put_id", "value", "ttl_ms", "expires_ms"),  # the version that is overwritten
+    "stamp_ms",  # only for last write wins, where no delete waits
+)
 
 
 class PutOptions(msgspec.Struct, frozen=True, gc=False):
@@ -30,11 +37,12 @@ class PutOptions(msgspec.Struct, frozen=True, gc=False):
         return is_plain and self == other
 
 
-@lru_cache(maxsize=256)
-def put_options(mode: int, flags: int, w: int, pw: int, sites: int) -> PutOptions:
+def put_options(request: m.Put) -> PutOptions:
     """Return the validated options, or raise `Rejected`. Levels are checked against the ring."""
+    mode, flags = request.mode, request.flags
     if mode not in (m.CAUSAL, m.AUTO, m.BLIND):
         raise Rejected(m.INVALID, "the put has an invalid mode")
     if flags & m.UPDATE and (flags & m.DELETE or mode != m.CAUSAL):
         raise Rejected(m.INVALID, "a CRDT update must use causal mode and cannot be a delete")
-    return PutOptions(mode, flags, w, pw, 0 if sites == 1 else sites)
+    sites = 0 if request.sites == 1 else request.sites
+    return PutOptions(mode=mode, flags=flags, w=request.w, pw=request.pw, sites=sites)

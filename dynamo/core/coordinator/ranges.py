@@ -139,7 +139,14 @@ class Ranges:
         round_trip_ms = self._routing.detector.round_trip_ms([name])
         op.retry_at_ms[name] = op.due_ms(self._cluster.turn.now_ms, 0, round_trip_ms)
         left_ms = self._operations.remaining_ms(op)
-        message = m.ListRange(op.req, left_ms, op.key, *op.ownership.epoch, op.request.span)
+        message = m.ListRange(
+            req=op.req,
+            timeout_ms=left_ms,
+            key=op.key,
+            ver=op.ownership.ver,
+            phase=op.ownership.phase,
+            span=op.request.span,
+        )
         self._replies.ahead.append((name, message))
 
     def _page(self, head: bytes, span: m.Span) -> KeyPage | None:
@@ -163,7 +170,9 @@ class Ranges:
         ):
             page = self._page(head, request.span)
             keys, upto, largest = page or KeyPage([], b"")
-            listed = m.RangeListed(request.req, keys, upto, page is not None, largest)
+            listed = m.RangeListed(
+                req=request.req, keys=keys, upto=upto, synced=page is not None, largest=largest
+            )
             self._replies.outbox.append((sender, listed))
 
     def on_listed(self, sender: str, listed: m.RangeListed, sent_at_ms: int) -> None:
@@ -184,7 +193,8 @@ class Ranges:
         if len(op.acked) >= op.r:
             self._operations.close(op)
             keys, upto, largest = group_pages.merged(op.pages, op.request.span)
-            self._replies.succeed(op, m.RangeIs(op.client_req, keys, upto, largest))
+            response = m.RangeIs(req=op.client_req, keys=keys, upto=upto, largest=largest)
+            self._replies.succeed(op, response)
 
     def fail(self, op: RangeOperation, why: Rejected) -> None:
         """End a listing with an error."""

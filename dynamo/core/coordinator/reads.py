@@ -363,9 +363,15 @@ class Reads:
         op.waiting[name] = ""
         op.fetched_ms = self._turn.now_ms
         left_ms = self._operations.remaining_ms(op)
-        self.replies.ahead.append(
-            (name, m.Fetch(op.req, left_ms, op.key, ownership.ver, ownership.phase, op.checksum))
+        request = m.Fetch(
+            req=op.req,
+            timeout_ms=left_ms,
+            key=op.key,
+            ver=ownership.ver,
+            phase=ownership.phase,
+            check=op.checksum,
         )
+        self.replies.ahead.append((name, request))
 
     def hedge(self, op: GetOperation, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
@@ -574,24 +580,20 @@ class Reads:
                 continue
             sent.append(name)
             wait_ms = min(self._config.background_timeout_ms, self._operations.remaining_ms(op))
-            self.replies.outbox.append(
-                (
-                    name,
-                    m.Replicate(
-                        op.req,
-                        wait_ms,
-                        op.key,
-                        ownership.ver,
-                        ownership.phase,
-                        "",
-                        0,
-                        0,
-                        b"",
-                        [],
-                        merged,
-                    ),
-                )
+            repair = m.Replicate(
+                req=op.req,
+                timeout_ms=wait_ms,
+                key=op.key,
+                ver=ownership.ver,
+                phase=ownership.phase,
+                home="",
+                needed=0,
+                durable=0,
+                actor=b"",
+                dead=[],
+                obj=merged,
             )
+            self.replies.outbox.append((name, repair))
             self._stats["read_repairs"] += 1
         return sent
 
@@ -639,17 +641,13 @@ class Reads:
             stale = [name for name in op.owners if op.responses.get(name, op.local) != op.local]
             remote = self._table.local(op.partition).remote if op.remote_rows else ()
             responded = tracing.acked_with_trace(op, stale, remote)
-        self.replies.succeed(
-            op,
-            m.GetOk(
-                op.client_req,
-                self._visibility.seal_context(op.key, op.result),
-                values,
-                responded,
-                identical=int(dvv.are_identical(visible)),
-                degraded=int(degraded),
-                no_replica=int(no_replica),
-            ),
-            op.step,
-            op.key,
+        reply = m.GetOk(
+            req=op.client_req,
+            context=self._visibility.seal_context(op.key, op.result),
+            values=values,
+            acked=responded,
+            identical=int(dvv.are_identical(visible)),
+            degraded=int(degraded),
+            no_replica=int(no_replica),
         )
+        self.replies.succeed(op, reply, op.step, op.key)

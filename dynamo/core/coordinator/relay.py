@@ -71,7 +71,8 @@ class Relay:
         self._pending[message.node, req] = client
         deadline_ms = sent_at_ms + min(message.timeout_ms, self._config.timeout_ms_max)
         left_ms = max(deadline_ms - self._cluster.turn.now_ms, 1)
-        self._replies.outbox.append((message.node, m.RelayScan(req, left_ms, request)))
+        relayed = m.RelayScan(req=req, timeout_ms=left_ms, request=request)
+        self._replies.outbox.append((message.node, relayed))
 
     def on_relay(self, sender: str, message: m.RelayScan, sent_at_ms: int) -> None:
         """Serve a request that another node relays. It is never relayed a second time."""
@@ -97,6 +98,6 @@ class Relay:
             retry_ms = RETRY_AFTER_MS if code == OVERLOADED else 0
             # The client would take NOT_READY or NOT_A_MEMBER to describe the relaying node.
             code = code if code in (INVALID, OVERLOADED) else m.UNAVAILABLE
-            self.respond(client, m.Failed(req, code, text, retry_after_ms=retry_ms))
+            self.respond(client, m.Failed(req=req, code=code, text=text, retry_after_ms=retry_ms))
         else:
             self._replies.reject(client, req, code, text)

@@ -89,5 +89,5 @@ class Routing:
         if ownership.ver == ver and ownership.phase == phase:
             return False
         self._stats["stale_register"] += 1
-        self._outbox.append((sender, m.Refused(req, partition, *ownership.fields)))
+        self._outbox.append((sender, m.Refused(req, partition, **ownership.fields)))
         return True

@@ -179,7 +179,16 @@ class Scanning:
         keys = [storage_key[POSITION_BYTES:] for storage_key in listed]
         checks, values = self._values(keys, list(listed.values()), request)
         stamp = self._stamp(partition)
-        return cost, size, m.ScanIs(request.req, keys, upto, stamp, request.node, checks, values)
+        response = m.ScanIs(
+            req=request.req,
+            keys=keys,
+            upto=upto,
+            stamp=stamp,
+            node=request.node,
+            checks=checks,
+            rows=values,
+        )
+        return (cost, size, response)
 
     def _find(
         self, space: int, span: KeyRange, match: bytes, limit: int, summary: BucketSummary | None

@@ -109,7 +109,8 @@ class Serving:
         if req:
             returned = b"" if result == obj else result
             ahead = 1 if returned and not self._replica.forks.include(obj) else 0
-            self._replies.outbox.append((sender, m.ReplicateOk(req, status, seen, returned, ahead)))
+            response = m.ReplicateOk(req=req, status=status, seen=seen, obj=returned, ahead=ahead)
+            self._replies.outbox.append((sender, response))
 
     def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
         """Return the local object and whether it counts toward R."""
@@ -121,9 +122,11 @@ class Serving:
             return
         record, counts = self.copy.for_reader(partition, storage_key)
         if record[:CHECKSUM_BYTES] == message.check:
-            response = m.Fetched(message.req, SAME, int(counts), b"")
+            response = m.Fetched(req=message.req, status=SAME, counts=int(counts), obj=b"")
         else:
-            response = m.Fetched(message.req, OBJECT, int(counts), record[CHECKSUM_BYTES:])
+            response = m.Fetched(
+                req=message.req, status=OBJECT, counts=int(counts), obj=record[CHECKSUM_BYTES:]
+            )
         self._replies.reply(sender, response, self._turn.step, message.key)
 
     def on_ask_id(self, sender: str, message: m.AskId, sent_at_ms: int) -> None:
@@ -140,7 +143,8 @@ class Serving:
         )
         status = self._failback.on_ask_id(sender, message)
         counts = int(self._replica.counts_toward_r(partition, storage_key, obj))
-        self._replies.outbox.append((sender, m.IdIs(message.req, int(known), obj, status, counts)))
+        response = m.IdIs(req=message.req, known=int(known), obj=obj, status=status, counts=counts)
+        self._replies.outbox.append((sender, response))
 
     def direct_read(self, request: m.Get) -> m.GetOk | None:
         """Return the local replica's response to a direct read, or None if it cannot count.
@@ -157,7 +161,9 @@ class Serving:
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):
             return None
-        needed = resolve_level(request.r, local.default_r, len(local.readers))
+        needed = local.default_read_size
+        if request.r:
+            needed = resolve_level(request.r, local.default_r, len(local.readers))
         part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
         identical = 0
@@ -170,4 +176,12 @@ class Serving:
             values = response_values(visible)
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
         checksum = record[:CHECKSUM_BYTES]
-        return m.GetOk(request.req, context, values, [self._me], part, checksum, identical)
+        return m.GetOk(
+            req=request.req,
+            context=context,
+            values=values,
+            acked=[self._me],
+            part=part,
+            check=checksum,
+            identical=identical,
+        )

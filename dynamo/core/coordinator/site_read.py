@@ -82,7 +82,14 @@ class SiteRead(Operation):
     def _fetch(self, name: str) -> None:
         self.waiting[name] = ""
         left_ms, check = self._operations.remaining_ms(self), self._record[:CHECKSUM_BYTES]
-        fetch = m.Fetch(self.req, left_ms, self.key, *self.ownership.epoch, check)
+        fetch = m.Fetch(
+            req=self.req,
+            timeout_ms=left_ms,
+            key=self.key,
+            ver=self.ownership.ver,
+            phase=self.ownership.phase,
+            check=check,
+        )
         self._replies.ahead.append((name, fetch))
 
     def on_fetched(self, sender: str, message: m.Fetched) -> None:

@@ -169,4 +169,12 @@ class Waiters:
         else:
             self._id += 1
             watcher, reset, keys = self._id, 1, []
-        self._send(client, m.WaitOk(request.req, watcher, topic.epoch, topic.position, reset, keys))
+        response = m.WaitOk(
+            req=request.req,
+            watcher=watcher,
+            epoch=topic.epoch,
+            position=topic.position,
+            reset=reset,
+            keys=keys,
+        )
+        self._send(client, response)

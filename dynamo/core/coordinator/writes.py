@@ -269,7 +269,7 @@ class Writes:
         key, flags, payload = request.key, request.flags, request.value
         config = self._config
         self._validate(request)
-        options = put_options(request.mode, flags, request.w, request.pw, request.sites)
+        options = put_options(request)
         op = PutOperation(client, request, options, storage_key, ownership, deadline_ms)
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
@@ -526,7 +526,10 @@ class Writes:
             if self._is_applied(op, clock):
                 return op.context
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
-        if mode == CAUSAL or not clock or self._is_applied(op, clock):
+        if mode == CAUSAL or not clock:
+            return self._context_to_supersede(op, clock)
+        is_covered = mode == AUTO and dvv.is_covered(clock, op.context)
+        if (is_covered and not op.last_write_wins) or self._is_applied(op, clock):
             return self._context_to_supersede(op, clock)
         if op.last_write_wins and not flags & IF_SAME:
             return op.context
@@ -541,7 +544,7 @@ class Writes:
                 )
             return {}
         # If a replica may also have the put, CONFLICT would be wrong: store it as a sibling.
-        if op.maybe_applied or dvv.is_covered(clock, op.context):
+        if op.maybe_applied or is_covered:
             return self._context_to_supersede(op, clock)
         self._stats["conflicts"] += 1
         visible = self._visibility.visible_values(clock, op.last_write_wins)
@@ -550,7 +553,14 @@ class Writes:
         returns = flags & RESERVE and (visible or not flags & IF_SAME)
         reservation = self._reservations.reserve(op) if returns else 0
         context = self._visibility.seal_context(op.key, clock)
-        self.replies.fail(op, m.Conflict(op.client_req, context, values, identical, reservation))
+        response = m.Conflict(
+            req=op.client_req,
+            context=context,
+            values=values,
+            identical=identical,
+            reservation=reservation,
+        )
+        self.replies.fail(op, response)
         return None
 
     @staticmethod

@@ -302,11 +302,13 @@ class HintDelivery:
         progress.keys.add(storage_key)
         progress.bytes += len(obj)
         self._hints.unchanged.add((hint_target, storage_key))
+        ownership = self._table.ownerships[partition_of_storage_key(storage_key)]
         request = m.Replicate(
-            self._seq,
-            wait_ms,
-            full_key_of(storage_key),
-            *self._table.ownerships[partition_of_storage_key(storage_key)].epoch,
+            req=self._seq,
+            timeout_ms=wait_ms,
+            key=full_key_of(storage_key),
+            ver=ownership.ver,
+            phase=ownership.phase,
             home="",
             needed=0,
             durable=SYNCED_IF_KEPT,

@@ -258,8 +258,9 @@ class MoveDriver:
             return
         goal = self._cluster.goals[partition]
         if goal.ver and ownership.phase != SWITCHED:
-            self._outbox.append((name, m.Goal(partition, goal.ver, goal.tie, list(goal.owners))))
-        self._outbox.append((name, m.Register(req, partition, *ownership.fields)))
+            update = m.Goal(arc=partition, ver=goal.ver, tie=goal.tie, owners=list(goal.owners))
+            self._outbox.append((name, update))
+        self._outbox.append((name, m.Register(req, partition, **ownership.fields)))
 
     def on_goal(self, sender: str, message: m.Goal, sent_at_ms: int) -> None:
         """Learn a goal from the node driving the move, without waiting for gossip."""
@@ -326,7 +327,9 @@ class MoveDriver:
         self._begin(move, PROMISE, self.now_ms + ATTEMPT_MS)
         move.attempt = PaxosAttempt(base, target)
         self.stats["moves_proposed"] += 1
-        request = m.Promise(move.req, move.partition, target.ver, *base.epoch)
+        request = m.Promise(
+            req=move.req, arc=move.partition, ballot=target.ver, ver=base.ver, phase=base.phase
+        )
         self._ask_voters(move, base, request)
         self._decide(move)
 
@@ -356,7 +359,9 @@ class MoveDriver:
         move.taken_ms = taken_ms
         move.attempt = attempt
         base, ballot = attempt.base, attempt.target.ver
-        request = m.Vote(move.req, move.partition, base.ver, ballot, attempt.abort)
+        request = m.Vote(
+            req=move.req, arc=move.partition, ver=base.ver, ballot=ballot, kill=attempt.abort
+        )
         self._ask_voters(move, base, request)
         self._decide(move)
 
@@ -385,7 +390,13 @@ class MoveDriver:
                 int(bool(message.voted_ballot and not message.voted_ver)),
             )
         else:
-            request = m.Promise(message.req, message.arc, attempt.target.ver, *attempt.base.epoch)
+            request = m.Promise(
+                req=message.req,
+                arc=message.arc,
+                ballot=attempt.target.ver,
+                ver=attempt.base.ver,
+                phase=attempt.base.phase,
+            )
             self._refused(move, sender, message.code, message.ballot, request)
         self._decide(move)
 
@@ -457,7 +468,9 @@ class MoveDriver:
         self._begin(move, AGREE, self.now_ms + ATTEMPT_MS)
         move.attempt = PaxosAttempt(ownership, ownership)
         move.attempt.voting, move.attempt.abort = True, 0
-        request = m.Vote(move.req, move.partition, ownership.ver, ownership.ver, 0)
+        request = m.Vote(
+            req=move.req, arc=move.partition, ver=ownership.ver, ballot=ownership.ver, kill=0
+        )
         self._ask_voters(move, ownership, request)
         self._count_votes(move)
 
@@ -500,7 +513,9 @@ class MoveDriver:
             move.progress_ms = self.now_ms
         else:
             base, number = attempt.base, attempt.target.ver
-            request = m.Vote(message.req, message.arc, base.ver, number, attempt.abort)
+            request = m.Vote(
+                req=message.req, arc=message.arc, ver=base.ver, ballot=number, kill=attempt.abort
+            )
             self._refused(move, sender, message.code, message.ballot, request)
         if move.stage == AGREE:
             self._count_votes(move)

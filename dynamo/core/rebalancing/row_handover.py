@@ -306,8 +306,18 @@ class RowHandover:
         self._sent[walk.req] = (handover.partition, name)
         self.stats["offers"] += 1
         ver, phase = handover.ownership.epoch
-        evidence = (0, walk.store, superseded_ids)
-        offer = m.Offer(walk.req, wait_ms, handover.partition, ver, phase, page, objs, *evidence)
+        offer = m.Offer(
+            req=walk.req,
+            timeout_ms=wait_ms,
+            arc=handover.partition,
+            ver=ver,
+            phase=phase,
+            rows=page,
+            objs=objs,
+            mark=0,
+            store=walk.store,
+            dead=superseded_ids,
+        )
         self._sender.send(name, HANDOVER, offer, wait_ms, size + CHECKSUM_BYTES * len(page) + 1)
 
     def _superseded_ids(self, partition: int) -> list[bytes]:
@@ -401,14 +411,14 @@ class RowHandover:
             return
         ownership = table.ownerships[partition]
         if (message.ver, message.phase) != ownership.epoch:
-            self._outbox.append((sender, m.Refused(req, partition, *ownership.fields)))
+            self._outbox.append((sender, m.Refused(req, partition, **ownership.fields)))
             return
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
         is_full = bool(objs) and not self._store.has_free_space()
         if is_full and any(self._replica.adds_value(obj, storage_key) for storage_key, obj in objs):
-            self._outbox.append((sender, m.Offered(req, 0, [])))
+            self._outbox.append((sender, m.Offered(req=req, store=0, want=[])))
             return
         for storage_key, obj in objs:
             self._replica.merge(partition, storage_key, obj)
@@ -424,7 +434,7 @@ class RowHandover:
         store = int.from_bytes(self._replica.identity.incarnation[:6], "big") | 1
         for put_id in message.dead[:IDS_PER_RESPONSE_MAX] if message.store == store else ():  # O6
             self._replica.ids.remember(put_id, partition)
-        self._outbox.append((sender, m.Offered(req, store, want)))
+        self._outbox.append((sender, m.Offered(req=req, store=store, want=want)))
 
     def _check_pairs(self, partition: int, pairs: list[Any]) -> None:
         for pair in pairs:

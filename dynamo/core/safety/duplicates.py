@@ -124,9 +124,16 @@ class DuplicateDetector:
     def _own_claim(self, answers: int) -> m.Claim:
         number = self._cluster.boots[self._me.name].number
         incarnation = self._cluster.records[self._me.name].incarnation
-        address = self._me.host, self._me.client_port, self._me.peer_port
         return m.Claim(
-            self._me.name, self.rank, self._ident, answers, number, incarnation, *address
+            name=self._me.name,
+            rank=self.rank,
+            ident=self._ident,
+            answers=answers,
+            number=number,
+            incarnation=incarnation,
+            host=self._me.host,
+            client_port=self._me.client_port,
+            peer_port=self._me.peer_port,
         )
 
     def run(self, now_ms: int) -> None:
@@ -229,8 +236,17 @@ class DuplicateDetector:
         if record is not None:
             boot = self._cluster.boots.get(name)
             number = 0 if boot is None else boot.number + (ident not in (None, boot.ident))
-            where = record.host, record.client_port, record.peer_port
-            report = m.Claim(name, ADDRESS_REPORT, 0, 0, number, record.incarnation, *where)
+            report = m.Claim(
+                name=name,
+                rank=ADDRESS_REPORT,
+                ident=0,
+                answers=0,
+                number=number,
+                incarnation=record.incarnation,
+                host=record.host,
+                client_port=record.client_port,
+                peer_port=record.peer_port,
+            )
             self._outbox.append((receiver, report))
 
     def _on_rival_claim(self, claim: m.Claim, now_ms: int) -> None:

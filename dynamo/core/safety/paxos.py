@@ -333,7 +333,8 @@ class Acceptor:
         if message.req:
             held = self._cluster.table.ownerships[partition].fields
             promised = self.ballots.confirmed_under(partition)
-            self._outbox.append((sender, m.Registered(message.req, partition, *held, promised)))
+            reply = m.Registered(message.req, partition, promised=promised, **held)
+            self._outbox.append((sender, reply))
             self._cluster.turn.sync = True
 
     def on_promise(self, sender: str, message: m.Promise, sent_at_ms: int) -> None:
@@ -345,20 +346,31 @@ class Acceptor:
     def _reply(self, sender: str, reply: m.Promised | m.Voted) -> None:
         if reply.code == AHEAD:
             held = self._cluster.table.ownerships[reply.arc].fields
-            self._outbox.append((sender, m.Register(0, reply.arc, *held)))
+            self._outbox.append((sender, m.Register(0, reply.arc, **held)))
         self._outbox.append((sender, reply))
 
     def promise(self, request: m.Promise) -> m.Promised:
         self._cluster.turn.sync = True
         partition = _checked_partition(self._cluster, request.arc)
-        reply = self.ballots.promise(partition, request.ballot, request.ver, request.phase)
-        return m.Promised(request.req, partition, *reply)
+        code, ballot, voted_ver, voted_ballot = self.ballots.promise(
+            partition, request.ballot, request.ver, request.phase
+        )
+        return m.Promised(
+            req=request.req,
+            arc=partition,
+            code=code,
+            ballot=ballot,
+            voted_ver=voted_ver,
+            voted_ballot=voted_ballot,
+        )
 
     def vote(self, request: m.Vote) -> m.Voted:
         self._cluster.turn.sync = True
         partition = _checked_partition(self._cluster, request.arc)
-        reply = self.ballots.vote(partition, request.ver, request.ballot, int(bool(request.kill)))
-        return m.Voted(request.req, partition, *reply)
+        code, ballot = self.ballots.vote(
+            partition, request.ver, request.ballot, int(bool(request.kill))
+        )
+        return m.Voted(req=request.req, arc=partition, code=code, ballot=ballot)
 
 
 def _checked_partition(cluster: ClusterState, partition: int) -> int:

@@ -302,7 +302,9 @@ class TombstoneGC:
         elif now_ms >= sweep.due_ms:
             wait_ms = min(RESEND_MS, self._config.background_timeout_ms)
             sweep.due_ms = now_ms + wait_ms
-            request = m.Sweep(sweep.number, wait_ms, sweep.members_hash, sweep.asked)
+            request = m.Sweep(
+                req=sweep.number, timeout_ms=wait_ms, people=sweep.members_hash, arcs=sweep.asked
+            )
             for name in sweep.waiting:
                 if self._detector.usable(name):
                     self._outbox.append((name, request))
@@ -486,7 +488,16 @@ class TombstoneGC:
             page.tries += 1
             rows = [[storage_key, check] for storage_key, check in page.rows.items()]
             mark *= page.purging
-            request = m.Bury(page.req, wait_ms, page.partition, *ownership.epoch, sweep, mark, rows)
+            request = m.Bury(
+                req=page.req,
+                timeout_ms=wait_ms,
+                arc=page.partition,
+                ver=ownership.ver,
+                phase=ownership.phase,
+                sweep=sweep,
+                mark=mark,
+                rows=rows,
+            )
             for name in page.waiting:
                 if is_paced:  # the size covers both requests and both responses
                     size = 4 * sum(len(key) + CHECKSUM_BYTES for key in page.rows)
@@ -531,7 +542,7 @@ class TombstoneGC:
             gone = self._purgeable(sender, message.sweep, message.rows)
         if message.mark and gone:
             self._purge(partition, gone, message.mark)
-        self._outbox.append((sender, m.Buried(message.req, message.mark, list(gone))))
+        self._outbox.append((sender, m.Buried(req=message.req, mark=message.mark, gone=list(gone))))
 
     def _may_collect(self, partition: int, ver: int, phase: int) -> bool:
         """Return whether this node is a synced replica at this epoch and all members are up."""

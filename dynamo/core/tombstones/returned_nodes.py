@@ -66,14 +66,16 @@ class ReturnedNodes:
             return
         ownership = table.ownerships[partition]
         if (message.ver, message.phase) != ownership.epoch:
-            self._outbox.append((sender, m.Refused(message.req, partition, *ownership.fields)))
+            self._outbox.append((sender, m.Refused(message.req, partition, **ownership.fields)))
         elif cluster.name in table.writers(partition):
             rows = [row for row in map(self._without_payloads, message.keys) if row]
             superseded = [
                 x for x in message.ids if type(x) is bytes and x in self._replica.superseded_ids
             ]
             mark = collected(cluster, partition)
-            response = m.DeletedAre(message.req, partition, 0, mark, rows, superseded)
+            response = m.DeletedAre(
+                req=message.req, arc=partition, knows=0, mark=mark, rows=rows, superseded=superseded
+            )
             self._outbox.append((sender, response))
 
     def _without_payloads(self, storage_key: bytes) -> list[Any]:
@@ -89,7 +91,10 @@ class ReturnedNodes:
         self._reports[sender] = keys, 0, OLD_RELEASE, self._turn.now_ms
         # Members of those releases would accept any later offer of a node that has this mark.
         if offer.mark < MARK_MAX - 1 and not self._releases.behind(REMOVED_QUARANTINE):
-            self._outbox.append((sender, m.DeletedAre(offer.req, offer.arc, 0, MARK_MAX - 1, [])))
+            response = m.DeletedAre(
+                req=offer.req, arc=offer.arc, knows=0, mark=MARK_MAX - 1, rows=[]
+            )
+            self._outbox.append((sender, response))
 
     def _current(self) -> list[str]:
         since_ms = self._turn.now_ms - 3 * REPORT_MS

@@ -312,12 +312,35 @@ class ReturnCheck:
 
     def _request(self, req: int, partition: int, rows: dict[bytes, dvv.Clock]) -> Message:
         timeout_ms = self._config.background_timeout_ms
-        head = req, timeout_ms, partition, *self._cluster.table.ownerships[partition].epoch
+        ver, phase = self._cluster.table.ownerships[partition].epoch
         if rows and self._restore is not None:
             objs = [[storage_key, dvv.encode(clock)] for storage_key, clock in rows.items()]
-            return m.Offer(*head, [], objs, RESTORED, 0, [])
+            return m.Offer(
+                req=req,
+                timeout_ms=timeout_ms,
+                arc=partition,
+                ver=ver,
+                phase=phase,
+                rows=[],
+                objs=objs,
+                mark=RESTORED,
+                store=0,
+                dead=[],
+            )
         ids = [put_id for clock in rows.values() for put_id in _plain_ids(clock)]
-        return m.AskDeleted(*head, 0, self.count, list(rows), ids, self.outdated, self.state)
+        return m.AskDeleted(
+            req=req,
+            timeout_ms=timeout_ms,
+            arc=partition,
+            ver=ver,
+            phase=phase,
+            mark=0,
+            kept=self.count,
+            keys=list(rows),
+            ids=ids,
+            outdated=self.outdated,
+            state=self.state,
+        )
 
     def _take_response(self, sender: str, req: int) -> _Page | None:
         page = self._page

@@ -233,6 +233,7 @@ def test_a_comparison_from_before_a_restart_does_not_count_toward_the_bound():
 def test_the_bound_of_a_member_that_has_not_noticed_a_restart_does_not_count(monkeypatch):
     hand = small_sites()
     unaware, observer = hand.nodes["n2"].site_lag, hand.nodes["u1"].site_lag
+    hand.until(lambda: observer.report()["sites"].get("eu"))
     view = unaware.report()["view"]
     monkeypatch.setattr(unaware, "_view_of", lambda site: view)
     hand.kill("n1")
