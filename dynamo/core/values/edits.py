@@ -11,7 +11,7 @@ INTEGER_MAX = (1 << 63) - 1
 
 
 # The tags must differ from the CRDT types, so that nodes before 0.5.0 reject these payloads.
-class Increment(msgspec.Struct, array_like=True, omit_defaults=True, tag=101):
+class Increment(msgspec.Struct, array_like=True, tag=101):
     """Add `delta` to a value that is `prefix`, a signed little-endian integer, and `suffix`."""
 
     prefix: bytes
