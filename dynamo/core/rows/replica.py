@@ -468,6 +468,10 @@ class Replica:
             # An older node keeps its payload in a merge, so the replicas can only agree on that.
             merged = theirs if len(obj) > len(stored) else mine
         if not self.retire_if_peer_ahead(partition, mine, theirs):
+            if late := dvv.newly_superseded(theirs, merged):
+                # The row may have superseded one dot of a put without seeing it, and hold another.
+                held = dvv.ids_of(merged)
+                self.ids.remember_all([x for x in late if x in held], partition, storage_key)
             merged, _ = self.apply_superseded(storage_key, mine, merged)
         if merged == mine:
             return stored, 0

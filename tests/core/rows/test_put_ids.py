@@ -6,8 +6,10 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS, OBJECTS
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
+from dynamo.core.values import dvv
 from tests.support.manual_ring import ManualRing
 
 
@@ -144,3 +146,19 @@ def test_a_corrupt_row_reads_only_the_ids_of_its_partition(many_ids, monkeypatch
     assert IDS not in gets + scans
     ids.forget_for_row(many_ids.storage_key())
     assert not ids.superseded_ids
+
+
+def test_late_dot_of_a_superseded_put_hides_its_other_dot():
+    """D5: a row can supersede a dot before it has seen the put id, which arrives with the value."""
+    hand = ManualRing()
+    a, *_ = hand.owners()
+    resent, newer = [(bytes([n]) * 16, 0, 0, 0, b"\0%d" % n) for n in (1, 2)]
+    first, second, third = (bytes([n]) * 12 for n in (1, 2, 3))
+    replica, storage_key = hand.nodes[a].replica, hand.storage_key()
+    for clock in (
+        [(first, 1, [resent])],
+        [(second, 1, []), (third, 1, [newer])],
+        [(second, 1, [resent])],
+    ):
+        row = replica.merge(partition_of_storage_key(storage_key), storage_key, dvv.encode(clock))
+    assert dvv.live(dvv.decode(row), 0, replica.superseded_ids) == [newer]
