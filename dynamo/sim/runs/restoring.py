@@ -115,22 +115,24 @@ def check_restore(world: World, crdt_checker: crdts.CrdtChecker) -> None:
         if not restorer.restore(name):
             world.oracle.accuse("I1", b"", f"{name} did not restore its quarantined keys")
         for storage_key, clock in rows.items():
-            merged[storage_key] = dvv.merge(merged.get(storage_key, []), clock)
-    for storage_key, clock in merged.items():
-        for name in world.table.owners(partition_of_storage_key(storage_key)):
-            _check_replica(world, name, storage_key, clock)
+            # A tombstone that another node has restored may have been purged before this row came.
+            merged[storage_key] = both = dvv.merge(merged.get(storage_key, []), clock)
+            for replica in world.table.owners(partition_of_storage_key(storage_key)):
+                if all(_lacks(world, replica, storage_key, x) for x in (clock, both)):
+                    key = full_key_of(storage_key)
+                    world.oracle.accuse("I1", key, f"{replica} lacks a restored row")
+    for storage_key in merged:
         if full_key_of(storage_key).startswith(crdts.PREFIX):
             _check_crdt(world, crdt_checker, storage_key)
 
 
-def _check_replica(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> None:
-    """Check that a restored row adds or removes no value of a replica, which may have purged it."""
+def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
+    """Whether a row would add or remove a value of a replica, which may have purged it."""
     node = world.hosts[name].node
     if node is None or holds(world, name, storage_key, clock):
-        return
+        return False
     mine, wall_ms = dvv.decode(node.replica.obj(storage_key)), node.turn.wall_ms
-    if dvv.live(dvv.merge(mine, clock), wall_ms, ()) != dvv.live(mine, wall_ms, ()):
-        world.oracle.accuse("I1", full_key_of(storage_key), f"{name} lacks a restored row")
+    return dvv.live(dvv.merge(mine, clock), wall_ms, ()) != dvv.live(mine, wall_ms, ())
 
 
 def _check_crdt(world: World, checker: crdts.CrdtChecker, storage_key: bytes) -> None:
