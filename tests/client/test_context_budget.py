@@ -27,9 +27,8 @@ KEYS = [f"k{number}" for number in range(300)]
 
 @pytest.fixture
 def small_caches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(context_cache, "KEYS_MAX", CACHED)
-    monkeypatch.setattr(context_cache.SharedContexts.__init__, "__defaults__", (CACHED,))
-    monkeypatch.setattr(context_cache.ContextCache.__init__, "__defaults__", (CACHED, None, None))
+    limits = CACHED, context_cache.OWN_CONTEXT_MS
+    monkeypatch.setattr(context_cache.SharedContexts.__init__, "__defaults__", limits)
 
 
 @pytest.fixture(params=["thread", "request"])

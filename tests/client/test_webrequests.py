@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
@@ -229,3 +230,20 @@ def test_a_read_in_any_phase_of_a_flask_request_protects_its_write(
         assert app.test_client().get("/tea").text == "stream"
     assert callers.entered() is None
     assert sorted(kv.read("k").siblings) == ["mine", "theirs"]
+
+
+def test_closing_an_abandoned_request_does_not_end_the_current_one() -> None:
+    def stream() -> Iterator[None]:
+        with dynamo.request():
+            yield
+
+    abandoned = stream()
+    contextvars.Context().run(next, abandoned)
+    with dynamo.request() as current:
+        abandoned.close()  # as the garbage collector does
+        assert callers.entered().request is current
+    assert callers.entered() is None
+    own = stream()
+    next(own)
+    own.close()
+    assert callers.entered() is None

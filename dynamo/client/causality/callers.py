@@ -107,9 +107,10 @@ class request:  # noqa: N801 - used as a statement
         """Return this request's context cache for one client."""
         contexts = self._caches.get(callers)
         if contexts is None:
+            shared = callers.shared
             with self._lock:
                 contexts = self._caches.setdefault(
-                    callers, ContextCache(lock=self._lock, archive=callers.shared.archive)
+                    callers, ContextCache(shared.limit, self._lock, shared.archive)
                 )
         return contexts
 
@@ -123,7 +124,9 @@ class request:  # noqa: N801 - used as a statement
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        leave()
+        # The garbage collector may close an abandoned generator or coroutine in another request.
+        if kind is not GeneratorExit or ((inner := _entered.get()) and inner.request is self):
+            leave()
 
 
 class Entered(msgspec.Struct, frozen=True):

@@ -45,8 +45,9 @@ OWN_CONTEXT_MS = 30_000  # how long a thread or task prefers its own context to 
 SEEN_MIN = 100  # keys that a thread or task caches before it looks for expired ones
 UNKNOWN_KEYS_MAX, UNKNOWN_PUTS_MAX, UNKNOWN_BYTES_MAX = 100, 8, 64 << 10
 
-# A process-wide sequence that orders the starts and ends of calls, and numbers the callers.
-logical_time: Callable[[], int] = count(1).__next__
+# A process-wide sequence that orders the starts and ends of calls, and numbers the callers. All its
+# numbers pack into the same size, so what an archive evicts does not depend on earlier calls.
+logical_time: Callable[[], int] = count(1 << 16).__next__
 
 
 class CachedContext(msgspec.Struct, eq=False, gc=False, array_like=True):
@@ -192,22 +193,26 @@ class SharedContexts:
 
     __slots__ = (
         "_keys",
-        "_limit",
         "_lock",
         "_partial",
         "_unknown_outcomes",
         "archive",
         "is_shared",
+        "limit",
         "overflowed",
+        "own_ms",
         "resent",
     )
 
-    def __init__(self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX) -> None:
+    def __init__(
+        self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX, own_ms: int = OWN_CONTEXT_MS
+    ) -> None:
         self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
         # Full key -> the scope and payload of each put that may have been stored.
         self._unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
         self._partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
-        self._limit = limit
+        self.limit = limit  # also for the cache of each thread, task and request
+        self.own_ms = own_ms
         self._lock = lock
         self.archive = Archive(lock)
         self.resent = ResentPuts(lock)
@@ -224,7 +229,7 @@ class SharedContexts:
         if known is None:
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
             known = keys[key] = SharedKeyState(archived)
-            if len(keys) > self._limit:
+            if len(keys) > self.limit:
                 oldest, evicted = keys.popitem(False)
                 if evicted.is_read:
                     self.archive.put(SHARED, oldest, _pack(evicted.latest))
@@ -261,7 +266,7 @@ class SharedContexts:
         """Remember that a context is not based on any replica's versions."""
         with self._lock:
             self._partial[context] = None
-            if len(self._partial) > self._limit:
+            if len(self._partial) > self.limit:
                 self._partial.popitem(last=False)
 
     def record_complete(self, context: bytes) -> None:
@@ -307,7 +312,7 @@ class CallerContexts(ContextCache):
         self._caller = logical_time()
         self._overflow = None
         self._seen: dict[bytes, CachedContext] = {}
-        self._seen_max = SEEN_MIN
+        self._seen_max = SEEN_MIN if shared.limit > SEEN_MIN else shared.limit
 
     def scope(self) -> int:
         """See `ContextCache.scope`."""
@@ -319,7 +324,7 @@ class CallerContexts(ContextCache):
         if known is None or known.latest is None:
             return None
         own, latest = self._own(key, known), known.latest
-        if own is not None and now_ms - own.at_ms < OWN_CONTEXT_MS:
+        if own is not None and now_ms - own.at_ms < self._shared_contexts.own_ms:
             return own
         if latest.is_read is known.is_read:
             return latest
@@ -349,7 +354,7 @@ class CallerContexts(ContextCache):
             if (
                 other is not None
                 and key not in other._seen
-                and seen.at_ms - last.at_ms < OWN_CONTEXT_MS
+                and seen.at_ms - last.at_ms < shared.own_ms
             ):
                 shared.archive.put(last.caller, key, _pack(last))
         seen.caller = self._caller
@@ -394,20 +399,18 @@ class CallerContexts(ContextCache):
             shared.archive.put(SHARED, key, b"")
 
     def _evict(self, now_ms: int) -> None:
-        """Drop expired entries and the oldest beyond `KEYS_MAX`, archiving those `SharedContexts`
-        lacks.
-        """
+        """Drop expired entries and the oldest beyond the limit. Archive those that are unique."""
         shared = self._shared_contexts
         with shared._lock:
             held = self._seen.copy()  # a signal handler may call the client meanwhile
-            recent = [item for item in held.items() if now_ms - item[1].at_ms < OWN_CONTEXT_MS]
+            recent = [item for item in held.items() if now_ms - item[1].at_ms < shared.own_ms]
             recent.sort(key=lambda item: item[1].ended)
-            if len(recent) > KEYS_MAX:
+            if len(recent) > shared.limit:
                 self._overflow = shared.archive
                 shared.overflowed[self._caller] = self
-            for key, seen in recent[:-KEYS_MAX]:
+            for key, seen in recent[: -shared.limit]:
                 known = shared._find(key) if seen.is_read and shared.is_shared else None
                 if known and known.latest and known.latest.caller != self._caller:
                     shared.archive.put(self._caller, key, _pack(seen))
-            self._seen = dict(recent[-KEYS_MAX:])
-        self._seen_max = 2 * max(SEEN_MIN, len(self._seen))
+            self._seen = dict(recent[-shared.limit :])
+        self._seen_max = 2 * max(min(SEEN_MIN, shared.limit), len(self._seen))

@@ -75,6 +75,9 @@ class Queues:
         self._turns: dict[bytes, QueueTicket] = {}
         self._waiting: dict[bytes, dict[Op, None]] = {}
 
+    def __len__(self) -> int:
+        return len(self._turns)
+
     def admits(self, op: Op) -> bool:
         """Whether an operation may be sent now. A waiting one is admitted on its second check."""
         ticket = op.ticket
