@@ -80,6 +80,12 @@ HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
 # `dynamo.local`, which are in the admin package.
 HARNESS = "dynamo.sim.harness"
+# Client modules that the simulator runs although they are not pure. They use locks, thread-local
+# storage and the codec, but start no thread and read no clock.
+CALLERS = (
+    *("dynamo.client.causality.callers", "dynamo.client.causality.webrequests"),
+    *("dynamo.client.calls.guarantees", "dynamo.client.calls.changes"),
+)
 # Check the claims of the admin tools, and inject bugs into them.
 DRILLS = ("dynamo.sim.runs.drill", "dynamo.sim.bugs.diagnostics")
 # Runs seeds in subprocesses and kills those that hang. No other simulator module may import it.
@@ -210,7 +216,7 @@ def upward_imports(modules: Sources) -> list[str]:
                 continue
             if name in DRILLS and theirs == "admin":
                 continue
-            if (mine, theirs) == ("sim", "client") and pure(other, modules):
+            if (mine, theirs) == ("sim", "client") and (other in CALLERS or pure(other, modules)):
                 continue
             bad.append(f"{name}:{line}: {mine} imports {other}")
     return bad

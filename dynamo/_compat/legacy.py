@@ -35,6 +35,7 @@ CONNECT_MS_MAX = 3_000
 UNREAD_BYTES_MAX = 64 << 10
 MODIFY_PUTS_MAX = 2
 LATE_MAX = 4
+CHANGES_MAX = 6
 TAIL_FLAGS, TAIL_TTL_MS, TAIL_PAYLOAD = 2, 3, 4
 GROUP_WEIGHTS = {"row": 20, "range": 10, "scan": 1}
 DISK_LOSSES = ((), ("wipe",), ("wipe", "rot"))

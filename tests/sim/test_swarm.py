@@ -10,14 +10,16 @@ from dynamo.sim.bugs import combinations as combined_bugs
 from dynamo.sim.campaigns.jobs import Outcome
 from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.runs import regressions
-from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
+from dynamo.sim.runs.features import CALLERS, FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose, generate
 from tests.support.repetitions import slow_after
 
 # The pinned seeds below each number found their faults before the generator had that feature.
-ADDED_FEATURES = {"background syncs": 40_700, "finite disks": 46_000}
+ADDED_FEATURES = {"background syncs": 40_700, "finite disks": 46_000} | dict.fromkeys(
+    ("batches", "scripts", *CALLERS), 110_000
+)
 
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:

@@ -30,9 +30,8 @@ from dynamo.integrations.sessions import SessionEnded, WebSession
 from dynamo.sim import Report, World, run
 from dynamo.sim.checkers.edits import PREFIX
 from dynamo.sim.clients import actions
-from dynamo.sim.clients.call_contexts import WorldClock
+from dynamo.sim.clients.call_contexts import SimulatedBucket, WorldClock
 from dynamo.sim.clients.edits import run_flow
-from dynamo.sim.clients.modifying import SimulatedBucket
 from dynamo.sim.clients.workload import ClientProfile, Lane, SimClient
 from dynamo.sim.cluster.world import WALL_ORIGIN_MS
 from dynamo.sim.runs import simulation

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from dynamo.sim.bugs import (
     available,
+    causality,
     clients,
     clones,
     combinations,
@@ -58,6 +59,7 @@ BUGS: dict[str, InjectedBug] = {
         replication,
         deletes,
         clients,
+        causality,
         merges,
         moves,
         clones,

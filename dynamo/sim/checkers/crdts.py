@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from dynamo.client.calls.changes import PLAIN
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
@@ -77,7 +78,7 @@ def merged_of(values: list[Any], kind: int) -> cv.CrdtState:
 
 def shown(state: cv.CrdtState) -> Any:
     """Return a state's number, elements or fields."""
-    return cv.value(state, bytes.decode)
+    return cv.value(state, lambda element: PLAIN.decode("", element))
 
 
 def kind_of(key: bytes) -> int:

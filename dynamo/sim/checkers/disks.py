@@ -536,7 +536,11 @@ class LimitChecker(Checker):
                 self.oracle.accuse("I15", b"", f"{name} is idle but still holds {left}")
         for client in self.world.clients.values():
             waiting = getattr(client, "engine", None)
-            if waiting is not None and (waiting.in_flight or waiting.queued_bytes):
+            if waiting is None or getattr(client, "gone", False):
+                continue
+            if keys := len(waiting.operations.queues):
+                self.oracle.accuse("I15", b"", f"{client.name} is idle but has {keys} key queues")
+            if waiting.in_flight or waiting.queued_bytes:
                 self.oracle.accuse(
                     "I15",
                     b"",

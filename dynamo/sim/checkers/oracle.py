@@ -73,6 +73,8 @@ Violations are reported under these ids, each checked in whole or in part:
   I32  whole    once the live data fits, no disk stays full and puts succeed (`disk_space`)
   I33  whole    a value is released only once two clocks have expired it, and keeps its id and times
   I34  end      expired rows and hints lose their payloads while a member is down
+  I35  whole    a put is based on its caller's last read or write, and is plain only without a read
+                (`read_model`); one writer's successive plain puts leave one value (`scripts`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
@@ -243,11 +245,15 @@ class Oracle:
         `seen` is what its context covers: 0 for a blind write, and None if unknown.
         """
         assert uid not in self.writes, "values are unique"
+        write = self.writes[uid] = self.track(key).begin(key, uid, seen, delete, now_ms)
+        return write
+
+    def track(self, key: bytes) -> KeyHistory:
+        """Return the history of a key that is about to be written."""
         history = self._keys.get(key)
         if history is None:
             history = self._keys[key] = KeyHistory()
-        write = self.writes[uid] = history.begin(key, uid, seen, delete, now_ms)
-        return write
+        return history
 
     def further(
         self, write: Write, covers: Seen, shown: Iterable[str], doubtful: bool, flags: int

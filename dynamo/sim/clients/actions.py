@@ -1,13 +1,15 @@
 """The actions of simulated applications, each written as a generator (see `workload`).
 
 read      read a key
-modify    read, then write with that context (occasionally an older one)
+modify    read, then write; occasionally with `context=`, which may be an older one
 blind     write without a context, creating a sibling
-auto      overwrite the current value without reading it
+auto      put or delete without reading first: in a new request, or after the caller's earlier calls
+script    overwrite a new key several times, also from short-lived clients; see `scripts`
 storm     `auto` on a key that all clients write, but with no other action
 crowd     several such puts at once, as from separate processes
 save      read once, then write repeatedly; other clients' writes must survive
-change    conditional write; retry on the current value if it has changed
+overlap   read and write one key concurrently in one request or session
+change    `modify` without a merge function, and resolve the conflict if it raises one
 remove    read, then delete with that context
 cold      write a key once and never read it, so that only repair can complete its replicas
 churn     repeatedly create and delete a few keys, to expose lost tombstones
@@ -16,6 +18,7 @@ exhume    delete a key, wait, and rewrite it with no context, the latest one or 
 pile      write blindly to one key up to the sibling limit, and occasionally resolve it
 chain     modify keys in sequence and read them in reverse, with strict quorums
 burst     write many keys at once
+bulk      read many keys at once, and write them back
 borrow    write with another client's context token, occasionally a corrupt one or one for
           another key
 set       add an element to a set stored as siblings, merged like `dynamo.merge.union`
@@ -44,36 +47,45 @@ quit      exit the application with operations in flight, and restart it
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
 
-from dynamo.client.causality.context import Context
+from dynamo.client.calls import operations
+from dynamo.client.calls.call_context import ReadArgs, WriteArgs
+from dynamo.client.causality.context import AUTO, Auto, Context
+from dynamo.client.errors import DynamoError
 from dynamo.client.merge import union
-from dynamo.client.protocol.op import Op
-from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.availability import has_tiny_tables
 from dynamo.sim.checkers.history import INFO, OK
+from dynamo.sim.clients.basic_calls import any_ttl_ms, any_value, get, put
 from dynamo.sim.clients.caching import cache, evict
+from dynamo.sim.clients.call_contexts import elements
+from dynamo.sim.clients.calls import ObservedCall, Steps
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
 from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
-from dynamo.sim.clients.modifying import add_by_modify, elements
+from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
+from dynamo.sim.clients.scripts import script
 from dynamo.sim.clients.undegraded import discard, guard, revise
 from dynamo.sim.clients.updates import count, fill, last, tag
-from dynamo.sim.clients.workload import BLANK, KnownState, Lane, PutResult, SimClient, strict
+from dynamo.sim.clients.workload import KnownState, Lane, PutResult, SimClient, strict
 
 BUCKET = b"sim"
 SET_PREFIX = ring.full_key(BUCKET, b"set")
 BORROWED_MAX = 32
 DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
-CHANGES_MAX = 6
+OVERLAP_MS_MAX = 30
+BULK_KEYS = 24
+THINK_MS_MAX = 300  # between a read and its write
 STORM_MS = 300  # how long all clients write the same key; only its last writes are checked at rest
 CROWD_PUTS = 6
 PUT_REQUESTS_MAX = 3  # of a plain put in a ring without faults
@@ -100,39 +112,55 @@ def shared(client: SimClient) -> bytes:
 
 def read(client: SimClient) -> Lane:
     key = shared(client)
-    known = yield from client.get(key)
+    known = yield from get(client, key)
     if known is not None and not client.habit.loner and client.rng.random() < 0.2:
         share_context(client, key)
 
 
+def _basis(client: SimClient, known: KnownState) -> KnownState | Auto:
+    """Return the context for a put after a read, which applications usually leave to the client."""
+    return known if client.rng.random() < 0.2 else AUTO
+
+
 def modify(client: SimClient) -> Lane:
-    key = shared(client)
+    key, rng = shared(client), client.rng
     kept = client.kept(key)
-    if kept and client.rng.random() < client.habit.stale:
+    if kept and rng.random() < client.habit.stale:
         client.world.mark("stale context used")
-        known: KnownState | None = kept[client.rng.randrange(len(kept))]
+        basis: KnownState | Auto = rng.choice(kept)
+    elif known := (yield from get(client, key)):
+        basis = _basis(client, known)
+        if rng.random() < 0.2:
+            yield rng.randrange(max(1, min(THINK_MS_MAX, client.until_ms - client.world.now_ms)))
     else:
-        known = yield from client.get(key)
-    if known is None:
         return
-    put = yield from client.put(key, known)
-    if put.status == INFO and not client.habit.loner and client.rng.random() < 0.2:
+    result = yield from put(client, key, basis)
+    if result.status == INFO and not client.habit.loner and rng.random() < 0.5:
         client.world.mark("written again under another id")
-        yield from client.put(key, known)
+        yield from put(client, key, basis)
 
 
 def blind(client: SimClient) -> Lane:
-    yield from client.put(shared(client), BLANK, m.BLIND)
+    yield from put(client, shared(client), None)
+
+
+def _overwrite(
+    client: SimClient, key: bytes, delete: bool = False, is_queued: bool = True
+) -> Steps[PutResult]:
+    call = ObservedCall.new(client, is_separate=client.habit.forgetful)
+    call.is_queued = is_queued
+    return (yield from put(client, key, AUTO, delete=delete, call=call))
 
 
 def auto(client: SimClient) -> Lane:
-    yield from client.replace(shared(client), client.rng.random() < 0.1)
+    steps = _overwrite(client, shared(client), client.rng.random() < 0.1)
+    yield from client.process.as_request(steps) if client.rng.random() < 0.7 else steps
 
 
 def storm(client: SimClient) -> Lane:
-    put = yield from client.replace(full(f"storm{client.world.now_ms // STORM_MS}"))
-    write, siblings = put.write, put.known.payloads if put.known else []
-    is_contended = put.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
+    result = yield from _overwrite(client, full(f"storm{client.world.now_ms // STORM_MS}"))
+    write, siblings = result.write, result.known.payloads if result.known else []
+    is_contended = result.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
     if is_contended and client.world.faultless and _are_ordered(client):
         text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
         client.oracle.accuse("I23", write.key, text)
@@ -152,7 +180,7 @@ def crowd(client: SimClient) -> Lane:
     key = full(f"crowd{client.world.now_ms // STORM_MS}")
 
     def overwrite() -> Lane:
-        yield from client.replace(key, queued=False)
+        yield from _overwrite(client, key, is_queued=False)
 
     for _ in range(CROWD_PUTS - 1):
         client.fork(overwrite(), client.rng.randrange(3))
@@ -161,112 +189,121 @@ def crowd(client: SimClient) -> Lane:
 
 def save(client: SimClient) -> Lane:
     key = shared(client)
-    known = yield from client.get(key)
+    if (yield from get(client, key)) is None:
+        return
     for _ in range(client.rng.randrange(2, 6)):
-        if known is None:
-            return
-        put = yield from client.put(key, known)
-        known = put.own
+        yield from put(client, key, AUTO)
     client.world.mark("saved again and again")
 
 
-def change(client: SimClient) -> Lane:
+def overlap(client: SimClient) -> Lane:
     key = shared(client)
-    known = yield from client.get(key)
-    for _ in range(CHANGES_MAX):
-        if known is None:
+
+    def refresh() -> Lane:
+        call = ObservedCall.new(client)
+        call.delay_ms = client.rng.randrange(OVERLAP_MS_MAX)
+        yield from get(client, key, call=call)
+
+    if (yield from get(client, key)) is None:
+        return
+    for _ in range(3):
+        if client.world.now_ms >= client.until_ms:
             return
-        put = yield from client.put(key, known, m.AUTO, flags=m.IF_SAME)
-        if not put.conflict or put.status == INFO:
-            return
-        client.world.mark("changed anew")
-        known = put.known
+        client.fork(refresh(), 0)
+        yield from put(client, key, AUTO)
+        yield client.rng.randrange(OVERLAP_MS_MAX)
+
+
+def change(client: SimClient) -> Lane:
+    return modify_or_resolve(client, shared(client))
 
 
 def remove(client: SimClient) -> Lane:
     key = shared(client)
-    known = yield from client.get(key)
-    if known is not None:
-        yield from client.put(key, known, delete=True)
+    if known := (yield from get(client, key)):
+        yield from put(client, key, _basis(client, known), delete=True)
 
 
 def cold(client: SimClient) -> Lane:
-    yield from client.put(
-        full(f"cold-{client.name}-{client.rng.randrange(1 << 30)}"), BLANK, m.BLIND
-    )
+    yield from put(client, full(f"cold-{client.name}-{client.rng.randrange(1 << 30)}"), None)
 
 
 def churn(client: SimClient) -> Lane:
     key = full(f"churn{client.rng.randrange(2)}")
-    known = yield from client.get(key)
+    known = yield from get(client, key)
     for delete in (False, True, False) if client.rng.random() < 0.5 else (True,):
         if known is None:
             return
-        put = yield from client.put(key, known, delete=delete)
+        known = (yield from put(client, key, _basis(client, known), delete=delete)).known
         if delete:
             client.world.mark("deleted")
-        known = put.known
 
 
 def rewrite_deleted(client: SimClient) -> Lane:
     key = full(f"grave{client.rng.randrange(DELETED_KEYS)}")
-    known = yield from client.get(key)
+    known = yield from get(client, key)
     if known is None:
         return
     if known.payloads:
-        put = yield from client.put(key, known, delete=True)
-        known = put.known or known
+        yield from put(client, key, known, delete=True)
         client.world.mark("deleted")
     quiet_ms = client.world.config.quiet_ms
     yield 1 + client.rng.randrange(8 * quiet_ms)
     if client.world.now_ms >= client.until_ms:
         return
     way = client.rng.randrange(4)
-    kept = client.kept(key)
     if way == 0:
-        yield from client.put(key, BLANK, m.BLIND)
-    elif way == 1:
-        yield from client.replace(key)
-    elif way == 2 and kept:
-        yield from client.put(key, kept[client.rng.randrange(len(kept))])
+        yield from client.process.as_request(_overwrite(client, key))
     else:
-        yield from client.put(key, known)
+        yield from put(client, key, (None, client.rng.choice(client.kept(key)), AUTO)[way - 1])
 
 
 def add_sibling(client: SimClient) -> Lane:
     key = full("pile")
-    if client.rng.random() < 0.05:
-        known = yield from client.get(key)
-        if known is not None:
-            yield from client.put(key, known)
-        return
-    yield from client.put(key, BLANK, m.BLIND)
+    if client.rng.random() >= 0.05:
+        yield from put(client, key, None)
+    elif (yield from get(client, key)):
+        yield from put(client, key, AUTO)
 
 
 def chain(client: SimClient) -> Lane:
     levels = client.spanning(strict(client.world.config, client.copies))
     names = [full(f"chain{i}") for i in range(client.rng.randrange(2, 4))]
     for key in names:
-        known = yield from client.get(key, levels)
-        if known is None:
+        if (yield from get(client, key, levels)) is None:
             return
-        yield from client.put(key, known, levels=levels)
+        yield from put(client, key, AUTO, call=ObservedCall.new(client, levels))
     for key in reversed(names):
-        yield from client.get(key, levels)
+        yield from get(client, key, levels)
     client.world.mark("chain of keys completed")
+
+
+def _put_many(client: SimClient, keys: list[bytes], context: Auto | None) -> Lane:
+    call = ObservedCall.new(client)
+    call.is_automatic = context is AUTO
+    items: dict[Any, Any] = {key: any_value(client) for key in keys}
+    options = WriteArgs(ttl=any_ttl_ms(client, call) / 1000 or None)
+    with suppress(DynamoError):
+        yield from call.run(operations.put_many(call.calls, items, context, options))
 
 
 def burst(client: SimClient) -> Lane:
     count = client.rng.randrange(4, 13)
     first = client.rng.randrange(200)
-    prepared = [
-        client.prepare(full(f"burst{first + i}"), BLANK, m.BLIND, False, None, None)
-        for i in range(count)
-    ]
-    yield [op for op, _, _ in prepared]
-    for op, write, is_strict in prepared:
-        client.on_written(op, write, is_strict)
+    yield from _put_many(client, [full(f"burst{first + i}") for i in range(count)], None)
     client.world.mark("burst of keys")
+
+
+def bulk(client: SimClient) -> Lane:
+    """Some keys are written without a read, and some reads overflow a small cache."""
+    keys = [full(f"bulk{i}") for i in client.rng.sample(range(BULK_KEYS), 8)]
+    call = ObservedCall.new(client)
+    call.is_read = True
+    if call.caller.session is None:  # a batch reports too late which reads its session rejected
+        with suppress(DynamoError):
+            yield from call.run(operations.get_many(call.calls, keys[2:], ReadArgs()))
+    yield from _put_many(client, keys, AUTO)
+    client.world.mark("batch written back")
 
 
 def share_context(client: SimClient, key: bytes) -> None:
@@ -287,9 +324,9 @@ def borrow(client: SimClient) -> Lane:
         return
     key, token, seen = board.pop(client.rng.randrange(len(board)))
     known = KnownState(bytes(Context.from_token(token)), seen, [])
-    client.lend(key, known)
+    client.note_context(key, known.context, seen)
     client.world.mark("context of another client used")
-    yield from client.put(key, known, delete=client.rng.random() < 0.1)
+    yield from put(client, key, known, delete=client.rng.random() < 0.1)
 
 
 def forge(client: SimClient) -> Lane:
@@ -303,20 +340,21 @@ def forge(client: SimClient) -> Lane:
         at = client.rng.randrange(len(context))
         context = context[:at] + bytes([context[at] ^ 1]) + context[at + 1 :]
     client.world.mark("forged context used")
-    put = yield from client.put(key, KnownState(context, 0, []))
-    if put.status == OK:
-        client.oracle.accuse("D4", key, f"{put.write} was acknowledged with a forged context")
+    result = yield from put(client, key, KnownState(context, 0, []))
+    if result.status == OK:
+        client.oracle.accuse("D4", key, f"{result.write} was acknowledged with a forged context")
 
 
 def add(client: SimClient) -> Lane:
-    """Like `writing.modify` with `merge=dynamo.merge.union`: remerge while others write."""
-    key = full(f"set{client.rng.randrange(2)}")
-    known = yield from client.get(key)
+    """Read a set and write it with one more element. Merge it again while others write."""
+    key, call = full(f"set{client.rng.randrange(2)}"), ObservedCall.new(client)
+    call.calls.merge = union if client.habit.merges else None
+    known = yield from get(client, key, call=call)
     for _ in range(MERGES_MAX):
         if known is None:
             return
-        put = yield from _write_union(client, key, known)
-        known = put.known
+        merged = union([elements(payload) for payload in known.payloads]) if known.payloads else []
+        known = (yield from put(client, key, known, merged)).known
         if known is None or not known.payloads:
             return
         client.world.mark("set merged again")
@@ -324,13 +362,6 @@ def add(client: SimClient) -> Lane:
 
 def extend(client: SimClient) -> Lane:
     yield from add_by_modify(client, full(f"set{client.rng.randrange(2)}"))
-
-
-def _write_union(
-    client: SimClient, key: bytes, known: KnownState
-) -> Generator[list[Op], None, PutResult]:
-    merged = union([elements(payload) for payload in known.payloads]) if known.payloads else []
-    return (yield from client.put(key, known, body=",".join(merged).encode()))
 
 
 def scan_(client: SimClient) -> Lane:
@@ -397,6 +428,9 @@ ACTIONS: dict[str, Action] = {
     "last": last,
     "save": save,
     "change": change,
+    "overlap": overlap,
+    "bulk": bulk,
+    "script": script,
     "extend": extend,
     "repeat": repeat,
     "race": race,

@@ -7,18 +7,14 @@ evict  store a large permanent value, and delete it a little later
 
 from __future__ import annotations
 
-from collections.abc import Generator
-
-from msgspec.structs import replace
-
-from dynamo.client.protocol.op import Op
-from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import crdts, lww
 from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.clients.basic_calls import get, put
+from dynamo.sim.clients.calls import ObservedCall, Steps
 from dynamo.sim.clients.groups import group_key
 from dynamo.sim.clients.updates import add_element
-from dynamo.sim.clients.workload import BLANK, KnownState, Lane, Levels, PutResult, SimClient
+from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient
 from dynamo.sim.failures.faults import YEAR_MS
 
 VALUE_BYTES = 24_000
@@ -32,17 +28,12 @@ def put_large(
     client: SimClient,
     key: bytes,
     ttl_ms: int,
-    known: KnownState = BLANK,
+    known: KnownState | None = None,
     levels: Levels | None = None,
-) -> Generator[list[Op], None, PutResult]:
+) -> Steps[PutResult]:
     """Write a large value over `known`. It is permanent if `ttl_ms` is 0."""
-    mode = m.CAUSAL if known.context else m.BLIND
-    op, write, strict = client.prepare(key, known, mode, False, bytes(VALUE_BYTES), levels)
-    if ttl_ms:
-        op.params = replace(op.params, ttl_ms=ttl_ms)
-        client.oracle.of(key).note_mortal(write)
-    yield [op]
-    return client.on_written(op, write, strict)
+    call = ObservedCall.new(client, levels)
+    return put(client, key, known, bytes(VALUE_BYTES), ttl_ms=ttl_ms, call=call)
 
 
 def new_key(client: SimClient) -> bytes:
@@ -63,13 +54,10 @@ def _later(client: SimClient, lane: Lane, about_ms: int) -> None:
 
 def _expiring(client: SimClient, ttl_ms: int) -> Lane:
     key = new_key(client)
-    put = yield from put_large(client, key, ttl_ms)
+    first = yield from put_large(client, key, ttl_ms)
 
     def write_again() -> Lane:
-        if put.known is not None and client.rng.random() < 0.5:
-            yield from client.put(key, put.known)
-        else:
-            yield from client.put(key, BLANK, m.BLIND)
+        yield from put(client, key, first.known if client.rng.random() < 0.5 else None)
 
     if client.rng.random() < 0.3:
         _later(client, write_again(), ttl_ms)
@@ -78,15 +66,15 @@ def _expiring(client: SimClient, ttl_ms: int) -> Lane:
 def evict(client: SimClient) -> Lane:
     """Store a large value, and delete it."""
     key = new_key(client)
-    put = yield from put_large(client, key, 0)
+    first = yield from put_large(client, key, 0)
 
     def delete() -> Lane:
         for _ in range(DELETE_TRIES):
-            known = put.known or (yield from client.get(key))
-            if known and (yield from client.put(key, known, delete=True)).status == OK:
+            known = first.known or (yield from get(client, key))
+            if known and (yield from put(client, key, known, delete=True)).status == OK:
                 return
 
-    if put.status != FAIL:
+    if first.status != FAIL:
         left_ms = max(0, client.until_ms - client.world.now_ms)
         client.fork(delete(), min(client.rng.randrange(max(TTLS_MS)), left_ms))
 
@@ -95,14 +83,14 @@ def _last_write(client: SimClient, ttl_ms: int) -> Lane:
     key = lww.PREFIX + b"cache%d" % client.rng.randrange(LWW_KEYS)
     lww.lww_checker(client.world).look()
     if client.rng.random() < 0.3:
-        yield from client.put(key, BLANK, m.BLIND)
+        yield from put(client, key, None)
     else:
         yield from put_large(client, key, ttl_ms)
 
 
 def _group_row(client: SimClient, ttl_ms: int) -> Lane:
     key = group_key(client)
-    known = yield from client.get(key)
+    known = yield from get(client, key)
     if known is not None:
         yield from put_large(client, key, ttl_ms, known)
 

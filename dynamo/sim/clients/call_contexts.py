@@ -1,13 +1,11 @@
-"""The driver and the clock with which simulated clients run the production call flows."""
+"""The driver, clock and codec with which simulated clients run the production call flows."""
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs, ValueCoder
-from dynamo.client.causality.context_cache import ContextCache, SharedContexts
 from dynamo.client.merge import union
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -15,10 +13,13 @@ from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.sim.clients.caller import Caller
-from dynamo.sim.clients.client_profiles import OWN_LEVELS, Levels
+from dynamo.sim.clients.client_profiles import ClientProfile, Levels
+from dynamo.sim.clients.process import Process
+from dynamo.sim.clients.workload import CODEC, SimClient
 from dynamo.sim.cluster.world import World
 
 STRICT_READ = ReadArgs(r="quorum", pr="quorum", sloppy=False)
+STRICT = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
 
 
 class WorldClock:
@@ -37,44 +38,86 @@ class WorldClock:
         raise AssertionError("only the nodes of a world have wall clocks")
 
 
-class SingleCaller:
-    """The context caches of a client with one caller."""
-
-    def __init__(self) -> None:
-        self.shared = SharedContexts(nullcontext())
-        self._cache = ContextCache()
-
-    def current_cache(self) -> ContextCache:
-        return self._cache
-
-
 class ManualDriver:
-    """A driver that runs nothing, because an action sends each operation of its flow itself."""
+    """A driver that runs nothing, because a lane sends the operations of its flows (`calls`)."""
 
-    def __init__(self, engine: Engine) -> None:
-        self.callers = SingleCaller()
-        self.metrics = ClientMetrics()
+    def __init__(self, engine: Engine, callers: Process) -> None:
+        self.callers = callers
         self.engine = engine
 
+    @property
+    def metrics(self) -> ClientMetrics:
+        return self.engine.metrics
+
     def run(self, flow: Flow[Any]) -> Any:
-        raise AssertionError("actions run their own flows")
+        return flow
 
 
 class SimulatedCalls(CallContext):
     """A call context whose keys are full keys, and whose siblings are merged by union."""
 
-    levels = OWN_LEVELS  # of its reads
-
-    def __init__(self, client: Caller, options: Options, coder: ValueCoder) -> None:
-        super().__init__(
-            ManualDriver(client.engine), WorldClock(client.world), options, coder, union, b""
-        )
+    def __init__(
+        self, client: Caller, process: Process, options: Options, coder: ValueCoder
+    ) -> None:
+        driver, clock = ManualDriver(client.engine, process), WorldClock(client.world)
+        super().__init__(driver, clock, options, coder, union, b"")
+        if session := process.current.session:
+            self.session = session.memory
 
 
 class StrictReadCalls(SimulatedCalls):
     """Reads with a strict quorum, whatever the options for writes."""
 
-    levels = Levels(m.QUORUM, m.QUORUM, m.QUORUM, m.QUORUM)
-
     def get_op(self, full: bytes, until: int, read: ReadArgs = DEFAULT_READ, flags: int = 0) -> Op:
         return super().get_op(full, until, STRICT_READ, flags)
+
+
+def elements(payload: bytes) -> list[str]:
+    """Return the elements of a value: its own write, and those merged into it."""
+    head, body, *_ = *payload[1:].split(b"\n", 2), b""
+    return [head.decode(errors="replace"), *filter(None, body.decode(errors="replace").split(","))]
+
+
+class SimulatedBucket:
+    """A call context and its codec, which labels each value with the write that puts it.
+
+    Values are lists of elements. Bytes stand for a value of that size, with no elements.
+
+        payload = codec byte | uid | newline | elements, with commas | newline | bytes
+
+    With `is_separate`, it has its own context caches, like another process of the application.
+    """
+
+    def __init__(
+        self,
+        client: SimClient,
+        kind: type[SimulatedCalls] = SimulatedCalls,
+        profile: ClientProfile | None = None,
+        levels: Levels | None = None,
+        is_separate: bool = True,
+    ) -> None:
+        self.profile = profile = profile or client.call_profile()
+        if levels is None:
+            levels = Levels()
+            if profile.varied and kind is SimulatedCalls:
+                levels = profile.levels._replace(r=0, pr=0)
+        options = Options(
+            **levels._asdict(),
+            durable=bool(profile.durable) and client.rng.random() < profile.durable,
+            sloppy=profile.sloppy,
+            timeout_ms=profile.timeout_ms,
+            tries=profile.tries,
+            via=profile.via,
+            always_available=profile.always_available,
+            on_context_lost="raise",
+        )
+        self.process = Process(profile, client.rng) if is_separate else client.process
+        self.calls = kind(client, self.process, options, self)
+        self._client = client
+
+    def encode(self, key: Any, value: list[str] | bytes) -> bytes:
+        body = b"\n" + value if isinstance(value, bytes) else ",".join(value).encode()
+        return CODEC + self._client.new_uid().encode() + (body and b"\n" + body)
+
+    def decode(self, key: Any, payload: bytes) -> list[str]:
+        return list(dict.fromkeys(elements(payload)))

@@ -70,10 +70,11 @@ class Caller:
         self._report()
 
     def give_up(self, op: Op) -> None:
-        """Cancel an operation. Its `ended` callback still runs."""
-        if not op.done:
-            self.engine.cancel(self.world.now_ms, op)
-            self._ended.pop(op)(op)
+        """Release what a call holds through an operation, whose `ended` callback still runs."""
+        self.engine.cancel(self.world.now_ms, op)
+        if ended := self._ended.pop(op, None):
+            ended(op)
+        self._report()
 
     def _report(self) -> None:
         session = self.engine

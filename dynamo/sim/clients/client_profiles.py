@@ -14,6 +14,8 @@ import random
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from dynamo.client.causality.context_cache import OWN_CONTEXT_MS
+from dynamo.client.options import CONTEXT_BYTES_DEFAULT
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
@@ -54,7 +56,7 @@ class ClientProfile:
     levels: Levels = OWN_LEVELS
     sloppy: bool = True
     stale: float = 0.0  # share of writes that use an older context than the latest
-    forgetful: bool = False  # its auto puts behave like those of a newly started client
+    forgetful: bool = False  # its auto puts have empty context caches, like a new client
     wandering: bool = False  # contacts any node instead of the replicas in order
     pinned: str = ""  # talks to this node only
     via: str = ""  # like `pinned`, but this node also relays requests for the others
@@ -73,6 +75,11 @@ class ClientProfile:
     site: str = ""  # "" uses the oldest site
     spanning: float = 0.0  # share of puts and gets with `sites` 2 or "all"
     varied: float = 0.0  # share of calls that change one or two options, see `vary`
+    callers: tuple[str, ...] = ("thread",)  # the kinds that run its actions, see `process`
+    merges: bool = False  # it has a merge function, whose result is written back
+    cached_keys: int = 0  # the size of each context cache; 0 for the default
+    context_bytes: int = CONTEXT_BYTES_DEFAULT  # its `max_context_bytes`
+    own_ms: int = OWN_CONTEXT_MS  # how long a thread prefers its own context of a key
 
 
 def vary(rng: random.Random, profile: ClientProfile, has_sites: bool) -> ClientProfile:

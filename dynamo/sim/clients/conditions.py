@@ -9,33 +9,29 @@ The oracle also sees every read and write, so lost and resurrected values break 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from msgspec.structs import replace
-
-from dynamo.client.calls import clearing, conditional
+from dynamo.client.calls import clearing, conditional, operations
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
-from dynamo.client.calls.results import etag_of
 from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError, PreconditionFailed
 from dynamo.client.options import Level, Options
-from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers.exemptions import Exemption
-from dynamo.sim.checkers.history import FAIL, OK, Write
-from dynamo.sim.clients.call_contexts import SimulatedCalls, StrictReadCalls
-from dynamo.sim.clients.modifying import SimulatedBucket
-from dynamo.sim.clients.workload import CODEC, KnownState, Lane, SimClient
-
-Steps = Generator[list[Op], None, None]
+from dynamo.sim.checkers.history import FAIL, OK, Seen, Write
+from dynamo.sim.clients.basic_calls import put
+from dynamo.sim.clients.call_contexts import STRICT, SimulatedCalls, StrictReadCalls
+from dynamo.sim.clients.calls import ObservedCall, Steps
+from dynamo.sim.clients.client_profiles import Levels
+from dynamo.sim.clients.workload import KnownState, Lane, PutResult, SimClient
 
 BUCKET, NEWEST_BUCKET = b"race", b"race-newest"
-STRICT = StrictReadCalls.levels
 STATES = ("absent", "live", "live", "overwritten", "deleted", "expired")
 VERBS = ("add", "put", "delete", "touch")
 SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
@@ -69,82 +65,90 @@ class ConditionalCalls(StrictReadCalls):
         return walk
 
 
-class Call(SimulatedBucket):
-    """One call: the bucket that its flow uses, and a record of what it read and wrote."""
+class Call(ObservedCall):
+    """A conditional call by a separate process, with a record of what it read."""
+
+    is_queued = False
 
     def __init__(
         self, client: SimClient, verb: str, kind: type[SimulatedCalls] = ConditionalCalls
     ) -> None:
-        super().__init__(client, kind)
+        super().__init__(client, is_separate=True, kind=kind)
         self.verb = verb
         self.succeeded: bool | None = None  # None if it raised an error
         self.reads: dict[bytes, list[KnownState]] = {}
-        self.puts: list[tuple[Op, Write]] = []
 
-    def run(self, flow: Flow[Any]) -> Steps:
-        """Run a single-key flow to its end."""
+    def attempt(self, flow: Flow[Any]) -> Steps[None]:
+        """Run a single-key flow, and check that it wrote nothing unless it says so."""
         try:
-            while True:
-                op = next(flow)
-                if op.kind is not PAUSE:
-                    yield from self.perform(op)
-        except StopIteration as stop:
-            self.succeeded = bool(stop.value)
+            self.succeeded = bool((yield from self.run(flow)))
+        except PreconditionFailed:
+            self.succeeded = False
         except DynamoError as error:
-            if isinstance(error, PreconditionFailed):
-                self.succeeded = False
-            elif error.maybe_applied:
+            if error.maybe_applied:
                 self._client.world.mark("conditional write with unknown outcome")
                 return
-        for op, write in self.puts:
+        for write in self.writes:
             if not self.succeeded and write.status != FAIL:
-                self.accuse(op.key, f"reported that nothing was written, after {write}")
+                self.accuse(write.key, f"reported that nothing was written, after {write}")
 
-    def perform(self, op: Op) -> Steps:
-        """Send one request and report it to the oracle."""
-        client = self._client
-        op.ticket = None  # race as separate processes would, without the client's per-key queue
-        self.ops.append(op)
-        known = None
-        if op.kind is m.Get:
-            known = yield from client.look(op, self.calls.levels)
-        elif op.kind is m.Put:
-            write = self._begin(op)
-            self.puts.append((op, write))
-            yield [op]
-            put = client.on_written(op, write, False)
-            known = put.known if put.conflict else None
-        else:
-            yield [op]
-        if known is not None:
+    def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
+        if known := super().observe(op, through):
             self.reads.setdefault(op.key, []).append(known)
+        return known
 
-    def on_listed(self, op: Op) -> None:
-        if known := self._client.on_read(op, self.calls.levels, None):
-            self.reads.setdefault(op.key, []).append(known)
-
-    def _begin(self, op: Op) -> Write:
-        client, reads = self._client, self.reads[op.key]
-        ttl_ms, payload = op.params.ttl_ms, op.params.payload
-        shown = reads[-1].payloads
-        if self.verb == "touch" and len(shown) == 1 and [payload] != shown:
+    def begin_write(self, op: Op) -> Write:
+        shown = self.reads[op.key][-1].payloads
+        if self.verb == "touch" and len(shown) == 1 and [op.params.payload] != shown:
             self.accuse(op.key, "changed the value")
-        # delete_all may remove only what its scan read, whatever context it sends.
-        seen = reads[0 if self.verb == "delete_all" else -1].seen
-        op.waiter = client.new_uid()
-        write = client.oracle.begin_write(op.key, op.waiter, seen, client.world.now_ms, not payload)
-        write.payload = payload and CODEC + write.uid.encode()  # the oracle needs unique values
-        op.params = replace(op.params, payload=write.payload)
-        if ttl_ms:
-            client.oracle.of(op.key).note_mortal(write)
-        return write
+        return super().begin_write(op)
 
     def accuse(self, key: bytes, text: str, unless: Exemption | None = None) -> None:
         self._client.oracle.accuse("I17", key, f"{self.verb} by {self._client.name} {text}", unless)
 
 
-def _concurrently(lanes: Sequence[Generator[list[Op], None, Any]]) -> Steps:
-    while ops := [op for lane in lanes for op in next(lane, ())]:
+class DeleteAllCall(Call):
+    """A `delete_all` of `keys`, some of which are written again between its scan and its delete."""
+
+    def __init__(self, client: SimClient, keys: list[bytes], bucket: bytes) -> None:
+        super().__init__(client, "delete_all")
+        self._keys = keys
+        self._bucket = bucket
+        cast(ConditionalCalls, self.calls).on_listed = self._on_listed
+
+    def _on_listed(self, op: Op) -> None:
+        op.params = self.calls.get_op(op.key, 0).params
+        self.observe(op, None)
+
+    def replaced_by(self, op: Op) -> Seen:
+        """It may remove only what its scan read, whatever context it sends."""
+        return self.reads[op.key][0].seen
+
+    def send(self, ops: list[Op]) -> Steps[None]:
+        client, issued_ms = self._client, self._client.world.now_ms
+        for op in (op for op in ops if op.kind is m.Put):
+            if op.key not in self._keys:
+                self.accuse(op.key, "deleted a key outside its prefix")
+            # With last write wins, a second later write would replace the first unread.
+            is_free = self._bucket == BUCKET or len(client.oracle.writes_of(op.key)) == 1
+            if is_free and client.rng.random() < 0.3:
+                scanned = self.reads[op.key][0]
+                known = client.rng.choice((None, scanned)) if self._bucket == BUCKET else scanned
+                yield from _put(client, op.key, known)
+        for op in ops:  # do not charge the time of those writes to delete_all
+            op.deadline_ms += client.world.now_ms - issued_ms
+        yield from super().send(ops)
+
+
+def _put(
+    client: SimClient, key: bytes, known: KnownState | None, levels: Levels = STRICT, **how: Any
+) -> Steps[PutResult]:
+    return put(client, key, known, call=ObservedCall.new(client, levels, is_separate=True), **how)
+
+
+def _concurrently(lanes: Sequence[Steps[Any]]) -> Steps[None]:
+    """Run calls in step with each other. None may wait for anything but its operations."""
+    while ops := [op for lane in lanes for op in cast("list[Op]", next(lane, []))]:
         yield ops
 
 
@@ -153,23 +157,19 @@ def race(client: SimClient) -> Lane:
     rng, key = client.rng, ring.full_key(BUCKET, client.new_uid().encode())
     state = rng.choice(STATES)
     if state != "absent":
-        op, write, strict = client.prepare(key, None, m.BLIND, False, None, STRICT)
-        if state == "expired":
-            op.params = replace(op.params, ttl_ms=SHORT_TTL_MS)
-            client.oracle.of(key).note_mortal(write)
-        yield [op]
-        client.on_written(op, write, strict)
-    read = client.reading(key, STRICT, 0)
-    entry = yield from client.look(read, STRICT)
-    if entry is None:
+        yield from _put(client, key, None, ttl_ms=SHORT_TTL_MS if state == "expired" else 0)
+    read = ObservedCall(client, is_separate=True, kind=StrictReadCalls)
+    try:
+        etag = (yield from read.run(operations.read(read.calls, key))).etag
+    except DynamoError:
         return
+    entry = read.known[key]
     if state == "expired":
         yield 2 * SHORT_TTL_MS
     elif state in ("overwritten", "deleted"):
-        yield from client.put(key, entry, delete=state == "deleted", levels=STRICT)
-    etag = etag_of(entry.context, [stamp_ms / 1000 for stamp_ms, *_ in read.response.values])
+        yield from _put(client, key, entry, delete=state == "deleted")
     calls = [Call(client, verb) for verb in rng.choices(rng.sample(VERBS, 2), k=4)]
-    yield from _concurrently([call.run(_flow(call, key, etag)) for call in calls])
+    yield from _concurrently([call.attempt(_flow(call, key, etag)) for call in calls])
     _check_race(client, key, entry, calls)
 
 
@@ -179,9 +179,9 @@ def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
         return conditional.add(calls, key, [], WriteArgs())
     if call.verb == "touch":
         return conditional.touch(calls, key, WriteArgs(ttl=LONG_TTL_MS / 1000))
-    payload, flags = (CODEC, 0) if call.verb == "put" else (b"", m.DELETE)
-    params = calls.put_params(payload=payload, flags=flags)
-    return conditional.replace(calls, key, etag, AUTO, params, None)
+    if call.verb == "put":
+        return operations.put(calls, key, [], AUTO, WriteArgs(), etag)
+    return operations.delete(calls, key, AUTO, WriteArgs(), etag)
 
 
 def _check_race(client: SimClient, key: bytes, entry: KnownState, calls: list[Call]) -> None:
@@ -199,7 +199,7 @@ def _check_race(client: SimClient, key: bytes, entry: KnownState, calls: list[Ca
         if call.succeeded != holds:
             call.accuse(key, f"returned {call.succeeded} after reading {last.payloads}")
         if call.succeeded:
-            op, write = call.puts[-1]
+            op, write = [op for op in call.ops if op.kind is m.Put][-1], call.writes[-1]
             if write.status != OK:
                 call.accuse(key, f"reported success after {write}")
             # A forwarded put that got no response may have been applied, so it cannot be declined.
@@ -223,36 +223,18 @@ def clear(client: SimClient, bucket: bytes = BUCKET) -> Lane:
     outside = prefix[:-1]
     # With last write wins, only a replica that has the first value gives a later one a higher time.
     levels = STRICT if bucket == BUCKET else STRICT._replace(w=m.ALL, pw=m.ALL)
-    fill = [client.put(key, None, m.BLIND, levels=levels) for key in (*keys, outside)]
+    fill = [_put(client, key, None, levels) for key in (*keys, outside)]
     yield from _concurrently(fill)
     if bucket == NEWEST_BUCKET:
         writes = [write for key in keys for write in client.oracle.writes_of(key)]
         if any(write.status != OK or write.attempts > 1 for write in writes):
             return  # a delayed attempt could beat the later writes
-    call = Call(client, "delete_all")
-    cast(ConditionalCalls, call.calls).on_listed = call.on_listed
-    flow = clearing.delete_all(call.calls, prefix, None, None)
+    call = DeleteAllCall(client, keys, bucket)
     try:
-        ops = next(flow)
-        while True:
-            issued_ms = client.world.now_ms
-            for op in ops:
-                if op.kind is m.Put and op.key not in keys:
-                    call.accuse(op.key, "deleted a key outside its prefix")
-                # With last write wins, a second later write would replace the first unread.
-                is_free = bucket == BUCKET or len(client.oracle.writes_of(op.key)) == 1
-                if op.kind is m.Put and is_free and client.rng.random() < 0.3:
-                    scanned = call.reads[op.key][0]
-                    known = client.rng.choice((None, scanned)) if bucket == BUCKET else scanned
-                    yield from client.put(op.key, known, levels=STRICT)
-            for op in ops:  # do not charge the time of those writes to delete_all
-                op.deadline_ms += client.world.now_ms - issued_ms
-            yield from _concurrently([call.perform(op) for op in ops])
-            ops = flow.send(ops)
+        yield from call.run(clearing.delete_all(call.calls, prefix, None, None))
     except DynamoError:
         return
-    except StopIteration:
-        client.world.mark("delete_all completed")
+    client.world.mark("delete_all completed")
     for key in keys:
         first, *later = client.oracle.writes_of(key)
         is_due = first.strict and not first.mortal

@@ -6,7 +6,6 @@ session    create a web session, save a field of it, or revoke it
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from contextlib import suppress
 from typing import TypeVar
 
@@ -14,13 +13,14 @@ from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.edits import EditRejected, edit
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.values import web_session
 from dynamo.core.values.edits import Increment, SessionChange, pack_integer
 from dynamo.core.values.web_session import GRACE_MS, Field, Record
 from dynamo.sim.checkers.edits import INTEGER_PREFIX, INTEGER_SUFFIX, PREFIX, edit_checker
-from dynamo.sim.clients.modifying import SimulatedBucket
+from dynamo.sim.clients.call_contexts import SimulatedBucket
+from dynamo.sim.clients.calls import OpaqueCall, Steps
 from dynamo.sim.clients.workload import Cancelled, Lane, SimClient
 
 R = TypeVar("R")
@@ -29,31 +29,11 @@ LIFETIME_MS = 3_600_000
 SESSION_MS = 200  # how long all clients use the same session
 
 
-def run_flow(
-    client: SimClient, flow: Flow[R], ops: list[Op] | None = None
-) -> Generator[list[Op], None, R]:
+def run_flow(client: SimClient, flow: Flow[R], ops: list[Op] | None = None) -> Steps[R]:
     """Run a flow whose writes the oracle cannot interpret, and append its operations to `ops`."""
-    try:
-        while True:
-            op = next(flow)
-            if op.kind is PAUSE:
-                client.submit(op, lambda _: None)
-                continue
-            if ops is not None:
-                ops.append(op)
-            if op.kind is not m.Put:
-                yield [op]
-                continue
-            op.waiter = client.new_uid()
-            is_delete = bool(op.flags & m.DELETE)
-            write = client.oracle.begin_write(
-                op.key, op.waiter, None, client.world.now_ms, is_delete
-            )
-            yield [op]
-            client.record_outcome(op, write, False)
-    except StopIteration as stop:
-        result: R = stop.value
-        return result
+    call = OpaqueCall(client, is_separate=True)
+    call.ops = [] if ops is None else ops
+    return call.run(flow)
 
 
 def increment(client: SimClient) -> Lane:

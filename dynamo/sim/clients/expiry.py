@@ -7,10 +7,7 @@ cycle    write a key, let it expire or delete it, wait for its purge, and read i
 
 from __future__ import annotations
 
-from collections.abc import Generator
 from functools import partial
-
-from msgspec.structs import replace
 
 from dynamo.client.calls.freshness import at_least, uncovered
 from dynamo.client.errors import StaleRead
@@ -25,10 +22,11 @@ from dynamo.core.values.dvv import counter
 from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import OK
-from dynamo.sim.clients.call_contexts import StrictReadCalls
-from dynamo.sim.clients.conditions import STRICT
-from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify, elements
-from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient
+from dynamo.sim.clients.basic_calls import get, put
+from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls, elements
+from dynamo.sim.clients.calls import ObservedCall
+from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
+from dynamo.sim.clients.workload import KnownState, Lane, SimClient
 from dynamo.sim.failures.faults import CLOCKS
 
 TTL_BUCKET = b"timed"
@@ -44,32 +42,21 @@ KINDS = {
 CYCLES = 3
 
 
-def _put(
-    client: SimClient, key: bytes, known: KnownState | None, flags: int, ttl_ms: int, levels: Levels
-) -> Generator[list[Op], None, PutResult]:
-    op, write, strict = client.prepare(key, known, m.CAUSAL, False, b"", levels)
-    op.params = replace(op.params, flags=op.flags | flags, ttl_ms=ttl_ms)
-    if ttl_ms == SHORT_TTL_MS:
-        client.oracle.of(key).note_mortal(write)
-    elif key.startswith(ring.full_key(TTL_BUCKET, b"")) and not flags & m.NO_TTL:
-        client.oracle.of(key).note_mortal(write)  # a clock may jump by more than the TTL
-        client.oracle.of(key).expires = True
-    yield [op]
-    return client.on_written(op, write, strict)
-
-
 def rewrite(client: SimClient) -> Lane:
     """Modify a key that has one or two values with the same kind of expiry."""
     key = ring.full_key(TTL_BUCKET, client.new_uid().encode())
     kind = client.rng.choice(list(KINDS))
     flags, ttl_ms, low_ms, high_ms = KINDS[kind]
+    client.oracle.track(key).expires = kind != "permanent"  # a clock may jump by more than the TTL
     for _ in range(client.rng.choice((1, 1, 2))):
-        if (yield from _put(client, key, None, flags, ttl_ms, STRICT)).status != OK:
+        call = ObservedCall.new(client, STRICT)
+        call.flags = flags
+        if (yield from put(client, key, None, [], ttl_ms=ttl_ms, call=call)).status != OK:
             return
-    yield from add_by_modify(client, key, SimulatedBucket(client, StrictReadCalls))
-    read = client.reading(key, STRICT, 0)
-    yield from client.look(read, STRICT)
-    for stamp_ms, payload, *expiry in read.response.values if read.response else ():
+    yield from add_by_modify(client, key, ModifyCall(client, kind=StrictReadCalls))
+    yield from get(client, key, call=(call := ObservedCall.new(client, STRICT, is_separate=True)))
+    read = call.ops[0].response
+    for stamp_ms, payload, *expiry in read.values if read else ():
         client.world.mark(f"rewritten key is {kind}")
         ttl_ms = expiry[0] - stamp_ms if expiry else 0
         has_jumped = any(client.world.marks.get(f"fault {x}") for x in CLOCKS)
@@ -87,14 +74,13 @@ def cycle(client: SimClient) -> Lane:
     for _ in range(CYCLES):
         ending = rng.choice(("expire", "expire", "delete", "keep"))
         ttl_ms = SHORT_TTL_MS if ending == "expire" else 0
-        put = yield from _put(client, key, known, 0, ttl_ms, client.levels())
-        if put.known is not None:
-            _check_growth(client, key, known, put.known)
+        before, known = known, (yield from put(client, key, known, [], ttl_ms=ttl_ms)).known
+        if known is not None:
+            _check_growth(client, key, before, known)
             if ending == "delete":
-                put = yield from client.put(key, put.known, delete=True)
-        if put.known is None:
+                known = (yield from put(client, key, known, delete=True)).known
+        if known is None:
             return
-        known = put.known
         yield 1 if ending == "keep" else rng.randrange(3, 6) * world.config.quiet_ms
         if world.now_ms >= client.until_ms:
             return
@@ -142,10 +128,11 @@ def _check_growth(
 def _read_in_session(client: SimClient, key: bytes, required: Versions) -> Lane:
     world = client.world
     was_purged = not _unpurged(client, key, required)
-    op = client.reading(key, client.levels(), m.SLOPPY)
-    yield [op]
-    if op.response is None:
+    call = ObservedCall.new(client, is_separate=True)
+    call.calls.merge = None
+    if (yield from get(client, key, call=call)) is None:
         return
+    op = call.ops[0]
     flow, requests = at_least(partial(uncovered, required), op, "session"), []
     try:
         while True:

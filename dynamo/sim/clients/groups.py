@@ -13,13 +13,15 @@ from dynamo.client.calls import ranges
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import ReadArgs
 from dynamo.client.calls.scan import ScannedKey
+from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
-from dynamo.sim.clients.modifying import SimulatedBucket
+from dynamo.sim.clients.basic_calls import get, put
+from dynamo.sim.clients.call_contexts import SimulatedBucket
 from dynamo.sim.clients.scans import OPTIONS, fetch
 from dynamo.sim.clients.workload import Lane, SimClient
 
@@ -50,9 +52,8 @@ def group_key(client: SimClient) -> bytes:
 def write_row(client: SimClient) -> Lane:
     """Read a key of a group, then replace or delete it."""
     key = group_key(client)
-    known = yield from client.get(key)
-    if known is not None:
-        yield from client.put(key, known, delete=client.rng.random() < DELETES)
+    if (yield from get(client, key)):
+        yield from put(client, key, AUTO, delete=client.rng.random() < DELETES)
 
 
 def read_range(client: SimClient) -> Lane:
@@ -64,15 +65,15 @@ def read_range(client: SimClient) -> Lane:
     def until() -> int:
         return world.now_ms + client.habit.timeout_ms
 
-    def get(full: bytes) -> Flow[Op]:
+    def read(full: bytes) -> Flow[Op]:
         return (yield Op(m.Get, full, until(), GetParams(m.QUORUM, m.QUORUM)))
 
     span = ranges.span_of(start, stop, reverse=query.reverse)
     walk = ranges.RangeWalk(
-        query.head, span, query.limit, m.QUORUM, OPTIONS, until, get, logical_time
+        query.head, span, query.limit, m.QUORUM, OPTIONS, until, read, logical_time
     )
     if client.habit.always_available:  # at the default R, which must not degrade
-        calls = SimulatedBucket(client, can_vary=False).calls
+        calls = SimulatedBucket(client, profile=client.habit).calls
         calls.group_prefix = query.head
         walk = calls.range(span, query.limit, ReadArgs(pr="quorum"))
     began_ms = world.now_ms

@@ -19,7 +19,7 @@ from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import crdts, edits
-from dynamo.sim.clients.modifying import SimulatedBucket
+from dynamo.sim.clients.call_contexts import SimulatedBucket
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
@@ -43,7 +43,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
     walk = ScanWalk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
     if client.habit.always_available or client.habit.via:  # the default R must not degrade
-        calls = SimulatedBucket(client, can_vary=False).calls
+        calls = SimulatedBucket(client, profile=client.habit).calls
         walk = calls.scan_full_keys(prefix, None, None, False)
     scanned: list[bytes] = []
     try:

@@ -11,17 +11,18 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.client import merge
-from dynamo.client.calls import conditional, writing
+from dynamo.client.calls import conditional, operations, writing
 from dynamo.client.calls.call_context import WriteArgs
-from dynamo.client.calls.results import etag_of
 from dynamo.client.causality.context import AUTO
+from dynamo.client.errors import DynamoError
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.clients.call_contexts import SimulatedCalls
+from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.conditions import Call
-from dynamo.sim.clients.modifying import SimulatedBucket, add_by_modify
-from dynamo.sim.clients.workload import CODEC, Lane, SimClient
+from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
+from dynamo.sim.clients.workload import Lane, SimClient
 
 RECORDS = 16
 FIELD = "elements"
@@ -35,7 +36,7 @@ DISCARDING_MERGES: tuple[merge.Merge, ...] = (
 )
 
 
-class RecordBucket(SimulatedBucket):
+class RecordBucket(ModifyCall):
     """A bucket whose values are dicts, which every built-in merge accepts."""
 
     def encode(self, key: Any, value: Any) -> bytes:
@@ -51,24 +52,24 @@ def guard(client: SimClient, key: bytes) -> Lane:
     call = Call(client, verb, SimulatedCalls)
     calls = call.calls
     if verb == "if_match":
-        read = client.reading(key, calls.levels, calls.put_params().flags)
-        if (yield from client.look(read, calls.levels)) is None:
+        read = ObservedCall(client, is_separate=True)
+        try:
+            entry = yield from read.run(operations.read(read.calls, key))
+        except DynamoError:
             return
-        etag = etag_of(read.response.context, [ms / 1000 for ms, *_ in read.response.values])
-        flow = conditional.replace(calls, key, etag, AUTO, calls.put_params(payload=CODEC), None)
-        yield from call.run(flow)
+        yield from call.attempt(operations.put(calls, key, [], AUTO, WriteArgs(), entry.etag))
     elif verb == "add":
-        yield from call.run(conditional.add(calls, key, [], WriteArgs()))
+        yield from call.attempt(conditional.add(calls, key, [], WriteArgs()))
     elif verb == "pop":
-        yield from call.run(writing.pop(calls, key, True))
+        yield from call.attempt(writing.pop(calls, key, True))
     else:
-        yield from call.run(writing.setdefault(calls, key, ["default"]))
+        yield from call.attempt(writing.setdefault(calls, key, ["default"]))
     _check(client, key, call, verb)
 
 
 def discard(client: SimClient) -> Lane:
     """Modify a new key under rules that would discard the values that the call cannot see."""
-    view, checker = SimulatedBucket(client), lww.lww_checker(client.world)
+    view, checker = ModifyCall(client), lww.lww_checker(client.world)
     bucket, began_ms = lww.BUCKET, client.world.now_ms
     if client.rng.random() < 0.5:
         bucket, view.calls.merge = b"newest", merge.newest
@@ -89,7 +90,7 @@ def revise(client: SimClient) -> Lane:
 
 
 def _check(
-    client: SimClient, key: bytes, view: SimulatedBucket, verb: str, unless: Exemption | None = None
+    client: SimClient, key: bytes, view: ObservedCall, verb: str, unless: Exemption | None = None
 ) -> None:
     """Check that no request was degraded, and that none followed a failed one."""
     ops = view.ops

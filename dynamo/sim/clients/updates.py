@@ -8,14 +8,15 @@ last      write to a last-write-wins bucket, with or without reading first
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from contextlib import suppress
 from typing import Any
 
-import msgspec
-
+from dynamo.client.calls import changes
+from dynamo.client.causality.context import AUTO, Auto
+from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from dynamo.core.values import crdt as cv
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.crdts import (
     BUCKET,
@@ -24,21 +25,16 @@ from dynamo.sim.checkers.crdts import (
     TOTAL,
     RecordedUpdate,
     crdt_checker,
+    kind_of,
     may_apply_twice,
     merged_of,
     shown,
 )
 from dynamo.sim.checkers.exemptions import Exemption
-from dynamo.sim.checkers.history import INFO, Write
-from dynamo.sim.clients.workload import (
-    BLANK,
-    OWN_LEVELS,
-    KnownState,
-    Lane,
-    Levels,
-    SimClient,
-    strict,
-)
+from dynamo.sim.checkers.history import INFO, Seen, Write
+from dynamo.sim.clients.basic_calls import get, put
+from dynamo.sim.clients.calls import ObservedCall, OpaqueCall, Steps
+from dynamo.sim.clients.workload import OWN_LEVELS, KnownState, Lane, Levels, SimClient, strict
 
 KEYS = 2  # of each type
 AMOUNT_MAX = 999
@@ -55,74 +51,83 @@ def _key(client: SimClient, name: str) -> bytes:
     return ring.full_key(BUCKET, f"{name}{client.rng.randrange(KEYS)}".encode())
 
 
-def _read(
-    client: SimClient, key: bytes, kind: int
-) -> Generator[list[Any], None, tuple[cv.CrdtState, bytes] | None]:
-    levels = _levels(client)
-    op = client.reading(key, levels, m.SLOPPY)
-    yield [op]
-    if op.response is None:
+class CrdtCall(OpaqueCall):
+    """A read or an update of a CRDT."""
+
+    amount, element, uid = 0, "", ""  # of an update; see `RecordedUpdate`
+
+    def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
+        if op.response is not None:
+            client, values = self._client, op.response.values
+            if len(values) > 1:
+                client.world.mark("merged for a reader")
+            value, scope = shown(merged_of(values, kind_of(op.key))), client.scope(op.sites)
+            crdt_checker(client.world).read(op.key, value, op.started_ms, op.params.pr != 0, scope)
         return None
-    state = merged_of(op.response.values, kind)
-    if len(op.response.values) > 1:
-        client.world.mark("merged for a reader")
-    scope = client.scope(levels.sites)
-    crdt_checker(client.world).read(key, shown(state), op.started_ms, levels.pr != 0, scope)
-    return state, op.response.context
+
+    def begin_write(self, op: Op) -> Write:
+        world = self._client.world
+        write = world.oracle.begin_write(op.key, self.uid, None, world.now_ms)
+        few_ids = world.oracle.has_few_ids
+
+        def twice() -> bool:
+            # Attempts beyond the client's own come from nodes that forwarded the update. A node
+            # that remembers very few put ids may also apply an add again.
+            return write.attempts > (1 if few_ids else op.sent) or may_apply_twice(op)
+
+        def copied() -> bool:
+            return write.attempts > 1 and bool(world.clones.names)
+
+        update = RecordedUpdate(write, self.amount, self.element, twice, copied)
+        crdt_checker(world).note(op.key, update)
+        return write
+
+    def update(self, key: bytes, steps: list[changes.Change], ttl_ms: int = 0) -> Steps[None]:
+        """Send one update made of these steps."""
+        with suppress(DynamoError):
+            ttl = ttl_ms / 1000 or None
+            yield from self.run(changes.update(self.calls, key, kind_of(key), steps, ttl))
+            if self.writes:
+                self.process.model.updated(self.caller.identity, key)
+        if self.writes and self.writes[0].status == INFO:
+            self._client.world.mark("an update of which nobody knows")
 
 
-def _update(
-    client: SimClient,
-    key: bytes,
-    kind: int,
-    steps_of: Callable[[bytes], list[Any]],
-    amount: int,
-    element: str = "",
-    context: bytes = b"",
-    ttl_ms: int = 0,
-) -> Generator[list[Any], None, Write]:
-    """Send one update made of these steps. An element "" is named after its write."""
-    known = KnownState(context, 0, []) if context else BLANK
-    op, write, is_strict = client.prepare(key, known, m.CAUSAL, False, None, _levels(client), True)
-    element = element or write.uid
-    steps = steps_of(element.encode())
-    payload = msgspec.msgpack.encode([kind, steps])
-    op.params = msgspec.structs.replace(op.params, payload=payload, ttl_ms=ttl_ms)
-    op.at_most_once = not cv.repeatable(steps)
-    few_ids = client.oracle.has_few_ids
+def _new_update(
+    client: SimClient, amount: int, element: str = "", is_separate: bool = False
+) -> CrdtCall:
+    call = CrdtCall.new(client, _levels(client), is_separate)
+    call.amount, call.uid = amount, client.new_uid()
+    call.element = element or call.uid
+    return call
 
-    def twice() -> bool:
-        # Attempts beyond the client's own come from nodes that forwarded the update. A node that
-        # remembers very few put ids may also apply an add again.
-        return write.attempts > (1 if few_ids else op.sent) or may_apply_twice(op)
 
-    def copied() -> bool:
-        return write.attempts > 1 and bool(client.world.clones.names)
-
-    crdt_checker(client.world).note(key, RecordedUpdate(write, amount, element, twice, copied))
-    yield [op]
-    put = client.on_written(op, write, is_strict)
-    if put.status == INFO:
-        client.world.mark("an update of which nobody knows")
-    return write
+def _read(client: SimClient, key: bytes) -> Steps[Any]:
+    call = CrdtCall.new(client, _levels(client))
+    with suppress(DynamoError):
+        yield from call.run(changes.value(call.calls, key, kind_of(key)))
+    return call.returned
 
 
 def add_element(
-    client: SimClient, key: bytes, element: str = "", ttl_ms: int = 0
-) -> Generator[list[Any], None, Write]:
+    client: SimClient, key: bytes, element: str = "", ttl_ms: int = 0, is_separate: bool = False
+) -> Steps[Write]:
     """Add an element to a set, and return the write. An element "" is named after the write."""
-    return _update(client, key, cv.SET, lambda x: [[[], cv.ADD, x]], 1, element, ttl_ms=ttl_ms)
+    call = _new_update(client, 1, element, is_separate)
+    yield from call.update(key, changes.SetChanges([], list).add(call.element), ttl_ms)
+    return call.writes[0]
 
 
 def count(client: SimClient) -> Lane:
     key = _key(client, "hits")
     if client.rng.random() < 0.25:
-        yield from _read(client, key, cv.COUNTER)
+        yield from _read(client, key)
         return
     amount = client.rng.randrange(1, AMOUNT_MAX)
     if client.rng.random() < 0.2:
         amount = -amount
-    yield from _update(client, key, cv.COUNTER, lambda _: [[[], cv.INCREMENT, amount]], amount)
+    steps = changes.CounterChanges([], list).increment(amount)
+    yield from _new_update(client, amount).update(key, steps)
 
 
 def tag(client: SimClient) -> Lane:
@@ -130,60 +135,51 @@ def tag(client: SimClient) -> Lane:
     if client.rng.random() < 0.5:
         yield from add_element(client, key)
         return
-    read = yield from _read(client, key, cv.SET)
-    if read is None or not read[0].store or client.rng.random() < 0.3:
-        return
-    state, context = read
-    held = client.rng.choice(sorted(state.store))
-    dots = [part for dot in sorted(state.store[held]) for part in dot]
-    yield from _update(
-        client,
-        key,
-        cv.SET,
-        lambda element: [[[], cv.REMOVE, element, dots]],
-        -1,
-        held.decode(),
-        context,
-    )
+    held = yield from _read(client, key)
+    if held and client.rng.random() < 0.7:
+        call = _new_update(client, -1, client.rng.choice(sorted(held)))
+        yield from call.update(key, changes.SetChanges([], list).discard(call.element))
 
 
 def fill(client: SimClient) -> Lane:
     key = _key(client, "maps")
     if client.rng.random() < 0.3:
-        yield from _read(client, key, cv.MAP)
+        yield from _read(client, key)
         return
-    amount = client.rng.randrange(1, AMOUNT_MAX)
+    call, block = _new_update(client, client.rng.randrange(1, AMOUNT_MAX)), changes.Block()
+    block.fields.set(ELEMENTS).add(call.element)
+    block.fields.map(INNER).counter(TOTAL).increment(call.amount)
+    yield from call.update(key, block.changes)
 
-    def steps_of(element: bytes) -> list[Any]:
-        return [
-            [[[cv.SET, ELEMENTS]], cv.ADD, element],
-            [[[cv.MAP, INNER], [cv.COUNTER, TOTAL]], cv.INCREMENT, amount],
-        ]
 
-    yield from _update(client, key, cv.MAP, steps_of, amount)
+class LastWriteCall(ObservedCall):
+    """A call in a last-write-wins bucket, whose reads need not include concurrent writes."""
+
+    def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
+        if op.response is None:
+            return None
+        client, response = self._client, op.response
+        is_strict, scope = op.params.pr != 0, client.scope(op.sites)
+        checker = lww.lww_checker(client.world)
+        seen = checker.read(op.key, response.values, op.started_ms, is_strict, scope)
+        client.note_context(op.key, response.context, seen)
+        return KnownState(response.context, seen, [])
 
 
 def last(client: SimClient) -> Lane:
     key = ring.full_key(lww.BUCKET, f"k{client.rng.randrange(KEYS)}".encode())
-    levels, known = _levels(client), None
-    checker = lww.lww_checker(client.world)
+    levels, checker = _levels(client), lww.lww_checker(client.world)
     checker.look()
-    mode = client.rng.choice((m.AUTO, m.AUTO, m.BLIND, m.CAUSAL))
-    if mode == m.CAUSAL:
-        op = client.reading(key, levels, m.SLOPPY)
-        yield [op]
-        if op.response is None:
+    way = client.rng.choice(("plain", "plain", "blind", "read"))
+    basis: KnownState | Auto | None = None if way == "blind" else AUTO
+    if way == "read":
+        basis = yield from get(client, key, call=LastWriteCall.new(client, levels, True))
+        if basis is None or client.rng.random() < 0.5:
             return
-        scope = client.scope(levels.sites)
-        seen = checker.read(key, op.response.values, op.started_ms, levels.pr != 0, scope)
-        if client.rng.random() < 0.5:
-            return
-        known = KnownState(op.response.context, seen, [])
-    delete = client.rng.random() < 0.1
     checker.look()
-    begun_ms = client.world.now_ms
-    put = yield from client.put(key, known, mode, delete=delete, levels=levels)
-    if put.conflict:
-        text = f"{put.write} got a conflict in a last-write-wins bucket"
+    call, begun_ms = ObservedCall.new(client, levels, is_separate=True), client.world.now_ms
+    yield from put(client, key, basis, delete=client.rng.random() < 0.1, call=call)
+    if any(isinstance(op.response, m.Conflict) for op in call.ops):
+        text = f"{call.writes[0]} got a conflict in a last-write-wins bucket"
         exemption = Exemption.RECREATED_RING.when(checker.excuses(begun_ms))
         client.oracle.accuse("I4", key, text, unless=exemption)

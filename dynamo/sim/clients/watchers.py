@@ -30,7 +30,9 @@ from dynamo.sim.checkers.history import OK, Seen, Write
 from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.call_contexts import SimulatedCalls
 from dynamo.sim.clients.caller import Caller
+from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.groups import HEADS, NUMBERS
+from dynamo.sim.clients.process import Process
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Frame
 
@@ -71,7 +73,8 @@ class WatchClient(Caller):
         self.delivered = {key: Delivered() for key in keys if topic in (key, head)}
         self.errors = 0
         self.unheard: list[str] = []  # nodes whose responses are dropped
-        calls = SimulatedCalls(self, Options(r=number % 2, timeout_ms=TIMEOUT_MS), Undecoded())
+        options = Options(r=number % 2, timeout_ms=TIMEOUT_MS)
+        calls = SimulatedCalls(self, Process(ClientProfile({}), rng), options, Undecoded())
         calls.group_prefix = head
         self._watcher = Watcher(calls, topic, None, TIMEOUT_MS)
         self._flow: Steps | None = None

@@ -1,15 +1,14 @@
 """Simulated clients that run concurrent operations and track what they have observed.
 
-Each client uses the production engine, including routing, retries, put ids and deadlines. It has
-several *lanes* that each run actions in sequence (see `actions`), so its calls overlap. Every
-written value is unique and identifies its write. For each key, a client keeps a response's context,
-which it sends to the ring, and the values in that response, which it reports to the oracle.
+Each client uses the production engine and context caches. It has several *lanes* that each run
+actions in sequence (see `actions`), so its calls overlap. Every written value is unique and
+identifies its write. A client remembers which writes each context that it has received covers.
 
 A lane is a generator. It yields either operations, which it gets back when they finish, or a time
-to wait. An action thus reads like ordinary code:
+to wait. `calls` runs the production calls that way, so an action reads like ordinary code:
 
-    known = yield from client.get(key)
-    yield from client.put(key, known)
+    if (yield from get(client, key)):
+        yield from put(client, key, AUTO)
 
 A *loner* is the only writer of its key and uses strict quorums. Under any fault, each of its reads
 must return its last write and no other acknowledged value.
@@ -23,18 +22,19 @@ from itertools import accumulate
 from math import fsum
 from typing import NamedTuple
 
-from dynamo.client.calls.overwrite import overwrite
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
-from dynamo.client.protocol.params import GetParams, PutParams
+from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, INFO, OK, UNSENT, Write, bits_of
 from dynamo.sim.checkers.history import Seen as Bits
+from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.clients.caller import Caller, Ended
 from dynamo.sim.clients.client_profiles import OWN_LEVELS, ClientProfile, Levels, strict, vary
+from dynamo.sim.clients.process import Process
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.hardware.network import Frame
@@ -79,10 +79,14 @@ class PutResult(NamedTuple):
     status: str
     conflict: bool
     known: KnownState | None  # from the response, including any siblings
-    own: KnownState | None = None  # covers the put and what it replaced
 
 
 BLANK = KnownState(b"", 0, [])
+
+
+def _is_call(op: Op) -> bool:
+    """Whether an operation is one of the application's, rather than part of a scan."""
+    return op.batch_entry is None or op.waiter is not None
 
 
 class LoadPacer:
@@ -118,12 +122,10 @@ class SimClient(Caller):
         self.until_ms = until_ms
         self._seen: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
         self._kept: dict[bytes, list[KnownState]] = {}  # recent views of each key, newest last
-        # Each key's last response with at most one value.
-        self._last_known: dict[bytes, KnownState] = {}
         # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
-        self._left_alone: dict[tuple[bytes, bytes], Bits] = {}  # (key, context) -> what it covers
+        self.process = Process(profile, rng)
         self._serial = 0
         self._action_count = 0
         self.names = list(profile.weights)  # its actions
@@ -153,11 +155,11 @@ class SimClient(Caller):
     def quit(self) -> None:
         """Crash this application, discarding its state and pending responses."""
         self.gone = True
-        for op in list(self._ended):
+        for op in reversed(list(self._ended)):  # so that no queued call is admitted
             self.give_up(op)
             if op.kind == m.Put:
                 self.oracle.end_write(self.oracle.writes[op.waiter], INFO, self.world.now_ms)
-            if op.batch_entry is None:
+            if _is_call(op):
                 self.counts[INFO] += 1
         self._due.clear()
         self._due_ms = NEVER_MS
@@ -184,6 +186,7 @@ class SimClient(Caller):
 
     def fork(self, lane: Lane, delay_ms: int) -> None:
         """Run part of an action concurrently with the rest."""
+        lane = self.process.as_same_caller(lane)
         self._forks[lane] = None
         self._sleep(self.world.now_ms + delay_ms, lane)
 
@@ -236,7 +239,7 @@ class SimClient(Caller):
                 return None
         self._action_count += 1
         self._busy += 1
-        return self._next(self)
+        return self.process.as_any_caller(self._next(self))
 
     def _pace_ms(self) -> int:
         """Return the delay before the next action that keeps the target rate."""
@@ -262,7 +265,7 @@ class SimClient(Caller):
     def _send(self, op: Op, ended: Ended) -> None:
         oracle, now_ms = self.oracle, self.world.now_ms
         self._serial += 1
-        self.pace.begun += op.batch_entry is None
+        self.pace.begun += _is_call(op)
         op.pin = op.pin or self.habit.via  # where the engine sends it, for the checkers
         number = (self.name, self._serial)
         # A pause that is already over still takes one turn.
@@ -270,6 +273,8 @@ class SimClient(Caller):
         if op.kind is m.Put and not (write := oracle.writes[op.waiter]).requests:
             write.scope = UNSENT if self.is_displaced else self.scope(op.params.sites)
             write.frail |= self.level(op.params.w, self.world.config.w) < self._default_w
+            if op.ticket is not None and op.mode == m.AUTO:
+                self._begun_over[write.uid] = op.context
 
         def end(op: Op) -> None:
             oracle.end(number, self.world.now_ms)
@@ -284,16 +289,15 @@ class SimClient(Caller):
         self.submit(op, end)
         if op.put_id:
             self.world.uids[op.put_id] = op.waiter
-        alone = op.kind in (m.Put, m.Get) and op.batch_entry is None  # not part of a scan
-        if self.habit.hasty and alone and self.rng.random() < self.habit.hasty:
+        is_cancellable = op.kind in (m.Put, m.Get) and _is_call(op)
+        if self.habit.hasty and is_cancellable and self.rng.random() < self.habit.hasty:
             self.world.at(now_ms + self.rng.randrange(1, 40), self._cancel, op)
 
     def _note_alone(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""
         if op.response is not None and isinstance(op.response, m.PutOk) and not op.response.values:
-            at = op.key, op.response.context
             covered = self._covered(self.oracle.writes[op.waiter], op.response)
-            self._left_alone[at] = self._left_alone.get(at, 0) | covered
+            self.note_context(op.key, op.response.context, covered)
 
     def _covered(self, write: Write, response: m.PutOk) -> Bits:
         """Return what the context of a put's response covers, apart from any siblings."""
@@ -310,6 +314,14 @@ class SimClient(Caller):
             self.world.mark("given up by its client")
             self.give_up(op)
             op.error = Cancelled(maybe_applied=op.kind is m.Put)
+            self.world.attend(self)
+
+    def cancels(self, ops: list[Op]) -> bool:
+        """Whether a call is cancelled, during these operations or before it gets their results."""
+        if self.habit.hasty and self.rng.random() < self.habit.hasty:
+            self.world.mark("call cancelled between its operations")
+            return True
+        return any(isinstance(op.error, Cancelled) for op in ops)
 
     # --- endpoint interface ---------------------------------------------------------------------
 
@@ -329,8 +341,9 @@ class SimClient(Caller):
         write.requests += 1
         if self._begun_over.pop(write.uid, put.context) != put.context:
             self.world.mark("auto put goes on from the one before")
-            covers = self._left_alone.get((write.key, put.context), write.past)
-            self.oracle.further(write, covers, (), False, 0)
+            if (write.key, put.context) not in self._seen:  # the engine read it (`first_calls`)
+                self.oracle.of(write.key).perhaps |= bits_of(self.oracle.writes_of(write.key))
+            self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
         self.world.watch_put(self.name, write, put)
 
     def receive(self, now_ms: int, frame: Frame) -> None:
@@ -384,45 +397,18 @@ class SimClient(Caller):
             return quorum(copies)
         return copies if asked == m.ALL else min(asked or own or quorum(copies), copies)
 
-    def get(
-        self, key: bytes, levels: Levels | None = None
-    ) -> Generator[list[Op], None, KnownState | None]:
-        """Read a key and return the result, or None if there was no response."""
-        profile = self.call_profile()
-        levels = self.levels(profile) if levels is None else levels
-        flags = m.SLOPPY if profile.sloppy else 0
-        if self.rng.random() < 0.1:
-            flags |= m.REPAIR_FIRST
-        return (yield from self.look(self.reading(key, levels, flags, profile), levels))
+    def read_through(self, key: bytes) -> tuple[str, Bits, int] | None:
+        """Return a key's last coordinator, what was read and written through it, and since when."""
+        return self._through.get(key)
 
-    def look(self, op: Op, levels: Levels) -> Generator[list[Op], None, KnownState | None]:
-        """Execute a get and check its result."""
-        before = self._through.get(op.key)
-        yield [op]
-        return self.on_read(op, levels, before)
-
-    def reading(
-        self, key: bytes, levels: Levels, flags: int, profile: ClientProfile | None = None
-    ) -> Op:
-        """Build a get operation."""
-        flags |= m.ALWAYS_AVAILABLE if (profile or self.habit).always_available else 0
-        return Op(
-            m.Get,
-            key,
-            self.world.now_ms + self.habit.timeout_ms,
-            GetParams(levels.r, levels.pr, flags, levels.sites),
-            tries=self.habit.tries,
-            pin=self._pin(),
-        )
-
-    def on_read(
-        self, op: Op, levels: Levels, before: tuple[str, Bits, int] | None
-    ) -> KnownState | None:
+    def on_read(self, op: Op, before: tuple[str, Bits, int] | None) -> KnownState | None:
+        """Check a finished get. `before` is the result of `read_through` when it began."""
         if op.response is None:
             self.counts[INFO if isinstance(op.error, Cancelled) else FAIL] += 1
             return None
         self.counts[OK] += 1
         response: m.GetOk = op.response
+        levels = op.params
         context, now_ms, key = response.context, self.world.now_ms, op.key
         known, uids = self._learn(key, context, response.values, 0, response.acked)
         copies, scope = self.copies, self.scope(levels.sites)
@@ -476,153 +462,51 @@ class SimClient(Caller):
         if len(uids) > 1:
             self.world.mark("siblings seen" if len(uids) < 4 else "four siblings or more seen")
             few = len(nodes) < quorum(self.copies)
-        seen = self.oracle.shown(key, uids, self.world.now_ms, few) | more
-        seen |= self._seen.get((key, context), 0)
-        self._seen[key, context] = seen
-        known = KnownState(context, seen, [payload for _, payload, *_ in values])
+        self.note_context(key, context, self.oracle.shown(key, uids, self.world.now_ms, few) | more)
+        payloads = [payload for _, payload, *_ in values]
+        known = KnownState(context, self.covered_by(key, context), payloads)
         kept = self._kept.setdefault(key, [])
         kept.append(known)
-        if len(kept) > KEPT:
-            gone = kept.pop(0)
-            if all(other.context != gone.context for other in kept):
-                self._seen.pop((key, gone.context), None)
-        if len(uids) < 2:
-            self._last_known[key] = known
-        else:
-            self._last_known.pop(key, None)
+        del kept[:-KEPT]
         return known, uids
 
     def kept(self, key: bytes) -> list[KnownState]:
         """Return this client's recent views of a key, oldest first."""
         return self._kept.get(key, [])
 
-    def lend(self, key: bytes, known: KnownState) -> None:
-        """Adopt another client's read, along with its context."""
-        self._seen[key, known.context] = self._seen.get((key, known.context), 0) | known.seen
+    def note_context(self, key: bytes, context: bytes, seen: Bits) -> None:
+        """Record writes that a context covers."""
+        if context:
+            self._seen[key, context] = self._seen.get((key, context), 0) | seen
 
-    def told(self, key: bytes) -> KnownState:
-        """Return the starting context of a put whose caller has not read the key."""
-        return BLANK if self.habit.forgetful else self._last_known.get(key, BLANK)
+    def covered_by(self, key: bytes, context: bytes) -> Bits:
+        """Return the writes that a context covers, according to the responses that had it."""
+        return self._seen.get((key, context), 0)
+
+    def check_session(self, get: Op, required: Bits) -> None:
+        """Check that a session's read includes what the session had read or written (I6)."""
+        world, oracle = self.world, self.oracle
+        world.mark("read in a session")
+        seen = oracle.seen(get.key, [uid_of(payload) for _, payload, *_ in get.response.values])
+        for write in oracle.of(get.key).uncovered(required, seen):
+            members = [name for name in world.hosts if world.census.inside(name)]
+            exemption = Exemption.RESENT_PUT.when(oracle.may_return(write.uid))
+            if not exemption and not world.acks.holders(write, members):
+                exemption = oracle.absence_exemption()
+            text = f"a session of {self.name} has seen {write}, and misses it at {world.now_ms}"
+            oracle.accuse("I6", get.key, text, unless=exemption)
 
     # --- writing --------------------------------------------------------------------------------
-
-    def put(
-        self,
-        key: bytes,
-        known: KnownState | None,
-        mode: int = m.CAUSAL,
-        *,
-        delete: bool = False,
-        body: bytes | None = None,
-        levels: Levels | None = None,
-        flags: int = 0,
-    ) -> Generator[list[Op], None, PutResult]:
-        """Write over `known`, which is None if the client has not seen the key."""
-        op, write, strict = self.prepare(key, known, mode, delete, body, levels)
-        op.params = op.params.with_flags(flags)
-        yield [op]
-        return self.on_written(op, write, strict)
-
-    def replace(
-        self, key: bytes, delete: bool = False, queued: bool = True
-    ) -> Generator[list[Op], None, PutResult]:
-        """Overwrite the current value, as `kv.put` does without a prior read.
-
-        Unless it is `queued`, it races with this client's other puts like a separate process.
-        """
-        op, write, strict = self.prepare(key, self.told(key), m.AUTO, delete, None, None)
-        op.params = op.params.with_flags(m.RESERVE if delete else m.RESERVE | m.PLAIN)
-        write.plain = True
-        op.ticket = QueueTicket() if queued else None
-        self._begun_over[write.uid] = op.context
-        seen = write.past
-        rounds = overwrite(op, lambda *_: b"" if delete else None)
-        op = next(rounds)
-        while True:
-            yield [op]
-            response = op.response
-            shown: list[str] = []
-            if response is not None and isinstance(response, m.Conflict):
-                self.world.mark("auto put refused")
-                known, shown = self._learn(key, response.context, response.values, 0, ())
-                seen = known.seen
-            try:
-                following = rounds.send(op)
-            except StopIteration:
-                break
-            following.waiter = write.uid
-            if following.flags & m.UNREAD:
-                self.world.mark("put beside siblings that nobody read")
-            covers = seen if following.context else 0
-            write.last_round_ms = self.world.now_ms
-            self.oracle.further(write, covers, shown, following.maybe_applied, following.flags)
-            op = following
-        return self.on_written(op, write, strict)
 
     def new_uid(self) -> str:
         """Return the id for a new write."""
         self._serial += 1
         return f"{self.name}.{self._serial}"
 
-    def prepare(
-        self,
-        key: bytes,
-        known: KnownState | None,
-        mode: int,
-        delete: bool,
-        body: bytes | None,
-        levels: Levels | None,
-        update: bool = False,
-    ) -> tuple[Op, Write, bool]:
-        """Register a put with the oracle before it is sent, and determine whether it is strict.
-
-        An `update` has no payload yet, and what it covers is unknown.
-        """
-        profile, world, draw = self.call_profile(), self.world, self.rng.random
-        levels = self.levels(profile) if levels is None else levels
-        uid = self.new_uid()
-        context, seen = (known.context, known.seen) if known is not None else (b"", 0)
-        past = None if update else seen
-        write = self.oracle.begin_write(key, uid, past, world.now_ms, delete)
-        if not update:
-            write.payload = b"" if delete else CODEC + uid.encode() + self._body(body)
-        flags = (m.SLOPPY if profile.sloppy else 0) | (m.DELETE if delete else 0)
-        flags |= m.ALWAYS_AVAILABLE if profile.always_available else 0
-        if profile.durable and draw() < profile.durable:
-            flags |= m.DURABLE
-        ttl_ms = 0
-        if update:
-            flags |= m.UPDATE
-        elif profile.mortal and not delete and body is None and draw() < profile.mortal:
-            ttl_ms = self.rng.choice((20, 300, 2_000))
-            self.oracle.of(key).note_mortal(write)
-        params = PutParams(
-            levels.w, levels.pw, flags, ttl_ms, write.payload or b"", sites=levels.sites
-        )
-        op = Op(
-            m.Put,
-            key,
-            world.now_ms + profile.timeout_ms,
-            params,
-            mode=mode,
-            context=context,
-            tries=profile.tries,
-            pin=self._pin(),
-        )
-        op.waiter = uid
-        enough = max(quorum(self.copies), self._default_w)
-        return op, write, levels.pw != 0 and self.level(levels.pw, 0) >= enough
-
-    def _body(self, body: bytes | None) -> bytes:
-        if body is not None:
-            return b"\n" + body
-        if self.habit.large and self.rng.random() < self.habit.large:
-            self.world.mark("large value put")
-            return b"\n" + self.rng.randbytes(64) * self.rng.choice((16, 256, 1_024))
-        return b""
-
-    def record_outcome(self, op: Op, write: Write, strict: bool) -> str:
+    def record_outcome(self, op: Op, write: Write) -> str:
         """Report a put's outcome to the oracle, and return it."""
+        enough = max(quorum(self.copies), self._default_w)
+        strict = op.params.pw != 0 and self.level(op.params.pw, 0) >= enough
         now_ms, response = self.world.now_ms, op.response
         conflict = response is not None and isinstance(response, m.Conflict)
         status = OK
@@ -633,22 +517,23 @@ class SimClient(Caller):
         self.oracle.end_write(write, status, now_ms, strict)
         return status
 
-    def on_written(self, op: Op, write: Write, strict: bool) -> PutResult:
-        """Report a put's outcome to the oracle, and learn from its response."""
-        response, status = op.response, self.record_outcome(op, write, strict)
+    def on_conflict(self, op: Op) -> KnownState:
+        """Check the values with which a round of a put was refused."""
+        self.world.mark("auto put refused")
+        return self._learn(op.key, op.response.context, op.response.values, 0, ())[0]
+
+    def on_written(self, op: Op, write: Write) -> PutResult:
+        """Report a put's outcome to the oracle, and learn from its acknowledgement."""
+        response, status = op.response, self.record_outcome(op, write)
         if self.habit.loner:
             self.last = write.uid if status == OK and not write.delete else ""
-        if response is None:
-            if op.error is not None:
-                self.world.mark(f"answered {type(op.error).__name__}")
-            return PutResult(write, status, False, None)
-        if isinstance(response, m.Conflict):
-            self.world.mark("auto put refused")
-            known, _ = self._learn(op.key, response.context, response.values, 0, ())
-            return PutResult(write, status, True, known)
-        known = self._acknowledged(op, response, write)
-        own = KnownState(response.own, write.bit | write.past, []) if response.own else known
-        return PutResult(write, status, False, known, own)
+        if op.error is not None:
+            self.world.mark(f"answered {type(op.error).__name__}")
+        if not isinstance(response, m.PutOk):
+            return PutResult(write, status, response is not None, None)
+        if not response.overwritten and op.mode != m.BLIND:
+            self.note_context(op.key, response.own, write.bit | write.past)
+        return PutResult(write, status, False, self._acknowledged(op, response, write))
 
     def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
         past, values = self._covered(write, response), response.values
@@ -667,5 +552,6 @@ class SimClient(Caller):
         site = self.site or world.network.site_of(world.census.founders[0].name)
         return self.rng.choice(world.network.in_site(site, world.hosts) or [""])
 
-    def _pin(self) -> str:
+    def preferred_node(self) -> str:
+        """Return the only node for the next get or put, or "" if the engine chooses."""
         return self.any_node() if self.habit.wandering else self.habit.pinned

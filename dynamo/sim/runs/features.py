@@ -97,6 +97,8 @@ ACTIONS = {
         call_option(stale=(0.1, 0.3)),
         seen=("stale context used", "context of another client used"),
     ),
+    "batches": _feature(actions(bulk=3), seen="batch written back"),
+    "scripts": _feature(dedicated_clients(300, lanes=2, script=1), seen="put by a new client"),
     "ttl": _feature(dedicated_clients(200, cycle=1), seen="op cycle"),
     "hot keys": _feature(
         dedicated_clients(300, lanes=4, storm=1),
@@ -121,6 +123,16 @@ CALL_OPTIONS = {
     "chosen nodes": _feature(workloads.chosen_nodes, seen="put with a chosen node"),
     "large values": _feature(call_option(large=(0.05, 0.1)), seen="large value put", chance=0.25),
     "only writer": _feature(workloads.only_writer),
+}
+CALLERS = {
+    "requests": _feature(workloads.callers("request"), chance=0.4),
+    "sessions": _feature(workloads.callers("session"), seen="read in a session"),
+    "merge functions": _feature(call_option(merges=(True,)), seen="merged value written back"),
+    "small context caches": _feature(
+        call_option(cached_keys=(1, 2, 4), context_bytes=(600, 2_000, 1 << 20)),
+        actions(bulk=2, auto=4),
+    ),
+    "idle threads": _feature(call_option(own_ms=(20, 200)), actions(auto=4)),
 }
 SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),
@@ -182,7 +194,7 @@ SPACE = {
         env.finite_disks, dedicated_clients(150, cache=5, evict=1), seen="disk filled", chance=0.2
     ),
 }
-FEATURES = RING | ACTIONS | CALL_OPTIONS | SETTINGS | OPERATIONS | FAULTS | SPACE
+FEATURES = RING | ACTIONS | CALL_OPTIONS | CALLERS | SETTINGS | OPERATIONS | FAULTS | SPACE
 
 # Pairs that no seed combines, in the order of `FEATURES`, each with the reason.
 ILLEGAL: dict[Pair, str] = {

@@ -27,8 +27,8 @@ from dynamo.sim.checkers.availability import CLOCK_RECOVERY_MS
 from dynamo.sim.checkers.disks import clock_of
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.clients.actions import SET_PREFIX
+from dynamo.sim.clients.call_contexts import elements
 from dynamo.sim.clients.caller import FinalReader
-from dynamo.sim.clients.modifying import elements
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host

@@ -74,6 +74,16 @@ def call_option(**choices: tuple[Any, ...]) -> Change:
     return change
 
 
+def callers(kind: str) -> Change:
+    """Make some clients run most actions as this kind of caller, whose calls can overlap."""
+
+    def change(client: ClientProfile) -> ClientProfile:
+        weights = client.weights | {"overlap": 8} if "read" in client.weights else client.weights
+        return replace(client, callers=(*client.callers, kind, kind), weights=weights)
+
+    return lambda scenario, rng: _some_clients(scenario, rng, change, len(scenario.habits))
+
+
 def strict_quorums(scenario: Draw, rng: random.Random) -> Draw:
     levels = strict(scenario.config, scenario.copies)
     return call_option(levels=(levels,))(scenario, rng)

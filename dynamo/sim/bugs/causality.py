@@ -1,0 +1,100 @@
+"""Injected bugs in what a client remembers of its callers' reads, and in what its puts replace.
+
+Ordinary swarm seeds find all of them, so none has a scenario of its own.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client.calls import writing
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.guarantees import SessionContexts
+from dynamo.client.causality import context_cache
+from dynamo.client.causality.archive import Archive
+from dynamo.client.causality.callers import Callers, request
+from dynamo.client.causality.context_cache import (
+    CachedContext,
+    CallerContexts,
+    ContextCache,
+    SharedContexts,
+    SharedKeyState,
+)
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.queues import Queues
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.runs.profiles import PROFILES
+from dynamo.sim.runs.scenario import Draw
+
+bug = BugRegistry("swarm")
+
+
+def swarm(scenario: Draw) -> Draw:
+    return PROFILES["swarm"](scenario.seed)
+
+
+@bug("a put replaces its caller's own writes since its read", "I35", trigger=swarm)
+def older_read_replaces_own_write(patcher: Patcher) -> None:
+    """A read that began before its caller's put ended replaces the context of that put."""
+    real = context_cache.after_read
+    patcher.set(context_cache, "after_read", lambda cached, *rest: real(None, *rest))
+
+
+@bug("a put replaces only what its own thread has read", "I35", trigger=swarm)
+def threads_share_their_reads(patcher: Patcher) -> None:
+    """A thread's put is based on the latest read of any thread."""
+
+    def own(self: CallerContexts, key: bytes, known: SharedKeyState) -> CachedContext | None:
+        return known.latest
+
+    patcher.set(CallerContexts, "_own", own)
+
+
+@bug("a put replaces only what its own request has read", "I35", trigger=swarm)
+def requests_share_their_reads(patcher: Patcher) -> None:
+    """All web requests of a client have one context cache."""
+    real, only = request.memory, request()
+
+    def memory(self: request, callers: Callers) -> ContextCache:
+        return real(only, callers)
+
+    patcher.set(request, "memory", memory)
+
+
+@bug("a read protects a later put, however many reads follow", "I35", trigger=swarm)
+def overflowed_read_forgotten(patcher: Patcher) -> None:
+    """A read that overflows its cache is dropped, so that the next put overwrites the key."""
+    patcher.set(Archive, "put", lambda self, caller, key, data: None)
+
+
+@bug("only a caller's own failed puts are replaced unread", "I35", trigger=swarm)
+def siblings_taken_for_own_puts(patcher: Patcher) -> None:
+    """After a put with an unknown outcome, the next put replaces every sibling."""
+
+    def are_own(self: SharedContexts, key: bytes, *rest: Any) -> bool:
+        return key in self._unknown_outcomes
+
+    patcher.set(SharedContexts, "are_own", are_own)
+
+
+@bug("Terry et al.: read your writes", "I6", trigger=swarm)
+def session_accepts_stale_reads(patcher: Patcher) -> None:
+    """A session returns the first response, whatever it has seen before."""
+    patcher.set(SessionContexts, "lacks", lambda self, key, versions: {})
+
+
+@bug("0.6.0: a cancelled call stalled the next one", "I15", trigger=swarm)
+def cancelled_call_keeps_its_turn(patcher: Patcher) -> None:
+    """A call that is cancelled between its rounds stays in the queue of its key."""
+    patcher.set(Queues, "abandoned", lambda self, op: None)
+
+
+@bug("0.6.0: one writer's puts became siblings while the primary lagged", "I35", trigger=swarm)
+def overwrite_keeps_missed_value(patcher: Patcher) -> None:
+    """A plain put succeeds although its lagging coordinator has not replaced the current value."""
+
+    def replace_missed_value(op: Op) -> Flow[Op]:
+        yield from ()
+        return op
+
+    patcher.set(writing, "replace_missed_value", replace_missed_value)

@@ -1,0 +1,139 @@
+"""A model of what one client's puts may replace, with no caches and no limits (I35).
+
+It follows `developing/conflicts.md`, and learns only from the responses to each caller:
+
+    the caller has not read the key    a plain put
+    the caller has read it             the context of its last read, or of its own write since
+
+A caller is a request, a session or a thread. A thread that has not used a key for `own_ms`, or
+ever, continues from the client's latest use of it in any thread. The oracle then checks that the
+ring replaces what that context covers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from itertools import count
+from typing import NamedTuple
+
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+
+
+class Identity(NamedTuple):
+    """A caller. All threads of a client have the same `scope`, and other callers have their own."""
+
+    number: int
+    scope: Hashable
+
+
+THREADS = "threads"
+
+
+class Basis(NamedTuple):
+    """A caller's last use of a key. A field has several values where the manual permits each."""
+
+    contexts: tuple[bytes, ...] = ()
+    is_read: tuple[bool, ...] = (False,)
+    is_write: bool = False
+    at_ms: int = 0
+    ended: int = 0  # from `ReadModel.now`
+
+
+class ReadModel:
+    """The reads and writes of one client's callers."""
+
+    def __init__(self, own_ms: int, has_small_caches: bool) -> None:
+        self.now = count(1).__next__  # orders the events of one millisecond
+        self.has_evicted = False  # reads have exceeded `max_context_bytes`
+        self.partial = {b""}  # contexts that only fallback nodes have returned
+        self._own_ms = own_ms
+        self._has_small_caches = has_small_caches  # so that keys which were only written drop out
+        self._uses: dict[Hashable, dict[bytes, dict[int, Basis]]] = {}  # latest caller last
+        self._read_keys: set[tuple[Hashable, bytes]] = set()  # by any caller of a scope
+
+    def _callers_of(self, caller: Identity, key: bytes) -> dict[int, Basis]:
+        return self._uses.setdefault(caller.scope, {}).setdefault(key, {})
+
+    def _record(self, caller: Identity, key: bytes, basis: Basis) -> None:
+        uses = self._callers_of(caller, key)
+        uses.pop(caller.number, None)
+        uses[caller.number] = basis
+        if True in basis.is_read:
+            self._read_keys.add((caller.scope, key))
+
+    def read(self, caller: Identity, get: Op, began: int, context: bytes, is_purged: bool) -> None:
+        """Record a read. One that began before the caller's last write ended does not follow it.
+
+        `is_purged` means that a session may have found that write purged.
+        """
+        own = self._callers_of(caller, get.key).get(caller.number)
+        if own is None or not own.is_write or began > own.ended:
+            basis = Basis((context,), (True,), False, get.ended_ms, self.now())
+        elif is_purged or self._has_small_caches:
+            basis = own._replace(contexts=(*own.contexts, context), is_read=(True,))
+        else:
+            basis = own._replace(is_read=(True,))
+        self._record(caller, get.key, basis)
+
+    def written(self, caller: Identity, put: Op, is_based: bool) -> None:
+        """Record an acknowledged put. `is_based` means that it had a context from a read."""
+        response: m.PutOk = put.response
+        context = response.own or put.context if response.values else response.context
+        if response.stand_ins:
+            self.partial.add(context)
+        if response.overwritten or (response.values and not is_based):
+            return  # no context covers both this put and what the caller read before
+        own = self._callers_of(caller, put.key).get(caller.number, Basis())
+        is_read = (True,) if is_based else own.is_read
+        if not is_based and True in is_read and not self._is_kept(caller, own, put.ended_ms):
+            is_read = (True, False)
+        self._record(caller, put.key, Basis((context,), is_read, True, put.ended_ms, self.now()))
+
+    def updated(self, caller: Identity, key: bytes) -> None:
+        """Record a CRDT update, after which earlier reads of the key do not count."""
+        self._callers_of(caller, key).clear()
+        self._read_keys.discard((caller.scope, key))
+
+    def restore(self, session: Identity, restored: Identity) -> None:
+        """Record that a session was restored from its token, which has the contexts of reads."""
+        for key, uses in self._uses.get(session.scope, {}).items():
+            for basis in uses.values():
+                if True in basis.is_read:
+                    self._record(restored, key, basis._replace(is_write=False))
+
+    def _is_kept(self, caller: Identity, own: Basis, now_ms: int) -> bool:
+        """Whether the client must still use the caller's own entry."""
+        is_expired = caller.scope == THREADS and now_ms - own.at_ms >= self._own_ms
+        is_dropped = self._has_small_caches and (self.has_evicted or False in own.is_read)
+        return not is_expired and not is_dropped
+
+    def _bases(self, caller: Identity, key: bytes, now_ms: int) -> list[Basis]:
+        """Return the uses on which the caller's next put may be based."""
+        uses = self._callers_of(caller, key)
+        own = uses.get(caller.number)
+        if caller.scope != THREADS or not uses or (own and self._is_kept(caller, own, now_ms)):
+            return [own or Basis()]
+        *_, latest = uses.values()
+        is_read = (True,) if (caller.scope, key) in self._read_keys else (False,)
+        shared = latest._replace(is_read=is_read)
+        return [own, shared] if own and now_ms - own.at_ms < self._own_ms else [shared]
+
+    def fault(self, caller: Identity, put: Op, now_ms: int) -> str:
+        """Return what is wrong with the first request of a put without `context=`, or ""."""
+        bases = self._bases(caller, put.key, now_ms)
+        contexts = [context for basis in bases for context in basis.contexts]
+        if put.mode != m.AUTO:
+            if any(True in basis.is_read and put.context in basis.contexts for basis in bases):
+                return ""
+            if any(True in basis.is_read for basis in bases):
+                return "is based on something other than its caller's last read or write"
+            return "is based on a read, but its caller has not read the key"
+        if not m.is_plain_overwrite(put.flags):  # it raises ContextLost if it finds a newer value
+            is_valid = self.has_evicted and put.context in (b"", *contexts)
+            return "" if is_valid else "treats its caller's read as evicted"
+        if any(False in basis.is_read for basis in bases):
+            return ""
+        if put.flags & m.DELETE and not self.partial.isdisjoint(contexts):
+            return ""
+        return "overwrites the current value, although its caller has read the key"

@@ -1,0 +1,314 @@
+"""Runs a production call in a lane, and reports each of its operations to the checkers.
+
+The call decides what to send. The oracle learns what a put replaces from the responses in which its
+context arrived, and `read_model` checks that the call chose the right context (I35).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Any, Self, TypeVar
+
+from msgspec.structs import replace
+
+from dynamo.client.calls.batch import Flow
+from dynamo.client.errors import ConflictError, DynamoError
+from dynamo.client.protocol.op import PAUSE, Op
+from dynamo.client.protocol.queues import OpenOps
+from dynamo.core.base import messages as m
+from dynamo.sim.checkers.history import INFO, Seen, Write
+from dynamo.sim.checkers.oracle import uid_of
+from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls
+from dynamo.sim.clients.client_profiles import ClientProfile, Levels
+from dynamo.sim.clients.workload import CODEC, Cancelled, KnownState, PutResult, SimClient
+
+R = TypeVar("R")
+Steps = Generator[list[Op] | int, None, R]  # part of a lane
+
+
+@dataclass
+class Progress:
+    """What a call has done with one key."""
+
+    began: int  # of its last read or round; see `ReadModel.now`
+    required: Seen  # what its session had seen before the call
+    first_put: Op | None = None
+    read: tuple[Op, KnownState | None] | None = None  # a response that the call may yet reject
+    refused: Op | None = None  # a round that got CONFLICT, whose put may have another
+    acknowledged: Op | None = None  # the last put that was stored
+    result: PutResult | None = None  # of that put, or else of the last one
+
+
+class ObservedCall(SimulatedBucket):
+    """One call or batch. Its options are those of `SimulatedBucket`."""
+
+    is_read = False  # whether its caller sees the values of its gets and conflicts
+    is_automatic = False  # whether it is a put or delete without `context=`
+    is_queued = True  # otherwise it races with this client's other calls, like a separate process
+    delay_ms = 0  # until its thread handles a response
+    pin = ""  # the only node for the first request of each key
+    flags = 0  # added to that request
+
+    def __init__(
+        self,
+        client: SimClient,
+        profile: ClientProfile | None = None,
+        levels: Levels | None = None,
+        is_separate: bool = False,
+        kind: type[SimulatedCalls] = SimulatedCalls,
+    ) -> None:
+        super().__init__(client, kind, profile, levels, is_separate)
+        self.returned: Any = None  # its result, unless it raised
+        self.caller = self.process.current
+        self.ops: list[Op] = []  # its gets and puts
+        self.writes: list[Write] = []
+        self.known: dict[bytes, KnownState] = {}  # from the last response for each key
+        self.progress: dict[bytes, Progress] = {}
+        self._has_asked_nodes = False  # whether its session has looked for a purge
+
+    @classmethod
+    def new(
+        cls, client: SimClient, levels: Levels | None = None, is_separate: bool = False
+    ) -> Self:
+        """Return a call with the client's merge function and preferred node."""
+        profile = client.call_profile()
+        call = cls(client, profile, levels or client.levels(profile), is_separate)
+        call.pin = client.preferred_node()
+        call.calls.merge = (lambda siblings: []) if profile.merges else None
+        return call
+
+    def run(self, flow: Flow[R] | Generator[list[Op], list[Op], R]) -> Steps[R]:
+        """Run a flow or a batch to its end, unless the application cancels it."""
+        running: Any = flow
+        if self.caller.session is not None:
+            running = self.caller.session.memory.binding.apply(running, interrupt=False)
+        step, open_ops = None, OpenOps()
+        while True:
+            try:
+                step = running.send(step)
+            except StopIteration as stop:
+                self._resumed([], None)
+                result: R = stop.value
+                self.returned = result
+                return result
+            except DynamoError as error:
+                self._resumed([], error)
+                raise
+            ops = step if isinstance(step, list) else [step]
+            if isinstance(step, Op) and step.kind is PAUSE and step.ticket is not None:
+                self._client.submit(step, lambda _: None)  # it only leaves the key's queue
+                continue
+            open_ops.started(ops)
+            self._resumed(ops, None)
+            yield from self.send(ops)
+            if self.delay_ms:
+                yield self.delay_ms
+            if self._client.cancels(ops):
+                cancelled = Cancelled(maybe_applied=bool(self.writes))
+                self._resumed([], cancelled)
+                for op in open_ops.to_cancel():
+                    self._client.give_up(op)
+                raise cancelled
+            open_ops.finished(ops)
+
+    def result_of(self, key: bytes) -> PutResult:
+        """Return the outcome of a finished call that has sent a put."""
+        result = self.progress[key].result
+        assert result is not None, "every put has an outcome"
+        return result
+
+    def send(self, ops: list[Op]) -> Steps[None]:
+        """Execute the operations of one step."""
+        before = [self._begin(op) if op.kind in (m.Get, m.Put) else None for op in ops]
+        yield ops
+        for op, through in zip(ops, before, strict=True):
+            self._has_asked_nodes |= op.kind is m.Status
+            if op.kind is m.Get:
+                self._got(op, self.observe(op, through))
+            elif op.kind is m.Put:
+                self._put_ended(op)
+
+    # --- requests -------------------------------------------------------------------------------
+
+    def _begin(self, op: Op) -> tuple[str, Seen, int] | None:
+        self.ops.append(op)
+        op.ticket = op.ticket if self.is_queued else None
+        progress = self.progress.get(op.key)
+        if progress is None:
+            progress = Progress(self.process.model.now(), self.caller.seen.get(op.key, 0))
+            self.progress[op.key] = progress
+            op.pin, op.params = op.pin or self.pin, op.params.with_flags(self.flags)
+        if op.kind is m.Get:
+            op.waiter = ""
+            return self._client.read_through(op.key)
+        progress.began = self.process.model.now()
+        if progress.refused is not None:
+            self._next_round(progress.refused, op)
+            progress.refused = None
+            return None
+        write = self.begin_write(op)
+        op.waiter = write.uid
+        self.writes.append(write)
+        self.process.authors[write.uid] = self.caller.identity
+        if progress.first_put is None:
+            progress.first_put = op
+            self._check_basis(op, write)
+        elif progress.acknowledged and not self.is_read and progress.first_put.mode == m.CAUSAL:
+            self._check_repetition(progress.acknowledged, write)
+        return None
+
+    def begin_write(self, op: Op) -> Write:
+        """Register a new put with the oracle. A value that it has seen before gets a new label."""
+        client, payload = self._client, op.params.payload
+        uid = uid_of(payload)
+        if not uid or uid in client.oracle.writes:
+            uid, (_, newline, body) = client.new_uid(), payload.partition(b"\n")
+            payload = payload and CODEC + uid.encode() + newline + body
+            op.params = replace(op.params, payload=payload)
+        write = client.oracle.begin_write(
+            op.key, uid, self.replaced_by(op), client.world.now_ms, bool(op.flags & m.DELETE)
+        )
+        write.payload = payload
+        write.plain = op.mode == m.AUTO and m.is_plain_overwrite(op.flags)
+        if op.params.ttl_ms:
+            client.oracle.of(op.key).note_mortal(write)
+        return write
+
+    def replaced_by(self, op: Op) -> Seen:
+        """Return the writes that a new put may replace."""
+        return self._client.covered_by(op.key, op.context)
+
+    def _next_round(self, last: Op, op: Op) -> None:
+        client, values = self._client, last.response.values
+        write, op.waiter = client.oracle.writes[last.waiter], last.waiter
+        if op.flags & m.UNREAD:
+            client.world.mark("put beside siblings that nobody read")
+        if op.context != last.context:
+            write.last_round_ms = client.world.now_ms
+        shown = [uid_of(payload) for _, payload, *_ in values]
+        covers = client.covered_by(op.key, op.context)
+        client.oracle.further(write, covers, shown, op.maybe_applied, op.flags)
+
+    def _check_basis(self, op: Op, write: Write) -> None:
+        if not self.is_automatic:
+            return
+        world = self._client.world
+        if fault := self.process.model.fault(self.caller.identity, op, world.now_ms):
+            world.oracle.accuse("I35", op.key, f"{write} {fault}")
+
+    def _check_repetition(self, last: Op, write: Write) -> None:
+        """Check that a put is repeated only to replace its caller's own uncertain writes."""
+        oracle = self._client.oracle
+        self._client.world.mark("put repeated to replace its own siblings")
+        for _, payload, *_ in last.response.values:
+            other = oracle.writes.get(uid_of(payload))
+            if other is None or other in self.writes:
+                continue
+            author = self.process.authors.get(other.uid)
+            is_uncertain = other.status == INFO or other.attempts > 1 or other.requests > 1
+            if author is None or author.scope != self.caller.identity.scope or not is_uncertain:
+                oracle.accuse("I35", last.key, f"{write} replaces {other}, which was not read")
+
+    # --- responses ------------------------------------------------------------------------------
+
+    def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
+        """Check the result of a get."""
+        return self._client.on_read(op, through)
+
+    def _got(self, op: Op, known: KnownState | None) -> None:
+        progress = self.progress[op.key]
+        if known is not None:
+            self.known[op.key] = known
+        if op.response is not None and op.response.no_replica:
+            self.process.model.partial.add(op.response.context)
+        if op.response is not None or progress.read is None:
+            progress.read = op, known
+
+    def _put_ended(self, op: Op) -> None:
+        progress = self.progress[op.key]
+        if isinstance(op.response, m.Conflict):
+            self.known[op.key] = self._client.on_conflict(op)
+            progress.refused, progress.read = op, (op, self.known[op.key])
+            return
+        result = self.end_write(op)
+        if op.response is not None:
+            progress.acknowledged = op
+        elif op.flags & m.PLAIN and not op.may_degrade:
+            progress.acknowledged = None  # the call raises, even in a batch
+        if op.response is not None or progress.acknowledged is None:
+            progress.result = result
+
+    def end_write(self, op: Op) -> PutResult:
+        """Report the outcome of a put, whose last round this is."""
+        return self._client.on_written(op, self._client.oracle.writes[op.waiter])
+
+    def _resumed(self, ops: list[Op], error: DynamoError | None) -> None:
+        """Record what the call has done with its last responses, given what it does next."""
+        following = {op.key: op for op in ops if op.kind in (m.Get, m.Put)}
+        is_waiting = len(following) < len(ops)  # for a pause or a status report
+        for key, progress in self.progress.items():
+            op = following.get(key)
+            if progress.refused is not None and not (op and op.put_id):
+                progress.result, progress.refused = self.end_write(progress.refused), None
+            if isinstance(error, Cancelled) or (is_waiting and not op):
+                continue
+            if progress.read and not (op and op.kind is m.Get):
+                if self.is_read and self._has_accepted(progress.read[0], op, error):
+                    self._record_read(progress, *progress.read)
+                progress.read = None
+            if progress.acknowledged and (self.is_read or not op):
+                if self.is_read or error is None:
+                    self._record_write(progress.acknowledged, progress.first_put)
+                progress.acknowledged = None
+
+    def _has_accepted(self, read: Op, following: Op | None, error: DynamoError | None) -> bool:
+        """Whether a call has given a response to its caller, or to its caller's function."""
+        if following is not None:
+            return not following.put_id
+        return read.response is not None and (error is None or isinstance(error, ConflictError))
+
+    def _record_read(self, progress: Progress, op: Op, known: KnownState | None) -> None:
+        caller, context = self.caller, op.response.context if op.response else b""
+        self.process.model.read(caller.identity, op, progress.began, context, self._has_asked_nodes)
+        if caller.session is not None and known is not None:
+            if op.kind is m.Get:
+                self._client.check_session(op, progress.required)
+            caller.seen[op.key] = caller.seen.get(op.key, 0) | known.seen
+
+    def _record_write(self, op: Op, first: Op | None) -> None:
+        caller, write = self.caller, self._client.oracle.writes[op.waiter]
+        is_based = self.is_read or (first is not None and first.mode == m.CAUSAL)
+        self.process.model.written(caller.identity, op, is_based)
+        if caller.session is not None and not op.response.overwritten:
+            caller.seen[op.key] = caller.seen.get(op.key, 0) | write.bit | write.past
+
+
+class OpaqueCall(ObservedCall):
+    """A call on values that the oracle cannot interpret. It records only the outcomes of writes."""
+
+    def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
+        return None
+
+    def begin_write(self, op: Op) -> Write:
+        client, is_delete = self._client, bool(op.flags & m.DELETE)
+        uid, now_ms = client.new_uid(), client.world.now_ms
+        return client.oracle.begin_write(op.key, uid, None, now_ms, is_delete)
+
+    def _next_round(self, last: Op, op: Op) -> None:
+        op.waiter = last.waiter
+
+    def _check_repetition(self, last: Op, write: Write) -> None:
+        """The values do not say whose they are."""
+
+    def _put_ended(self, op: Op) -> None:
+        progress = self.progress[op.key]
+        if isinstance(op.response, m.Conflict):
+            progress.refused = op
+            return
+        progress.result = self.end_write(op)
+
+    def end_write(self, op: Op) -> PutResult:
+        write = self._client.oracle.writes[op.waiter]
+        status = self._client.record_outcome(op, write)
+        return PutResult(write, status, isinstance(op.response, m.Conflict), None)
