@@ -9,6 +9,7 @@ storm     `auto` on a key that all clients write, but with no other action
 crowd     several such puts at once, as from separate processes
 save      read once, then write repeatedly; other clients' writes must survive
 overlap   read and write one key concurrently in one request or session
+reread    write at `w=1`, and read at `r=1` from any node, which only a session makes safe
 change    `modify` without a merge function, and resolve the conflict if it raises one
 remove    read, then delete with that context
 cold      write a key once and never read it, so that only repair can complete its replicas
@@ -76,7 +77,7 @@ from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
 from dynamo.sim.clients.undegraded import discard, guard, revise
 from dynamo.sim.clients.updates import count, fill, last, tag
-from dynamo.sim.clients.workload import KnownState, Lane, PutResult, SimClient, strict
+from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient, strict
 
 BUCKET = b"sim"
 SET_PREFIX = ring.full_key(BUCKET, b"set")
@@ -84,6 +85,7 @@ BORROWED_MAX = 32
 DELETED_KEYS = 24  # keys that are deleted, left alone, and written again
 MERGES_MAX = 4
 OVERLAP_MS_MAX = 30
+REREAD_KEYS = 8
 BULK_KEYS = 24
 THINK_MS_MAX = 300  # between a read and its write
 STORM_MS = 300  # how long all clients write the same key; only its last writes are checked at rest
@@ -212,6 +214,14 @@ def overlap(client: SimClient) -> Lane:
         client.fork(refresh(), 0)
         yield from put(client, key, AUTO)
         yield client.rng.randrange(OVERLAP_MS_MAX)
+
+
+def reread(client: SimClient) -> Lane:
+    key = full(f"reread{client.rng.randrange(REREAD_KEYS)}")
+    yield from put(client, key, AUTO, [], call=ObservedCall.new(client, Levels(w=1)))
+    call = ObservedCall.new(client, Levels(r=1))
+    call.pin = client.habit.via or client.any_node()
+    yield from get(client, key, call=call)
 
 
 def change(client: SimClient) -> Lane:
@@ -429,6 +439,7 @@ ACTIONS: dict[str, Action] = {
     "save": save,
     "change": change,
     "overlap": overlap,
+    "reread": reread,
     "bulk": bulk,
     "script": script,
     "extend": extend,
