@@ -71,7 +71,9 @@ class Handshakes:
         address = self.asked_at[frame.sender, frame.body[0].req]
         if node := self.engine.discovery.nodes.get(address):
             node.name = frame.sender
-        self.engine.handle(now_ms, address, frame.body, b"ring tag")
+        # A node may respond in either order, and the ring is of least help if it comes last.
+        responses = sorted(frame.body, key=lambda response: type(response) is m.RingIs)
+        self.engine.handle(now_ms, address, responses, b"ring tag")
         self.line._report()
 
 

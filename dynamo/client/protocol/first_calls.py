@@ -49,6 +49,8 @@ class FirstCalls:
         self._was_slow = False  # a seed took longer than `GRACE_MS` to connect
         self._round_trip_ms = 0
         self._reads: dict[EarlyRead, Op] = {}  # without a response
+        # The responses that have overtaken the ring, with the tags of their frames.
+        self._responses: dict[EarlyRead, tuple[m.Message, bytes]] = {}
         self._reads_until_ms = 0  # no operation waits for its early read after this time
         self._admitted: dict[Op, None] = {}  # those that may use theirs
 
@@ -96,7 +98,7 @@ class FirstCalls:
     def _finish(self) -> None:
         for read in self._reads:
             read.node.waiting.pop(read.req, None)
-        self._reads, self._admitted = {}, {}
+        self._reads, self._responses, self._admitted = {}, {}, {}
         self._discovery.connecting_until_ms = 0
 
     # --- early reads ----------------------------------------------------------------------------
@@ -109,13 +111,23 @@ class FirstCalls:
         self._timers.add(op, self._reads_until_ms)
         return True
 
-    def on_read(self, now_ms: int, read: EarlyRead, response: m.Message) -> Op | None:
+    def use_responses(self, now_ms: int) -> list[Op]:
+        """Process the responses that arrived before the ring. Return the operations to send."""
+        responses, self._responses = self._responses, {}
+        ops = [self.on_read(now_ms, read, *received) for read, received in responses.items()]
+        return [op for op in dict.fromkeys(ops) if op is not None and not op.done]
+
+    def on_read(self, now_ms: int, read: EarlyRead, response: m.Message, tag: bytes) -> Op | None:
         """Process the response to an early read. Return its operation if that must now be sent."""
+        if self._discovery.ring is None:
+            self._responses[read] = response, tag
+            return None
         op = self._reads.pop(read, None)
-        if op is None or op.done or op not in self._admitted or self._discovery.ring is None:
+        if op is None or op.done or op not in self._admitted:
             return None
         is_held = not (op.sent or op.open)
-        if type(response) is not m.GetOk or read.node.name not in self._members(op):
+        is_member = tag == self._discovery.ring_id.tag and read.node.name in self._members(op)
+        if type(response) is not m.GetOk or not is_member:
             return op if is_held else None
         self._reads = {other: each for other, each in self._reads.items() if each is not op}
         if op.kind is m.Get:

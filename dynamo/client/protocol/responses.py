@@ -68,7 +68,7 @@ class ResponseHandler:
             node.record_latency(now_ms - item.sent_ms, is_typical)
             if op is None:
                 if type(item) is EarlyRead:
-                    if held := self._updates.first_calls.on_read(now_ms, item, message):
+                    if held := self._updates.first_calls.on_read(now_ms, item, message, tag):
                         self._router.route(now_ms, held)
                     continue
                 self._discovery.confirmed_ms = max(self._discovery.confirmed_ms, item.sent_ms)

@@ -71,6 +71,8 @@ class RingUpdates:
         parked, operations.parked = operations.parked, {}
         for op in parked:
             self._router.route(now_ms, op)
+        for op in self.first_calls.use_responses(now_ms):
+            self._router.route(now_ms, op)
         for former in discovery.non_members():
             for op in list(former.blocked_ops):
                 self._router.route(now_ms, op)  # do not wait for a node that has left
