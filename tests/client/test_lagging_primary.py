@@ -120,3 +120,44 @@ def test_a_put_raises_if_it_has_no_time_to_replace_the_current_value(
     with pytest.raises(dynamo.QuorumTimeout) as caught:
         ring.client(via=primary).put(KEY, 2)
     assert caught.value.maybe_applied
+
+
+@pytest.mark.parametrize(("verb", "left"), [("pop", []), ("modify", ["new!"])])
+def test_a_value_that_is_replaced_before_its_put_returns_is_not_written_again(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, verb: str, left: list[str]
+) -> None:
+    writer = ring.client(timeout=3)
+    writer.ping()
+    _, second, _ = lag(monkeypatch, ring, 100)
+    other = ring.client(via=second, merge=dynamo.merge.newest, write_back=False)
+    other.put(KEY, "old")
+
+    def replace_it(_: Any) -> None:
+        ring.advance(0.05)
+        assert other.read(KEY).siblings == ["new", "old"]
+        other.pop(KEY) if verb == "pop" else other.modify(KEY, lambda value: value + "!")
+
+    ring.run(lambda _: writer.put(KEY, "new"), replace_it)
+    assert stored(ring) == left
+
+
+def test_a_missed_counter_is_not_replaced(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring
+) -> None:
+    primary, second, _ = lag(monkeypatch, ring, 100)
+    ring.client(via=second).counter(KEY).increment(5)
+    assert set(ring.client(via=primary).put(KEY, "text").siblings) == {5, "text"}
+
+
+def test_a_sibling_is_kept_if_read_repair_overtakes_the_put(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring
+) -> None:
+    primary, second, third = lag(monkeypatch, ring, 1)
+    writer, reader = ring.client(via=primary, timeout=5), ring.client(via=third)
+    writer.put(KEY, "first", w="all")
+    reader.ping()
+    delays = {(second, primary): 140, (third, primary): 250, (primary, second): 60}
+    monkeypatch.setattr(Network, "_delay_ms", lambda _, *link: delays.get(link, 1))
+    ring.client(via=second).put(KEY, "sibling", context=None)
+    ring.run(lambda _: writer.put(KEY, "plain"), lambda _: (ring.advance(0.025), reader.read(KEY)))
+    assert stored(ring) == ["plain", "sibling"]

@@ -38,6 +38,7 @@ from dynamo.client.calls.responses import siblings_of
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
+from dynamo.core.values.crdt import CRDT_TAG
 
 # Takes siblings, their context, and whether the put may already have been stored. Returns their
 # replacement, or None to keep them.
@@ -92,12 +93,15 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
     return op
 
 
-def replace_missed_value(op: Op) -> Flow[Op]:
+def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
     """Replace the current value if an acknowledged overwrite has missed it. Return the last put.
 
     That put may have failed. Nothing else would remove the value, because later overwrites take
     the two for a conflict. Nodes before 0.7.0 cannot tell it from one (see `core.rows.forks`), so
     there it is replaced only if the put has replaced nothing.
+
+    Another client may have read and replaced the value already, and the lagging coordinator would
+    not know. Unless the client `is_pinned`, a replica that has both values therefore decides.
     """
     response = op.response
     if not op.flags & m.PLAIN or response.overwritten or (op.context and not response.behind):
@@ -105,8 +109,13 @@ def replace_missed_value(op: Op) -> Flow[Op]:
     payloads = [value[m.VALUE_PAYLOAD] for value in response.values]
     if len(payloads) != 2 or op.params.payload not in payloads:
         return op
+    if any(payload[:1] == CRDT_TAG for payload in payloads):
+        return op  # a put never replaces a CRDT
     params = replace(op.params, flags=op.flags & ~(m.RESERVE | m.UNREAD), reservation=0)
-    repeat = follow_up(op, params, m.AUTO)
+    repeat = follow_up(op, params.with_flags(m.IF_SAME), m.AUTO)
+    if not is_pinned and not op.sites:
+        fallbacks = dict(response.stand_ins)
+        repeat.pin = next((name for name in response.acked[1:] if name not in fallbacks), "")
     yield repeat
     if type(repeat.response) is m.Conflict:
         if any(value not in repeat.response.values for value in response.values):

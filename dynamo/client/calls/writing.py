@@ -105,7 +105,7 @@ def put(
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
             if op.response is not None and op.response.values:
-                op = yield from replace_missed_value(op)
+                op = yield from replace_missed_value(op, bool(calls.options.via))
             response = _put_response(calls, op, contexts)
             if is_delete:
                 op = yield from _finish_unread_delete(calls, key, op, is_forgotten)

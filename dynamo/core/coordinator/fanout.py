@@ -429,7 +429,7 @@ class Fanout:
             own=own_context,
             degraded=1 if op.may_degrade and not op.has_quorum else 0,
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
-            behind=1 if values and op.value[dvv.PUT_ID] not in self._replica.forks.put_ids else 0,
+            behind=1 if values and not self._replica.forks.has_met(op.value[dvv.PUT_ID]) else 0,
         )
         self.replies.succeed(op, response, op.step)
         if state.overwritten is not None:

@@ -8,7 +8,8 @@ each of these cases, so only the replica can tell them apart, and only before it
     [x, y]              a sibling of y                 keeps x: the history has *forked*
     [x], without y      from across a partition        likewise
 
-Replicas remember the puts that met a fork, because any of them may coordinate a retry.
+Replicas remember what they found, because any of them may coordinate a retry. One that first gets
+the put through a repair cannot tell, and reports a fork, which loses nothing.
 """
 
 from __future__ import annotations
@@ -21,29 +22,36 @@ PUTS_MAX = 4_096
 
 
 class Forks:
-    """The ids of the latest puts that replaced only one branch of their key's history."""
+    """Whether each of the latest puts that found other values replaced only one branch."""
 
     def __init__(self) -> None:
-        self.put_ids: OrderedDict[bytes, None] = OrderedDict()
+        self._is_fork: OrderedDict[bytes, bool] = OrderedDict()  # by put id
 
-    def record(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes) -> None:
-        """Examine the put that `actor` has just added to `theirs`, before the rows are merged."""
-        new = [values[0] for name, _, values in theirs if name == actor and values]
+    def record(self, mine: dvv.Clock, theirs: dvv.Clock, actor: bytes, is_ahead: bool) -> None:
+        """Examine the put that `actor` has just added to `theirs`, before the rows are merged.
+
+        `is_ahead` means that this replica has already superseded all that the put replaced.
+        """
+        new = [values[0][dvv.PUT_ID] for name, _, values in theirs if name == actor and values]
         known = dvv.context_of(theirs)
-        if not new or dvv.is_covered(mine, known) or dvv.has_id(mine, new[0][dvv.PUT_ID]):
+        if not new or new[0] in self._is_fork or dvv.is_covered(mine, known):
             return
         known[actor] -= 1
         is_behind = any(dvv.counter(mine, name) < n for name, n in known.items())
         visible = [x for x in dvv.values_of(mine) if not x[dvv.FLAGS] & dvv.TOMBSTONE]
-        if is_behind or len(visible) > 1:
-            self.add(new[0][dvv.PUT_ID])
+        has_branches = not is_ahead and (is_behind or len(visible) > 1)
+        self.add(new[0], has_branches or dvv.has_id(mine, new[0]))
 
-    def add(self, put_id: bytes) -> None:
-        """Remember a put that has met a fork, here or on another replica."""
-        self.put_ids[put_id] = None
-        if len(self.put_ids) > PUTS_MAX:
-            self.put_ids.popitem(last=False)
+    def add(self, put_id: bytes, is_fork: bool = True) -> None:
+        """Remember what a put has met, here or on another replica."""
+        self._is_fork[put_id] = is_fork
+        if len(self._is_fork) > PUTS_MAX:
+            self._is_fork.popitem(last=False)
+
+    def has_met(self, put_id: bytes) -> bool:
+        """Whether a put has met a fork."""
+        return self._is_fork.get(put_id, False)
 
     def include(self, obj: bytes) -> bool:
         """Whether any value of an object has met a fork here."""
-        return any(put_id in self.put_ids for put_id in dvv.ids_of(dvv.decode(obj)))
+        return any(map(self.has_met, dvv.ids_of(dvv.decode(obj))))

@@ -460,8 +460,8 @@ class Replica:
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return stored, seen
-            if not (superseded and all(x in self.superseded_ids for x in superseded)):
-                self.forks.record(mine, theirs, actor)
+            is_ahead = bool(superseded) and all(x in self.superseded_ids for x in superseded)
+            self.forks.record(mine, theirs, actor, is_ahead)
         self.ids.remember_all(superseded, partition, storage_key)
         merged = dvv.merge(mine, theirs)
         if self.has_old_members and dvv.release(mine, NEVER_MS) == dvv.release(theirs, NEVER_MS):

@@ -93,7 +93,7 @@ def cancelled_call_keeps_its_turn(patcher: Patcher) -> None:
 def overwrite_keeps_missed_value(patcher: Patcher) -> None:
     """A plain put succeeds although its lagging coordinator has not replaced the current value."""
 
-    def replace_missed_value(op: Op) -> Flow[Op]:
+    def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
         yield from ()
         return op
 
