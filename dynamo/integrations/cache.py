@@ -17,8 +17,10 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from hashlib import sha256
 from itertools import count
 from typing import cast
@@ -54,6 +56,10 @@ HASHED = b"\xff"  # the start of a hashed key; no text encodes to this
 UPDATE_ATTEMPTS = 5
 # The opcodes of pickle protocol 5 around an integer of eight bytes.
 INTEGER_PREFIX, INTEGER_SUFFIX = b"\x80\x05\x8a\x08", b"."
+# The start of a pickled integer, float, Decimal or Fraction, or of a number as text.
+NUMBER = re.compile(
+    rb"!?\x80.(\x95.{8})?([GJKM\x8a\x8b]|..(decimal|fractions))|!?[-+.\dFIL]", re.DOTALL
+)
 
 Ttl = float | None  # seconds; None never expires, and zero or less expires immediately
 
@@ -68,15 +74,21 @@ def pickled_integer(value: object) -> bytes | None:
 
 
 class Cache:
-    """The keys of one bucket that start with `prefix`."""
+    """The keys of one bucket that start with `prefix`. `choose` picks among siblings."""
 
     def __init__(
-        self, store: Store, prefix: str, options: ClientOptions | None = None, bucket: str = BUCKET
+        self,
+        store: Store,
+        prefix: str,
+        options: ClientOptions | None = None,
+        bucket: str = BUCKET,
+        choose: merge.Merge = merge.newest,
     ) -> None:
         if isinstance(store, Bucket) and cast(Coder, store._calls.coder).is_custom:
             raise ConfigurationError("a cache serializes its own values: remove the bucket's codec")
         self._location = Location(store, bucket, options)
         self._prefix = prefix.encode()
+        self._choose = choose
         self._opened: tuple[int, Bucket[bytes]] | None = None  # with the process id
 
     @property
@@ -84,7 +96,7 @@ class Cache:
         if self._opened is None or self._opened[0] != os.getpid():
             # A write-back would give the newest sibling the longest TTL among them.
             view = self._location.open().with_options(write_back=False)
-            bucket = view.bucket(view.name, codec="raw", merge=merge.newest)
+            bucket = view.bucket(view.name, codec="raw", merge=self._choose)
             bucket._calls.conditional_availability = bucket._calls.availability
             self._opened = os.getpid(), _with_one_coordinator(bucket)
         return self._opened[1]
@@ -280,9 +292,8 @@ class Cache:
     def _delete_all(self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None) -> int:
         bucket = _with_one_coordinator(self._bucket.with_options(sites=1))
         with request():
-            flow = clearing.delete_all(
-                bucket._calls, prefix, clearing.RATE, None, selects, clearing.invalidate
-            )
+            delete = partial(clearing.invalidate, is_number=_is_number)
+            flow = clearing.delete_all(bucket._calls, prefix, clearing.RATE, None, selects, delete)
             deleted: int = bucket._driver.run_batch(flow)
         return deleted
 
@@ -292,6 +303,11 @@ def _with_one_coordinator(bucket: Bucket[bytes]) -> Bucket[bytes]:
     if bucket._calls.options.via:
         bucket._calls._default_put_flags |= WITH_EDITS
     return bucket
+
+
+def _is_number(payload: bytes) -> bool:
+    """Whether a stored value may be one that `increment` changes."""
+    return NUMBER.match(payload, 1) is not None
 
 
 def _encoded(key: str) -> bytes:

@@ -3,7 +3,7 @@
 Importing this module registers the scheme `dynamo://`. Counters are cache entries that a node
 increments, so they are exact within one healthy site, and may miscount during failures (see
 `cache`). Sites overwrite each other's concurrent hits, so each site can admit the whole limit. It
-cannot admit more, because a hit adds to the greatest of the concurrent counts.
+cannot admit more, because hits and reads use the greatest of the concurrent counts.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from typing import Any, NoReturn
 from limits.storage.base import SlidingWindowCounterSupport, Storage, TimestampedSlidingWindow
 
 from dynamo.client.errors import DynamoError
+from dynamo.client.merge import greatest
 from dynamo.core.values.edits import unpack_integer
 from dynamo.integrations.cache import INTEGER_PREFIX, INTEGER_SUFFIX, Cache, pickled_integer
 
@@ -33,7 +34,8 @@ class DynamoStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
 
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **options: Any):
         super().__init__(uri, wrap_exceptions)
-        self._cache = Cache(None if uri == "dynamo://" else uri, "limits:", options, BUCKET)
+        store = None if uri == "dynamo://" else uri
+        self._cache = Cache(store, "limits:", options, BUCKET, greatest(_decode))
 
     @property
     def base_exceptions(self) -> type[Exception]:

@@ -1,12 +1,18 @@
 """An invalidation removes a value that other clients touch or increment meanwhile."""
 
+import pickle
 from contextlib import suppress
+from decimal import Decimal
+from fractions import Fraction
+from itertools import count
 
 import pytest
 
-from dynamo.integrations.cache import BUCKET
+from dynamo import DynamoError
+from dynamo.integrations.cache import BUCKET, _is_number
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
+from dynamo.sim.hardware.network import Network
 
 OLD = 1_000
 CHANGES_MAX = 2_000  # ends a test whose invalidation does not return
@@ -72,3 +78,42 @@ def test_simultaneous_invalidations_count_each_key_once(ring):
     DynamoCache(ring.client(), {}).set_many(dict.fromkeys("abcdefgh", OLD))
     counts = ring.run(*[lambda kv: DynamoCache(kv, {}).delete_pattern("*")] * 3)
     assert sum(counts) == 8
+
+
+@pytest.mark.parametrize("is_touched", [False, True])
+def test_a_distant_client_clears_everything_else_while_one_key_keeps_changing(
+    ring, monkeypatch, is_touched
+):
+    client = ring.client()
+    near, far = DynamoCache(ring.client(), {}), DynamoCache(client, {})
+    near.set_many({f"key{number}": "old" for number in range(150)} | {"hot": "old"})
+    far.get("hot")
+    name, errors, done = client._driver.transport.line.name, [], []
+    monkeypatch.setattr(Network, "_delay_ms", lambda _, *link: 90 if name in link else 1)
+    monkeypatch.setattr(Network, "plain_delay_ms", lambda *_: -1)
+
+    serial = count()
+
+    def keep_changing(_):
+        while not done:
+            near.touch("hot", 600) if is_touched else near.set("hot", [next(serial)])
+            ring.advance(0.02)
+
+    def clear(_):
+        try:
+            far.clear()
+        except DynamoError as error:
+            errors.append(error)
+        done.append(True)
+
+    ring.run(clear, keep_changing)
+    assert (near.keys("key*"), len(errors)) == ([], is_touched)
+
+
+@pytest.mark.parametrize("protocol", [4, 5])
+def test_numbers_are_recognized_without_unpickling_them(protocol):
+    def is_number(value):
+        return _is_number(b"\0" + pickle.dumps(value, protocol))
+
+    assert all(map(is_number, [0, 300, -1, 1 << 70, 0.5, Decimal(1), Fraction(1, 3)]))
+    assert not any(map(is_number, ["1", b"1", [1], {1: 1}, None]))

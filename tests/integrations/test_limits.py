@@ -149,3 +149,14 @@ def test_limiters_that_use_the_same_site_are_exact():
 
 def test_a_hit_in_another_site_does_not_erase_a_burst():
     assert admitted_by_sites(2, [0] * 8 + [1], pause_s=0.3) <= 2 * 20
+
+
+def test_a_limiter_reads_the_greatest_count_of_all_sites():
+    with Ring(sites={"eu": 3, "us": 3}, rtt=0.8, partitions=1, seed=1) as ring:
+        eu, us = (DynamoStorage(ring.client(site=name)) for name in ring.sites)
+        assert eu.check()
+        assert us.check()
+        eu.incr("ada", 60, amount=20)
+        us.incr("ada", 60)
+        ring.advance(3)
+        assert (eu.get("ada"), us.get("ada")) == (20, 20)

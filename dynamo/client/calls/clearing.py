@@ -45,13 +45,15 @@ def delete_all(
 ) -> Generator[list[Op], list[Op], int]:
     """Delete the keys that start with `prefix` and pass `selects`, and return their number.
 
-    `delete` is the flow for one key, by default `delete_scanned`.
+    `delete` is the flow for one key, by default `delete_scanned`. With another, the keys that fail
+    do not keep the remaining groups from being deleted, unless a whole group fails.
     """
     if rate is not None and (type(rate) not in (int, float) or not rate > 0):
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
     if progress is not None and not callable(progress):
         raise ConfigurationError(f"progress must be a function, not {progress!r}")
-    walk, delete = calls.scan(prefix), delete or delete_scanned
+    walk, flow_of = calls.scan(prefix), delete or delete_scanned
+    failure: Exception | None = None
     size = GROUP_KEYS if rate is None else int(max(1, min(GROUP_KEYS, rate / 10)))
     deleted = next_ms = 0
     try:
@@ -62,14 +64,18 @@ def delete_all(
                 if rate is not None:
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
                 group = [scanned._replace(pr=walk.covering_pr(scanned.full)) for scanned in group]
-                flows = ((scanned.full, delete(calls, scanned)) for scanned in group)
+                flows = ((scanned.full, flow_of(calls, scanned)) for scanned in group)
                 results = yield from batch(flows, False, calls.options)
                 deleted += sum(results.found.values())
                 if progress is not None:
                     progress(deleted)
                 if results.failed:
-                    errors = results.failed.values()
-                    raise max(errors, key=lambda error: getattr(error, "maybe_applied", False))
+                    errors = [*results.failed.values(), *filter(None, [failure])]
+                    failure = max(errors, key=lambda error: getattr(error, "maybe_applied", False))
+                    if delete is None or len(results.failed) == size:
+                        raise failure
+        if failure is not None:
+            raise failure
     except DynamoError as error:
         error.maybe_applied |= deleted > 0
         if error.retryable or deleted:
@@ -122,8 +128,19 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
     raise error
 
 
-def invalidate(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
-    """Delete a scanned key, even if it has changed. Returns False if another delete came first."""
+def invalidate(
+    calls: CallContext, scanned: ScannedKey, is_number: Callable[[bytes], bool]
+) -> Flow[bool]:
+    """Delete a scanned key, even if it has changed. Returns False if another delete came first.
+
+    A newer value may stay, unless a touch or an increment can have produced it.
+    """
+    old = {value[m.VALUE_PAYLOAD] for value in scanned.response.values}
+
+    def may_be_old(op: Op) -> bool:
+        payloads = {value[m.VALUE_PAYLOAD] for value in op.response.values}
+        return bool(payloads & old or (payloads and any(map(is_number, old))))
+
     full, context = scanned.full, scanned.response.context
     params = calls.put_params(flags=m.DELETE | m.RESERVE)
     maybe_applied = False
@@ -131,16 +148,19 @@ def invalidate(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
         # With IF_SAME, even a last-write-wins bucket reports that the value has gone.
         op = calls.put_op(full, calls.deadline_ms(), params.with_flags(m.IF_SAME), context, m.AUTO)
         yield op
-        if isinstance(op.response, m.Conflict) and op.response.values:
+        is_changed = isinstance(op.response, m.Conflict) and bool(op.response.values)
+        is_replaced = is_changed and not may_be_old(op)
+        if is_changed and not is_replaced:
             op = next_round(op, op.response.context, m.AUTO, params.flags)
             op = yield from overwrite(op, lambda *siblings: b"")
         maybe_applied |= isinstance(op.response, m.PutOk) or op.maybe_applied
-        if op.response is not None and not covers(peek(op.response.context), peek(context)):
-            op = calls.put_op(full, calls.deadline_ms(), params, context)  # the coordinator lags
+        is_lagging = op.response and not covers(peek(op.response.context), peek(context))
+        if is_replaced or is_lagging:
+            op = calls.put_op(full, calls.deadline_ms(), params, context)
             yield op
             maybe_applied |= op.error is None or op.maybe_applied
         if op.response is not None:
-            if not op.response.values:
+            if not may_be_old(op):
                 return maybe_applied
             context = op.response.context  # other replicas have returned further values
         elif not getattr(op.error, "retryable", False):
