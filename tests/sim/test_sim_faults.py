@@ -615,7 +615,7 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
 def with_forced(name: str, runs_min: int) -> dict[str, int]:
     """Return the marks of runs that force this branch as often as allowed, until it is taken."""
     point, marks = force.POINTS[name], {}
-    for seed in (1, 2, 3):
+    for seed in range(1, 20):
         scenario = short(seed)
         report = run(
             replace(

@@ -10,19 +10,16 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from dynamo.client.calls import ranges
-from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import ReadArgs
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.context import AUTO
-from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
-from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.params import GetParams
+from dynamo.client.options import Level
 from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.call_contexts import SimulatedBucket
-from dynamo.sim.clients.scans import OPTIONS, fetch
+from dynamo.sim.clients.scans import fetch
 from dynamo.sim.clients.workload import Lane, SimClient
 
 HEADS = tuple(groups.prefix(b"sim", name) for name in (b"g", b"g1", b"h"))
@@ -62,20 +59,11 @@ def read_range(client: SimClient) -> Lane:
     start, stop = NUMBERS.start + rng.randrange(8), NUMBERS.stop - rng.randrange(8)
     query = Query(rng.choice(HEADS), start, stop, rng.random() < 0.5, rng.choice((1, 2, 4, None)))
 
-    def until() -> int:
-        return world.now_ms + client.habit.timeout_ms
-
-    def read(full: bytes) -> Flow[Op]:
-        return (yield Op(m.Get, full, until(), GetParams(m.QUORUM, m.QUORUM)))
-
+    calls = SimulatedBucket(client, profile=client.habit).calls
+    calls.group_prefix = query.head
+    r: Level | None = None if client.habit.always_available else "quorum"  # R must not degrade
     span = ranges.span_of(start, stop, reverse=query.reverse)
-    walk = ranges.RangeWalk(
-        query.head, span, query.limit, m.QUORUM, OPTIONS, until, read, logical_time
-    )
-    if client.habit.always_available:  # at the default R, which must not degrade
-        calls = SimulatedBucket(client, profile=client.habit).calls
-        calls.group_prefix = query.head
-        walk = calls.range(span, query.limit, ReadArgs(pr="quorum"))
+    walk = calls.range(span, query.limit, ReadArgs(r=r, pr="quorum"))
     began_ms = world.now_ms
     items: list[ScannedKey] = []
     try:

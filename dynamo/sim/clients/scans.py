@@ -7,19 +7,17 @@ is deleted or expires. Otherwise, the scan must fail with an error.
 from __future__ import annotations
 
 from collections.abc import Generator
+from dataclasses import replace
 
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.scan import ScanWalk
-from dynamo.client.causality.context_cache import logical_time
 from dynamo.client.errors import DynamoError
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import groups
-from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import crdts, edits
-from dynamo.sim.clients.call_contexts import SimulatedBucket
+from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls, StrictReadCalls
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.clients.workload import Lane, SimClient
 
@@ -31,20 +29,14 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
     oracle, world = client.oracle, client.world
     partitions = world.config.partitions
 
-    def until(seconds: float | None) -> int:
-        asked_ms = timeout_ms if seconds is None else int(seconds * 1_000)
-        return world.now_ms + min(asked_ms, timeout_ms)
-
-    def get(full: bytes, count: int | None) -> Op:
-        return Op(m.Get, full, until(None), GetParams(m.QUORUM, m.QUORUM))
-
     began_ms = world.now_ms
     keys = oracle.keys()
     due = [key for key in keys if groups.matches(key, prefix) and oracle.of(key).strict]
-    walk = ScanWalk(prefix, None, m.QUORUM, OPTIONS, until, get, logical_time)
-    if client.habit.always_available or client.habit.via:  # the default R must not degrade
-        calls = SimulatedBucket(client, profile=client.habit).calls
-        walk = calls.scan_full_keys(prefix, None, None, False)
+    profile = replace(client.habit, timeout_ms=timeout_ms, tries=OPTIONS.tries)
+    is_default = profile.always_available or profile.via  # the default R must not degrade
+    kind = SimulatedCalls if is_default else StrictReadCalls
+    calls = SimulatedBucket(client, kind, profile).calls
+    walk = calls.scan_full_keys(prefix, None, None if is_default else "quorum", False)
     scanned: list[bytes] = []
     try:
         while not walk.complete:
