@@ -7,6 +7,7 @@ context arrived, and `read_model` checks that the call chose the right context (
 from __future__ import annotations
 
 from collections.abc import Generator
+from copy import copy
 from dataclasses import dataclass
 from typing import Any, Self, TypeVar
 
@@ -35,7 +36,7 @@ class Progress:
     required: Seen  # what its session had seen before the call
     first_put: Op | None = None
     read: tuple[Op, KnownState | None] | None = None  # a response that the call may yet reject
-    refused: Op | None = None  # a round that got CONFLICT, whose put may have another
+    refused: Op | None = None  # a round as it ended with CONFLICT; its put may have another
     acknowledged: Op | None = None  # the last put that was stored
     result: PutResult | None = None  # of that put, or else of the last one
 
@@ -229,7 +230,7 @@ class ObservedCall(SimulatedBucket):
         progress = self.progress[op.key]
         if isinstance(op.response, m.Conflict):
             self.known[op.key] = self._client.on_conflict(op)
-            progress.refused, progress.read = op, (op, self.known[op.key])
+            progress.refused, progress.read = copy(op), (op, self.known[op.key])
             return
         result = self.end_write(op)
         if op.response is not None:
