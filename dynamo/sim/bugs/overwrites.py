@@ -153,7 +153,7 @@ def values_not_kept_apart(patcher: Patcher) -> None:
     _never_apart(patcher)
 
 
-@bug("D4", "I1", "I6", trigger=SAVING)
+@bug("D4", "I35", "I1", "I6", trigger=SAVING)
 def own_context_covers_siblings(patcher: Patcher) -> None:
     """The context for replacing a writer's own value also covers older siblings."""
 

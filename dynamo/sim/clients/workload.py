@@ -125,6 +125,7 @@ class SimClient(Caller):
         # Key -> the coordinator, what was read and written through it, and since when.
         self._through: dict[bytes, tuple[str, Bits, int]] = {}
         self._begun_over: dict[str, bytes] = {}  # uid of an auto put not yet sent -> its context
+        self._left_alone: set[tuple[bytes, bytes]] = set()  # keys and contexts without siblings
         self.process = Process(profile, rng)
         self._serial = 0
         self._action_count = 0
@@ -298,6 +299,7 @@ class SimClient(Caller):
         if op.response is not None and isinstance(op.response, m.PutOk) and not op.response.values:
             covered = self._covered(self.oracle.writes[op.waiter], op.response)
             self.note_context(op.key, op.response.context, covered)
+            self._left_alone.add((op.key, op.response.context))
 
     def _covered(self, write: Write, response: m.PutOk) -> Bits:
         """Return what the context of a put's response covers, apart from any siblings."""
@@ -343,7 +345,8 @@ class SimClient(Caller):
             self.world.mark("auto put goes on from the one before")
             if (write.key, put.context) not in self._seen:  # the engine read it (`first_calls`)
                 self.oracle.of(write.key).perhaps |= bits_of(self.oracle.writes_of(write.key))
-            self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
+            elif (write.key, put.context) in self._left_alone:  # siblings would be unread
+                self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
         self.world.watch_put(self.name, write, put)
 
     def receive(self, now_ms: int, frame: Frame) -> None:
@@ -531,9 +534,19 @@ class SimClient(Caller):
             self.world.mark(f"answered {type(op.error).__name__}")
         if not isinstance(response, m.PutOk):
             return PutResult(write, status, response is not None, None)
-        if not response.overwritten and op.mode != m.BLIND:
-            self.note_context(op.key, response.own, write.bit | write.past)
-        return PutResult(write, status, False, self._acknowledged(op, response, write))
+        known = self._acknowledged(op, response, write)
+        if response.own and not response.overwritten and op.mode != m.BLIND:
+            self._learn_own_context(write, response)
+        return PutResult(write, status, False, known)
+
+    def _learn_own_context(self, write: Write, response: m.PutOk) -> None:
+        """Record the context that replaces a put, but must leave its siblings (I35)."""
+        own, oracle = write.bit | write.past, self.oracle
+        self.note_context(write.key, response.own, own)
+        if response.own == response.context:
+            shown = oracle.seen(write.key, [uid_of(payload) for _, payload, *_ in response.values])
+            for other in oracle.of(write.key).uncovered(shown, own):
+                oracle.accuse("I35", write.key, f"the context of {write} alone covers {other}")
 
     def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
         past, values = self._covered(write, response), response.values

@@ -127,12 +127,13 @@ def check_restore(world: World, crdt_checker: crdts.CrdtChecker) -> None:
 
 
 def _lacks(world: World, name: str, storage_key: bytes, clock: dvv.Clock) -> bool:
-    """Whether a row would add or remove a value of a replica, which may have purged it."""
+    """Whether a row would add or remove a put of a replica, which may have purged it."""
     node = world.hosts[name].node
     if node is None or holds(world, name, storage_key, clock):
         return False
     mine, wall_ms = dvv.decode(node.replica.obj(storage_key)), node.turn.wall_ms
-    return dvv.live(dvv.merge(mine, clock), wall_ms, ()) != dvv.live(mine, wall_ms, ())
+    before, after = (dvv.live(row, wall_ms, ()) for row in (mine, dvv.merge(mine, clock)))
+    return {x[dvv.PUT_ID] for x in before} != {x[dvv.PUT_ID] for x in after}
 
 
 def _check_crdt(world: World, checker: crdts.CrdtChecker, storage_key: bytes) -> None:
