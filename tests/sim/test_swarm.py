@@ -111,6 +111,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
             44877,
             45102,
             *(60056, 100005, 100006, 100022, 100208, 100354, 100456),
+            *(110251, 110283),
         ],
     ),
 )

@@ -171,7 +171,8 @@ class ObservedCall(SimulatedBucket):
             op.key, uid, self.replaced_by(op), client.world.now_ms, bool(op.flags & m.DELETE)
         )
         write.payload = payload
-        write.plain = op.mode == m.AUTO and m.is_plain_overwrite(op.flags)
+        first = self.progress[op.key].first_put or op  # a merged value continues a plain put
+        write.plain = first.mode == m.AUTO and m.is_plain_overwrite(first.flags)
         if op.params.ttl_ms:
             client.oracle.of(op.key).note_mortal(write)
         return write
