@@ -17,9 +17,12 @@ from dynamo.sim.runs.swarm import choose, generate
 from tests.support.repetitions import slow_after
 
 # The pinned seeds below each number found their faults before the generator had that feature.
-ADDED_FEATURES = {"background syncs": 40_700, "finite disks": 46_000} | dict.fromkeys(
-    ("batches", "scripts", *CALLERS), 110_000
-)
+ADDED_FEATURES = {
+    "background syncs": 40_700,
+    "finite disks": 46_000,
+    **dict.fromkeys(("batches", "scripts", *CALLERS), 110_000),
+    "lagging nodes": 111_000,
+}
 
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:

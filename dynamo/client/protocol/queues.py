@@ -75,8 +75,9 @@ class Queues:
         self._turns: dict[bytes, QueueTicket] = {}
         self._waiting: dict[bytes, dict[Op, None]] = {}
 
-    def __len__(self) -> int:
-        return len(self._turns)
+    def active_tickets(self) -> list[QueueTicket]:
+        """Return the calls whose turn it is."""
+        return list(self._turns.values())
 
     def admits(self, op: Op) -> bool:
         """Whether an operation may be sent now. A waiting one is admitted on its second check."""

@@ -538,7 +538,7 @@ class LimitChecker(Checker):
             waiting = getattr(client, "engine", None)
             if waiting is None or getattr(client, "gone", False):
                 continue
-            if keys := len(waiting.operations.queues):
+            if keys := len(waiting.operations.queues.active_tickets()):
                 self.oracle.accuse("I15", b"", f"{client.name} is idle but has {keys} key queues")
             if waiting.in_flight or waiting.queued_bytes:
                 self.oracle.accuse(

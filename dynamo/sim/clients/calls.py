@@ -108,10 +108,19 @@ class ObservedCall(SimulatedBucket):
             if self._client.cancels(ops):
                 cancelled = Cancelled(maybe_applied=bool(self.writes))
                 self._resumed([], cancelled)
-                for op in open_ops.to_cancel():
-                    self._client.give_up(op)
+                self._abandon(open_ops)
                 raise cancelled
             open_ops.finished(ops)
+
+    def _abandon(self, open_ops: OpenOps) -> None:
+        """Cancel this call as the drivers do, and check that it holds nothing (I15)."""
+        client = self._client
+        for op in open_ops.to_cancel():
+            client.give_up(op)
+        tickets = client.engine.operations.queues.active_tickets()
+        for op in self.ops:
+            if op.ticket in tickets:
+                client.oracle.accuse("I15", op.key, f"a cancelled call of {client.name} is queued")
 
     def result_of(self, key: bytes) -> PutResult:
         """Return the outcome of a finished call that has sent a put."""

@@ -34,6 +34,7 @@ down. Each fault reverts itself unless `heal` does so first.
     site       the host's site, with its clients, is cut off from the other sites
     rack       one or two hosts and all clients against the rest, for seconds; once per run
     slow       extra latency on every frame to or from a host
+    lag        frames from its peers take `amount_ms` longer to reach a host
     lossy      `amount_ms` percent of the frames to or from a host are lost
     thin       the host's site, or else the host, has a bandwidth of `amount_ms` kbit/s
 
@@ -91,6 +92,7 @@ KINDS = (*PROCESSES, *LINKS, *DISKS, *CLOCKS)
 PARTIAL = {
     "slow-disk": (10, 50, 300),
     "slow-cpu": (1, 3, 10),
+    "lag": (30, 100, 300),
     "lossy": (5, 20, 50),
     "stall": (600, 1_500, 3_000),
     "thin": (2_000, 10_000, 40_000),

@@ -179,6 +179,9 @@ class Nemesis:
             host.limit(message_us=1_000 * amount)
         elif fault.kind == "slow-disk":
             host.limit(sync_ms=amount)
+        elif fault.kind == "lag":
+            for peer in self._world.hosts:
+                network.slow((peer, host.name), amount)
         elif fault.kind == "lossy":
             network.lose(host.name, amount / 100)
         else:

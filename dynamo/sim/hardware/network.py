@@ -81,7 +81,7 @@ class Network:
         self._dropping: dict[tuple[str, str], int] = {}  # directed link -> cuts on it
         self._holding: dict[tuple[str, str], int] = {}
         self._held: dict[tuple[str, str], list[Frame]] = {}
-        self._slow_ms: dict[str, int] = {}  # endpoint -> added to every frame from or to it
+        self._slow_ms: dict[str | tuple[str, str], int] = {}  # see `slow`
         self.losses: dict[str, float] = {}  # endpoint -> the share of its frames that are lost
         self.bandwidths: dict[str, int] = {}  # node or site -> bytes per second, each way
         self._free_ms: dict[tuple[str, bool], float] = {}  # when each of their queues is empty
@@ -199,6 +199,7 @@ class Network:
             delay += int(draw() * weather.straggle_ms)
         if self._slow_ms:
             delay += self._slow_ms.get(source, 0) + self._slow_ms.get(target, 0)
+            delay += self._slow_ms.get((source, target), 0)
         if (site := self.sites.get(source)) and self.sites.get(target, site) != site:
             delay += self.site_delay_ms
         return delay
@@ -267,8 +268,8 @@ class Network:
         is_impaired = self._slow_ms or self.losses or self.bandwidths
         return not rates and weather.shape != "tail" and not is_impaired
 
-    def slow(self, name: str, extra_ms: int) -> None:
-        """Delay every frame from and to `name` by this much; 0 ends it."""
+    def slow(self, name: str | tuple[str, str], extra_ms: int) -> None:
+        """Delay every frame from and to an endpoint, or from one to another; 0 ends it."""
         if extra_ms:
             self._slow_ms[name] = extra_ms
         else:

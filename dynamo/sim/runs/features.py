@@ -64,6 +64,7 @@ RING = {
     "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
 }
 _INVALIDATING = dedicated_clients(800, invalidate=1)
+_SCRIPTS = dedicated_clients(300, lanes=2, script=1)
 ACTIONS = {
     "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),
     "plain puts": _feature(actions(auto=15, save=4, repeat=4), seen="op auto"),
@@ -98,7 +99,7 @@ ACTIONS = {
         seen=("stale context used", "context of another client used"),
     ),
     "batches": _feature(actions(bulk=3), seen="batch written back"),
-    "scripts": _feature(dedicated_clients(300, lanes=2, script=1), seen="put by a new client"),
+    "scripts": _feature(_SCRIPTS, seen="put by a new client"),
     "ttl": _feature(dedicated_clients(200, cycle=1), seen="op cycle"),
     "hot keys": _feature(
         dedicated_clients(300, lanes=4, storm=1),
@@ -170,6 +171,7 @@ FAULTS = {
     "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
     "slow nodes": _faults("slow-disk", "slow-cpu", "lossy", "stall", chance=0.3),
+    "lagging nodes": _feature(env.faults("lag"), _SCRIPTS, seen="fault lag", chance=0.25),
     "thin links": _faults("thin", chance=0.25),
     "network partitions": _faults(*CUTS, chance=0.5),
     "site partitions": _faults("site", chance=0.6, needs="sites"),

@@ -30,6 +30,7 @@ _FAULTS = {
     "stall": "{host} stalls repeatedly, for {for_ms} ms",
     "slow-cpu": "{host} takes {amount} ms per message, for {for_ms} ms",
     "slow-disk": "the disk of {host} takes {amount} ms per sync, for {for_ms} ms",
+    "lag": "messages from its peers reach {host} {amount} ms late, for {for_ms} ms",
     "lossy": "{host} loses {amount}% of its messages, for {for_ms} ms",
     "thin": "the link of {host} is limited to {amount} kbit/s, for {for_ms} ms",
     "deaf": "{host} cannot receive, for {for_ms} ms",
