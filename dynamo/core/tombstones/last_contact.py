@@ -4,7 +4,8 @@ A *contact* is a completed exchange of the cluster state with a member. One that
 removal completes none. Writes from before a contact may still be undelivered, so:
 
   * it counts only if the peer has been up for `quiet_ms`, and anti-entropy has no pending repair;
-  * it is dated no later than the oldest pending hint. Some writes since then may have no hint;
+  * it is dated no later than the oldest pending hint, or the contact with a member that is not up.
+    A put that times out leaves no hint;
   * it is moved back if a later write has an earlier timestamp, because the wall clock was reset.
 
 Contacts are stored per peer, since nodes that are cut off together stay in contact with each other.
@@ -79,6 +80,11 @@ class LastContact:
             if is_due and not self._hints.uncounted and not self._is_repairing():
                 self._stored_ms[name] = at_ms
                 times = [self._turn.wall_ms - (now_ms - at_ms), *self._hints.oldest().values()]
+                times += [
+                    wall_ms
+                    for peer, (_, wall_ms) in self._contacts.items()
+                    if self._cluster.is_member(peer) and state(peer) is not UP
+                ]
                 self._set(name, self._cluster.generation(name), min(times))
         exchanged.clear()
 

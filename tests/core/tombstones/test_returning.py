@@ -124,6 +124,25 @@ def test_contact_does_not_hide_writes_while_hints_are_undelivered():
     assert hand.listed("n5") == [key]
 
 
+def test_contact_does_not_hide_a_write_whose_other_replicas_are_unreachable():
+    hand = RemovalRing("n5")
+    hand.run(1_500)
+    key = hand.key_of("n5")
+    replicas = {*hand.owners(key)} - {"n5"}
+    hand.lose = lambda src, dst, message: (
+        "n5" in (src, dst) and (bool(replicas & {src, dst}) or type(message) in m.ROW_MESSAGES)
+    )
+    hand.write(key, "new", via="n5", w=1)
+    for _ in range(25):
+        hand.nodes["n5"].hints.discard()  # as if the put had timed out first
+        hand.run(100)
+    hand.part()
+    hand.remove()
+    hand.reunite()
+    assert present(hand, [key]) == []
+    assert hand.listed("n5") == [key]
+
+
 def test_write_with_a_wall_clock_that_was_reset_is_offered():
     with dynamo.sim.Ring(nodes=4, partitions=1, gossip_ms=200, **BRIEF) as ring:
         name = ring.world.table.owners(0)[0]
