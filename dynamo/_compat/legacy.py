@@ -18,6 +18,7 @@ import msgspec
 from dynamo.core.base import frames, messages
 from dynamo.core.base.config import Config
 from dynamo.core.cluster.ring import Ownership
+from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.core.quorum.sites import NodePredicate, move_quorum, sources_needed
 from dynamo.core.rows.quarantine import is_dead
 from dynamo.core.values import dvv
@@ -221,3 +222,7 @@ def superseded_part(clock: dvv.Clock, wall_ms: int = 0) -> dvv.Clock:
         if n > top:
             entries.append((actor, n - top, values[top:]))
     return entries
+
+
+def put_options(mode: int, flags: int, w: int, pw: int, sites: int) -> PutOptions:
+    return PutOptions(mode=mode, flags=flags, w=w, pw=pw, sites=0 if sites == 1 else sites)

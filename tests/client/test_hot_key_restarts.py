@@ -11,7 +11,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.failback import FAILBACK_MS
-from dynamo.core.coordinator.put_options import put_options
+from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.embedded.pidfile import until
 
 PLAIN = m.RESERVE | m.PLAIN
@@ -49,7 +49,7 @@ def test_a_put_that_needs_every_replica_is_not_acknowledged_through_another(opti
     ids=str,
 )
 def test_only_puts_with_equal_options_share_an_outcome(change):
-    usual = put_options(m.AUTO, PLAIN, 0, 0, 0)
+    usual = PutOptions(mode=m.AUTO, flags=PLAIN, w=0, pw=0, sites=0)
     other = replace(usual, **change)
     assert other.is_satisfied_by(other)
     assert not other.is_satisfied_by(usual)

@@ -37,7 +37,7 @@ class PutOptions(msgspec.Struct, frozen=True, gc=False):
         return is_plain and self == other
 
 
-def put_options(request: m.Put) -> PutOptions:
+def options_of(request: m.Put) -> PutOptions:
     """Return the validated options, or raise `Rejected`. Levels are checked against the ring."""
     mode, flags = request.mode, request.flags
     if mode not in (m.CAUSAL, m.AUTO, m.BLIND):

@@ -78,7 +78,7 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.id_lookup import IdLookup
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_options import put_options
+from dynamo.core.coordinator.put_options import options_of
 from dynamo.core.coordinator.put_state import PutOperation, Replication
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import (
@@ -269,7 +269,7 @@ class Writes:
         key, flags, payload = request.key, request.flags, request.value
         config = self._config
         self._validate(request)
-        options = put_options(request)
+        options = options_of(request)
         op = PutOperation(client, request, options, storage_key, ownership, deadline_ms)
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
