@@ -161,3 +161,14 @@ def test_a_sibling_is_kept_if_read_repair_overtakes_the_put(
     ring.client(via=second).put(KEY, "sibling", context=None)
     ring.run(lambda _: writer.put(KEY, "plain"), lambda _: (ring.advance(0.025), reader.read(KEY)))
     assert stored(ring) == ["plain", "sibling"]
+
+
+@pytest.mark.parametrize("lag_ms", [30, 100])
+def test_the_next_put_may_find_the_siblings_that_a_repeat_has_replaced_elsewhere(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, lag_ms: int
+) -> None:
+    _, second, _ = lag(monkeypatch, ring, lag_ms)
+    ring.client(via=second).put(KEY, 0)
+    for number in range(1, 6):
+        assert not ring.client().put(KEY, number).siblings
+    assert stored(ring) == [5]

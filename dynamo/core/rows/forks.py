@@ -9,7 +9,7 @@ each of these cases, so only the replica can tell them apart, and only before it
     [x], without y      from across a partition        likewise
 
 Replicas remember what they found, because any of them may coordinate a retry. One that first gets
-the put through a repair cannot tell, and reports a fork, which loses nothing.
+the put in a row that is already merged cannot tell, and reports a fork, which loses nothing.
 """
 
 from __future__ import annotations
@@ -41,6 +41,14 @@ class Forks:
         visible = [x for x in dvv.values_of(mine) if not x[dvv.FLAGS] & dvv.TOMBSTONE]
         has_branches = not is_ahead and (is_behind or len(visible) > 1)
         self.add(new[0], has_branches or dvv.has_id(mine, new[0]))
+
+    def record_repair(self, mine: dvv.Clock, theirs: dvv.Clock) -> None:
+        """Examine a row from a hint or a repair, if it has only one value and that is new here."""
+        entries = [entry for entry in theirs if entry[dvv.VALUES]]
+        if len(entries) == 1:
+            actor, n, values = entries[0]
+            if len(values) == 1 and dvv.counter(mine, actor) < n:
+                self.record(mine, theirs, actor, False)
 
     def add(self, put_id: bytes, is_fork: bool = True) -> None:
         """Remember what a put has met, here or on another replica."""

@@ -462,6 +462,8 @@ class Replica:
                 return stored, seen
             is_ahead = bool(superseded) and all(x in self.superseded_ids for x in superseded)
             self.forks.record(mine, theirs, actor, is_ahead)
+        elif mine:
+            self.forks.record_repair(mine, theirs)
         self.ids.remember_all(superseded, partition, storage_key)
         merged = dvv.merge(mine, theirs)
         if self.has_old_members and dvv.release(mine, NEVER_MS) == dvv.release(theirs, NEVER_MS):

@@ -64,7 +64,8 @@ def _check_replaced(client: SimClient, key: bytes, last: ObservedCall, call: Obs
     is_stable = world.table.ownerships[partition].ver == ring.FIRST_VER and world.oracle.loss_ms < 0
     common = _replicas(last) & _replicas(call) & set(world.table.owners(partition))
     is_unsure = previous.write.bit & world.oracle.of(key).perhaps
-    if call.returned.siblings or (common and is_stable and not is_unsure):
+    is_shown = any(previous.write.uid in value for value in call.returned.siblings)
+    if is_shown or (common and is_stable and not is_unsure):
         text = f"{final.write} has returned, but did not replace its writer's {previous.write}"
         world.oracle.accuse("I35", key, text, unless=Exemption.CLONE.when(world.clones.names))
     return False
