@@ -1,7 +1,7 @@
 """File operations that survive a power failure.
 
 Use `write_synced` for a file that must be found after one, `replace_synced` if it is too large to
-hold in memory, and `make_directory` for its directory.
+hold in memory, and `make_directory` for its directory. For the owners of files, see `ownership`.
 """
 
 from __future__ import annotations
@@ -9,10 +9,14 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
+from typing import BinaryIO
+
+from dynamo.ownership import inherit_access, is_root, owner_of
 
 # Clients import this module on Windows, which has no `fcntl`.
 _fcntl = import_module("fcntl") if find_spec("fcntl") else None
@@ -76,7 +80,11 @@ def make_directory(path: Path, mode: int = 0o700) -> None:
     """Create a directory and its missing parents, and sync their entries."""
     if not path.exists():
         make_directory(path.parent, 0o777)
+        owner = owner_of(path) if is_root() else None
         path.mkdir(mode, exist_ok=True)
+        if owner:
+            with suppress(OSError):  # the file system has no owners, or root is not privileged
+                os.chown(path, *owner, follow_symlinks=False)
         with suppress(PermissionError):  # a directory may be writable without being readable
             sync(path.parent)
 
@@ -88,23 +96,39 @@ def write_synced(path: Path, text: str | bytes, mode: int = 0o666, replace: bool
     published with a hard link, so that no other process can read it half written.
     """
     # Several processes may race to create a file, but only its owner replaces it.
-    draft = path.with_name(f"{path.name}.{'' if replace else os.urandom(4).hex() + '.'}part")
-    draft.unlink(missing_ok=True)
-    try:
-        with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            file.write(text.encode() if isinstance(text, str) else text)
-            file.flush()
-            sync_descriptor(file.fileno())
+    with _open_draft(path, mode, is_unique=not replace) as file:
+        with suppress(PermissionError):  # for files that others read, see `check_replaceable`
+            inherit_access(file.fileno(), path)
+        file.write(text.encode() if isinstance(text, str) else text)
+        file.flush()
+        sync_descriptor(file.fileno())
+        file.close()
         try:
-            (os.replace if replace else os.link)(draft, path)
+            (os.replace if replace else os.link)(file.name, path)
         except FileExistsError:
             return False
-    finally:
-        with suppress(OSError):
-            draft.unlink()
     with suppress(PermissionError):
         sync(path.parent)
     return True
+
+
+def check_replaceable(path: Path) -> None:
+    """Raise OSError unless `write_synced` can replace a file and keep its owner, group and mode."""
+    with _open_draft(path, 0o600, is_unique=True) as file:
+        inherit_access(file.fileno(), path)
+
+
+@contextmanager
+def _open_draft(path: Path, mode: int, is_unique: bool) -> Iterator[BinaryIO]:
+    """Create a temporary file next to `path`, and remove it afterwards."""
+    draft = path.with_name(f"{path.name}.{os.urandom(4).hex() + '.' if is_unique else ''}part")
+    draft.unlink(missing_ok=True)
+    try:
+        with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
+            yield file
+    finally:
+        with suppress(OSError):
+            draft.unlink()
 
 
 def update_synced(path: Path, text: str | bytes) -> None:

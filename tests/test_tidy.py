@@ -73,8 +73,11 @@ BELOW = {
     "storage": "core",
     "core": "",
 }
-# Modules without project imports, which every layer but the core may use.
-LEAVES = ("dynamo._import_hooks", "dynamo.fsync", "dynamo.sources", "dynamo.textfile")
+# Modules that import no layer, which every layer but the core may use.
+LEAVES = (
+    *("dynamo._import_hooks", "dynamo.fsync", "dynamo.ownership"),
+    *("dynamo.sources", "dynamo.textfile"),
+)
 # The import hooks load the aliases when an old path or name is used.
 HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
-from dynamo.fsync import write_synced
+from dynamo.fsync import check_replaceable, write_synced
 from dynamo.textfile import decode_text
 
 
@@ -25,7 +25,12 @@ class SecretFileError(ValueError):
 
 
 def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -> bool:
-    """Write and sync a secret file. If it exists and `replace` is false, return False instead."""
+    """Write and sync a secret file. If it exists and `replace` is false, return False instead.
+
+    A file that is replaced keeps its owner, group and mode, or else SecretFileError is raised.
+    """
+    if replace and path.exists():
+        check_secret_replaceable(path)
     try:
         return write_synced(path, json.dumps(fields) + "\n", 0o600, replace)
     except OSError as error:
@@ -33,6 +38,17 @@ def write_secret(path: Path, fields: Mapping[str, str], replace: bool = False) -
         advice = ". Choose a directory that this user may write" if denied else ""
         raise SecretFileError(
             f"cannot create the secret file {path}: {error.strerror}{advice}"
+        ) from None
+
+
+def check_secret_replaceable(path: Path) -> None:
+    """Raise SecretFileError unless a secret file can be replaced. Changes nothing."""
+    try:
+        check_replaceable(path.resolve())
+    except OSError as error:
+        advice = ". Repeat the command as root" if isinstance(error, PermissionError) else ""
+        raise SecretFileError(
+            f"cannot replace the secret file {path}: {error.strerror}{advice}"
         ) from None
 
 

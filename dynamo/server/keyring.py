@@ -26,6 +26,7 @@ from zmq.utils import z85
 from dynamo.net.key_files import (
     KeyPair,
     SecretFileError,
+    check_secret_replaceable,
     read_client_key,
     read_secret,
     write_secret,
@@ -200,6 +201,8 @@ def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
     """
     clients = [file for file in client_files if read_client_key(file)]
     secret = RingSecret(read_ring_file(path).id, os.urandom(SECRET_BYTES).hex())
+    for file in (path, *clients):
+        check_secret_replaceable(file)
     secret.update(path)
     update_client_keys(clients, secret)
 
