@@ -200,6 +200,9 @@ class AdminConnection:
 
     def unreachable(self, names: Iterable[str]) -> ConnectionFailed:
         """Build the error to raise when none of these nodes responded."""
+        from dynamo.admin.node_advice import START, node_advice
+        from dynamo.net.launch import Launch
+
         names = list(names)
         if rejection := self._rejection(names):
             return rejection
@@ -207,9 +210,8 @@ class AdminConnection:
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
             dict.fromkeys(names, silent),
-            hint="Start a node with `dynamo node start`, or specify another address with --url "
-            "or DYNAMO_URL. If the ring requires authentication, set DYNAMO_KEY to your access "
-            "key file",
+            hint="Specify another address with --url or DYNAMO_URL, or "
+            f"{node_advice(START, 'a node', Launch())}",
         )
 
     def _rejection(self, names: list[str]) -> ConnectionFailed | None:

@@ -20,9 +20,11 @@ DRAIN_S, POLL_S = 60.0, 0.1
 BRING_BACK = "Bring the other nodes back first (see {})"
 
 
-def drain_target(connection: AdminConnection, name: str) -> tuple[ContactNode, int]:
+def drain_target(
+    connection: AdminConnection, name: str, survey: Survey | None = None
+) -> tuple[ContactNode, int]:
     """Return a member and its number of pending hints. Raises Refused if it does not respond."""
-    survey = collect_survey(connection)
+    survey = survey or collect_survey(connection)
     check_member(survey.ring.nodes, name)
     if name not in survey.replies:
         raise Refused(

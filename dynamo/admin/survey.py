@@ -10,16 +10,18 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection, Topology
+from dynamo.admin.node_advice import nodes_advice
 from dynamo.client.formatting import join_words, natural_order, plural, sides_text
 from dynamo.core.base import reports
 from dynamo.core.base.messages import RETIRING, SERVING
 from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.version import FIRST_VERSION
+from dynamo.net.launch import Launch, latest_launch
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -85,6 +87,8 @@ class Survey(NamedTuple):
     probes: dict[str, str] = {}  # noqa: RUF012
     # Nodes in the URL that `ring` omits, although they have a later version of it.
     omitted: tuple[str, ...] = ()
+    # In the survey of one site: the replies of all sites.
+    all_replies: StatusReplies = {}  # noqa: RUF012
 
     @property
     def unavailable(self) -> list[str]:
@@ -134,7 +138,8 @@ class Survey(NamedTuple):
         surveys = {}
         for site in self.ring.sites:
             replies = {name: x for name, x in self.replies.items() if name in site.nodes}
-            surveys[site.name] = self._replace(ring=self.ring.of_site(site), replies=replies)
+            ring = self.ring.of_site(site)
+            surveys[site.name] = self._replace(ring=ring, replies=replies, all_replies=self.replies)
         return surveys
 
     def names_by_site(self) -> list[str]:
@@ -205,6 +210,17 @@ class Survey(NamedTuple):
         """Return a node's version, or None if it did not respond."""
         reply = self.replies.get(name)
         return None if reply is None else str(reply.get("version", FIRST_VERSION))
+
+    def launch(self, name: str) -> Launch:
+        """Return how a node was last started, as far as the responding nodes know."""
+        replies = self.all_replies or self.replies
+        sources = [replies[name]] if name in replies else list(replies.values())
+        return latest_launch(reply.get("launches", {}).get(name, "") for reply in sources)
+
+    def advice(self, action: str, names: Iterable[str], hosts: Mapping[str, str] = {}) -> str:
+        """Say how to start or stop nodes (see `node_advice`). `hosts` is for former members."""
+        hosts = {**hosts, **{name: address.host for name, address in self.ring.nodes.items()}}
+        return nodes_advice(action, {name: self.launch(name) for name in names}, hosts)
 
     def engine(self, name: str) -> str | None:
         """Return a node's storage engine, or None if it did not respond."""

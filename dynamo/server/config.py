@@ -50,6 +50,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
+from dynamo.net.launch import Launch
 from dynamo.server.initial_keys import (
     ALL_NODES,
     check_loopback,
@@ -197,6 +198,7 @@ class Settings:
     # Set if the node is one of them, and stores the ring on disk (see `site_seeds`).
     seeds_files: tuple[Path, ...] = ()
     secret_file: Path = Path("cluster.secret")
+    launch: Launch = field(default_factory=Launch, compare=False)  # set in a node's own process
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
         """Return the settings of a node that joins through further seeds and creates no ring."""
@@ -479,7 +481,7 @@ def _check_unauthenticated(
             f"{me.name} has no authentication, so other machines could read and change all data. "
             f"Run dynamo keys init DIR, and mount DIR at {MOUNTED_SECRETS} on every node, or set "
             "DYNAMO_CLUSTER_SECRET_FILE and DYNAMO_NODE_KEY_FILE. If the network is fully trusted, "
-            "run: dynamo node start --insecure"
+            "add --insecure to dynamo node start"
         )
     check_loopback(me._replace(host=host), ring)
 

@@ -63,8 +63,8 @@ def check_loopback(me: Member, founders: list[Member]) -> None:
     raise ValueError(
         f"{me.name} has no authentication, and {me.host} can be reached from other machines, "
         "which could read and change all data. To create configuration files with access keys, "
-        f"run:\n  dynamo config {make}\nIf the network is fully trusted, run: dynamo node start "
-        "--insecure"
+        f"run:\n  dynamo config {make}\nIf the network is fully trusted, add --insecure to "
+        "dynamo node start"
     )
 
 

@@ -46,7 +46,16 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.net.descriptors import raise_descriptor_limit
-from dynamo.server import backup, backup_download, logs, ports, rebuild, site_seeds
+from dynamo.net.launch import MANUAL, PROGRAM, Launch
+from dynamo.server import (
+    backup,
+    backup_download,
+    launch_detection,
+    logs,
+    ports,
+    rebuild,
+    site_seeds,
+)
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
@@ -99,13 +108,14 @@ def start(
     join: Sequence[str] = (),
     insecure: bool = False,
     open_metrics: bool = False,
+    describe_start: Callable[[str, Launch], str] | None = None,
 ) -> int:
     """Run the node until it is stopped, and return the exit code.
 
     `join` gives the peer addresses of a ring to join, replacing the seeds in the file.
     `exit_with_stdin` stops the node when stdin closes, as it does when the parent process exits.
     `insecure` allows unauthenticated access from other machines. `open_metrics` allows that for the
-    HTTP port only.
+    HTTP port only. `describe_start` words the advice for a node that bypasses its systemd unit.
     """
     if not __debug__:
         return _print_error(
@@ -117,6 +127,15 @@ def start(
         settings = load(path, os.environ, True, join, insecure, open_metrics)
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
+        manager = PROGRAM if exit_with_stdin else MANUAL
+        given = Launch(manager, join=tuple(join), insecure=insecure, open_metrics=open_metrics)
+        launch = launch_detection.detect(settings, path, os.environ, given)
+        if launch.manager == MANUAL and launch.unit and describe_start:
+            log.warning(
+                "this node has a systemd unit but was started by hand, so nothing will restart "
+                f"it, and the unit cannot run. Stop it, and {describe_start(settings.name, launch)}"
+            )
+        settings = replace(settings, launch=launch)
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         tries = 1 if exit_with_stdin else ports.TRIES
         code = _serve_and_rebuild(settings, partial(_serve, path, wake, exit_with_stdin, tries))
@@ -223,6 +242,8 @@ def _run(
     store = memory or _open_store(settings, resources)
     table = _cache_table(settings, resources)
     node = _make_node(settings, store, table)
+    if memory is None:
+        launch_detection.record(settings.data_dir, settings.launch)
     settings = replace(settings, config=node.config)
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, attempt, x) for x in stops}
@@ -412,6 +433,7 @@ def _make_node(settings: Settings, store: Store, table: CacheTable | None = None
         "ignored_settings": fixed_settings.ignored(settings.config, config),
     }
     node.inspection.auth_mode = settings.auth_mode
+    node.gossip.launches.own = settings.launch.encode() if settings.launch.manager else ""
     return node
 
 

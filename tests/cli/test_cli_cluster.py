@@ -21,6 +21,7 @@ import pytest
 from dynamo.admin import tasks
 from dynamo.cli.change.tasks import _next_command
 from dynamo.cli.common import exits
+from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
 from tests.support.fakering import FakeNode, FakeRing
@@ -429,9 +430,11 @@ def test_commit_can_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
 def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [{"verb": "leave", "node": "n2"}], 50
     text = command_text(capsys, "cluster", "commit", "--yes", "--wait")
-    assert "Next: dynamo node stop -c FILE for n2: it holds no data" in text
+    assert "Next: stop n2 with the service manager" in text
+    assert "n2 holds no data" in text
     both = ["n5 takes the places of n3, which leaves", "n2 leaves"]
-    assert "for n3 and n2: they hold no data" in _next_command({"changes": both})
+    with Shell(False, "dynamo://127.0.0.1:7001", None) as shell:
+        assert "n3 and n2 hold no data" in _next_command(shell, {"changes": both})
 
 
 def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: Out) -> None:

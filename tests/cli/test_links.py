@@ -501,7 +501,7 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         (
             REFUSED,
             "its machine is reachable, but the process is not running",
-            "start it: dynamo node",
+            "start n3 with the service manager",
         ),
         (NO_RESPONSE, "its machine is unreachable", "ping 127.0.0.1"),
         (OPEN, "its port is open, but the process", "check its log"),
@@ -536,7 +536,7 @@ def test_each_down_node_has_its_own_reason(show: Show) -> None:
     assert output["findings"][0]["fix"].startswith(
         "restore the machines or network connections of n5"
     )
-    assert "kill the hung processes of n4" in output["findings"][0]["fix"]
+    assert "kill and restart n4" in output["findings"][0]["fix"]
 
 
 def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:

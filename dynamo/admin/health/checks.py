@@ -106,7 +106,7 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
         yield Finding(
             f"the replication factor is N={wanted or ring.n}, but the {scope} has only "
             f"{plural(count, 'node')}",
-            "add nodes: dynamo config init --join FILE, dynamo node start, "
+            "add nodes: follow the steps that dynamo config init --join FILE prints, up to "
             f"{suggest.command('cluster join')}",
         )
     yield from zone_placement(inputs)

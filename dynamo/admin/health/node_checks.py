@@ -23,6 +23,7 @@ from dynamo.admin.health.findings import (
 )
 from dynamo.admin.health.link_checks import is_one_way
 from dynamo.admin.membership import GONE
+from dynamo.admin.node_advice import RESTART, START, STOP
 from dynamo.admin.survey import (
     STARTED_EMPTY,
     STARTED_EMPTY_FIX,
@@ -312,7 +313,8 @@ def _secret_fix(names: list[str]) -> str:
 def _down_node_fix(survey: Survey, name: str) -> str:
     """What to do about a node that is down and does not respond."""
     address = survey.ring.nodes[name]
-    start = f"dynamo node start -c FILE, then {suggest.from_node(WAIT_COMMAND)}"
+    action = RESTART if survey.probes.get(name) == OPEN else START
+    start = f"{survey.advice(action, [name])}, then {suggest.from_node(WAIT_COMMAND)}"
     lost = (
         f"If it will not come back: {suggest.command('cluster remove', name)}, or "
         f"{suggest.command('cluster replace', name, 'NODE')}"
@@ -321,17 +323,14 @@ def _down_node_fix(survey: Survey, name: str) -> str:
     if site is not None and not site.replies:
         lost = "Do not remove it while its site may only be cut off"
     return {
-        OPEN: (
-            "check its log and the load on its machine. If this persists, kill the process and "
-            f"restart it: {start}. {lost}"
-        ),
+        OPEN: f"check its log and the load on its machine. If this persists: {start}. {lost}",
         NO_RESPONSE: (
             f"check whether its machine is up: ping {address.host}. If so, a firewall or route is "
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
         REJECTED: _secret_fix([name]),
         UNRESOLVED: f"look up {address.host} on several machines, and fix name resolution. {lost}",
-    }.get(survey.probes.get(name, ""), f"check the end of its log, and start it: {start}. {lost}")
+    }.get(survey.probes.get(name, ""), f"check the end of its log; {start}. {lost}")
 
 
 def _quorum_fix(survey: Survey) -> str:
@@ -345,13 +344,16 @@ def _quorum_fix(survey: Survey) -> str:
             return f"set {refused[1]} for {name}, and restart it"
     if rejected := [name for name in away if survey.probes.get(name) == REJECTED]:
         return _secret_fix(rejected)
-    first = ""
+    steps = []
     if off := [name for name in away if survey.probes.get(name) == NO_RESPONSE]:
-        first = f"restore the machines or network connections of {join_words(off)}; "
+        steps.append(f"restore the machines or network connections of {join_words(off)}")
+    if running := [name for name in away if name in survey.replies]:
+        steps.append(f"restore the network between {join_words(running)} and the other nodes")
     if hang := [name for name in away if survey.probes.get(name) == OPEN]:
-        first += f"kill the hung processes of {join_words(hang)}; "
-    wait = suggest.from_node(WAIT_COMMAND)
-    return f"{first}dynamo node start -c FILE for {join_words(away)}, then {wait}"
+        steps.append(f"for hung processes, {survey.advice(RESTART, hang)}")
+    if stopped := [name for name in away if name not in (*running, *hang)]:
+        steps.append(survey.advice(START, stopped))
+    return f"{'; '.join(steps)}, then {suggest.from_node(WAIT_COMMAND)}"
 
 
 def failing_nodes(inputs: CheckInput) -> set[str]:
@@ -469,7 +471,8 @@ def requests(inputs: CheckInput) -> Iterator[Finding]:
     for name in drained:
         yield Finding(
             f"{name} is drained and accepts no requests",
-            f"stop it, or: {suggest.command('node drain', name, off=True)}",
+            f"{inputs.survey.advice(STOP, [name])}; or to resume, "
+            f"{suggest.command('node drain', name, off=True)}",
             "clients use the other nodes",
             RECOVERING,
             nodes=(name,),

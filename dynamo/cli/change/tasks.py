@@ -10,6 +10,9 @@ import click
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, choose_contact, send_change
 from dynamo.admin.errors import Refused
+from dynamo.admin.membership import fetch_membership
+from dynamo.admin.node_advice import RETIRE, node_advice
+from dynamo.admin.survey import survey_live_nodes
 from dynamo.admin.tasks import (
     RUNNING,
     await_contact,
@@ -24,8 +27,10 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import DRY_RUN
 from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command
+from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import duration_text, escaped, join_words, plural, time_text
 from dynamo.core.base import reports
+from dynamo.net.launch import Launch
 
 STYLES = {RUNNING: "bold cyan", "done": "green", "aborted": "yellow", "superseded": "yellow"}
 
@@ -240,17 +245,23 @@ def follow_task(shell: Shell, name: str) -> int:
             show.text(("DONE", "bold green"), f": {'; '.join(ended['changes'])}. ")
             + show.text(f"{outcome}, {took} after the commit.")
         )
-        shell.notify(f"\nNext: {_next_command(ended)}")
+        shell.notify(f"\nNext: {_next_command(shell, ended)}")
     return exits.OK
 
 
-def _next_command(task: Task) -> str:
+def _next_command(shell: Shell, task: Task) -> str:
     """Suggest the next command. A node that has left the ring still has to be stopped."""
     left = [node for node, verb in task_nodes(task).items() if verb == "leave"]
     if not left:
         return suggest.command("status")
-    holds = "it holds" if len(left) == 1 else "they hold"
-    return f"dynamo node stop -c FILE for {join_words(left)}: {holds} no data"
+    holds = "holds" if len(left) == 1 else "hold"
+    try:
+        survey = survey_live_nodes(shell.connection)
+        members = fetch_membership(shell.connection, survey).members
+    except DynamoError:  # the task is done all the same
+        return node_advice(RETIRE, join_words(left), Launch())
+    hosts = {name: member["address"].rpartition(":")[0] for name, member in members.items()}
+    return f"{survey.advice(RETIRE, left, hosts)}; {join_words(left)} {holds} no data"
 
 
 def _await_with_progress(shell: Shell, name: str) -> Task:

@@ -7,7 +7,9 @@ import time
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode
 from dynamo.admin.drain import DRAIN_S, await_hint_delivery, drain_target, set_draining
+from dynamo.admin.node_advice import STOP
 from dynamo.admin.progress import ProgressReport
+from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import join_words, plural
@@ -17,7 +19,8 @@ SAY_EVERY_S = 3.0
 
 def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
     """Drain a node, wait for its hints to be delivered, and return the exit code."""
-    contact, pending = drain_target(shell.connection, node)
+    survey = collect_survey(shell.connection)
+    contact, pending = drain_target(shell.connection, node, survey)
     if dry_run:
         what = "accept requests again" if off else f"refuse requests and deliver {_hints(pending)}"
         shell.print_result({"node": node, "would_drain": not off}, f"{node} would {what}.", "")
@@ -37,11 +40,9 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
             "will stay on its disk until delivery is possible."
         )
     result = {"node": node, "draining": True, "hints": sum(stuck.values())}
-    shell.print_result(
-        result,
-        text,
-        f"dynamo node stop -c FILE for {node}, or {suggest.command('node drain', node, off=True)}",
-    )
+    resume = suggest.command("node drain", node, off=True)
+    then = f"{survey.advice(STOP, [node])}; or to resume, {resume}"
+    shell.print_result(result, text, then)
     return exits.OK
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -81,12 +82,14 @@ def start(
     joining node announces itself to the ring when it starts, and receives partitions once `dynamo
     cluster join` has been planned and committed.
 
-    No file is needed if DYNAMO_CLUSTER_SEEDS is set: see `dynamo docs containers`.
+    No file is needed if DYNAMO_CLUSTER_SEEDS is set: see `dynamo docs containers`. If the node has
+    a systemd unit, use `systemctl start` instead.
     """
     # Imported here: this is all that the process of a node needs of the command line.
+    from dynamo.admin.node_advice import START, node_advice
     from dynamo.server.main import start as run
 
-    return run(config, exit_with_stdin, join, insecure, open_metrics)
+    return run(config, exit_with_stdin, join, insecure, open_metrics, partial(node_advice, START))
 
 
 @command(

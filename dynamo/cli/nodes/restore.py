@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
-from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
+from dynamo.admin.node_advice import START, STOP, next_step
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.nodes.node import CONFIG
@@ -17,6 +18,7 @@ from dynamo.client.formatting import duration_text, plural
 
 if TYPE_CHECKING:
     from dynamo.bulk.restore_job import RestoreJob
+    from dynamo.net.launch import Launch
     from dynamo.server.config import Settings
 
 OWN_RING = (
@@ -59,11 +61,13 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool
     """
     from dynamo.bulk.restore_job import RestoreJob
     from dynamo.server.backup import BackupError
+    from dynamo.server.launch_detection import usual_launch
     from dynamo.server.restore import load_settings
 
     try:
         job = RestoreJob(backup, load_settings(config, backup), config)
-        _check_stopped(job.settings, config)
+        launch = usual_launch(job.settings, config, os.environ)
+        _check_stopped(job.settings, launch)
         with shell.progress_callback() as progress:
             job.prepare(force, progress)
             kept = None if dry_run else job.run(progress)
@@ -79,7 +83,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool
     if kept:
         shell.print(f"The previous data directory was moved to {kept}.")
     if not dry_run:
-        shell.notify(f"\nNext: {suggest.command('node start', c=config)}")
+        shell.notify(f"\nNext: {next_step(START, job.settings.name, launch)}")
     return exits.OK
 
 
@@ -107,7 +111,7 @@ def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
             shell.print(f"{label}: {text}.")
 
 
-def _check_stopped(settings: Settings, config: Path) -> None:
+def _check_stopped(settings: Settings, launch: Launch) -> None:
     from dynamo.cli.nodes.stopping import process_of
 
     # Check for the process, because a secured node ignores unauthenticated queries.
@@ -115,6 +119,6 @@ def _check_stopped(settings: Settings, config: Path) -> None:
     if pid is not None:
         raise Refused(
             f"{settings.name} is running (process {pid}): stop it before restoring its data",
-            then=suggest.command("node stop", c=config),
+            then=next_step(STOP, settings.name, launch),
             code="node_up",
         )

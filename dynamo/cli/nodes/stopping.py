@@ -16,11 +16,13 @@ from typing import TYPE_CHECKING
 
 from dynamo.admin.drain import check_safe_to_stop
 from dynamo.admin.errors import Refused, Unfinished
+from dynamo.admin.node_advice import START, STOP, node_advice
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text
 from dynamo.embedded.pidfile import ps_column
+from dynamo.net.launch import MANUAL
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -33,17 +35,23 @@ _LISTENING = "0A"  # of /proc/net/tcp
 def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop the node configured in `config`, and return the exit code."""
     from dynamo.server.config import load
+    from dynamo.server.launch_detection import usual_launch
 
     settings = load(config, os.environ, make=False, insecure=True)
+    launch = usual_launch(settings, config, os.environ)
     pid = process_of(settings)
     if pid is None:
         _print_result(shell, settings.name, None)
+        if launch.unit:  # it may be between two attempts
+            advice = node_advice(STOP, settings.name, launch)
+            shell.notify(f"To keep systemd from restarting it after a failure, {advice}")
         return exits.OK
     if not pid:
+        elsewhere = node_advice(STOP, settings.name, launch)
         raise Refused(
             f"{settings.name} is running, but its process is not visible. It may still be "
-            "starting, belong to another user, or be in another container: try again, or stop it "
-            "there",
+            "starting, belong to another user, or be in another container: try again, or "
+            f"{'stop it there' if launch.manager == MANUAL else elsewhere}",
             code="node_up",
         )
     if not force:
@@ -55,6 +63,8 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         os.kill(pid, signal.SIGCONT)  # a paused process cannot handle SIGTERM
     _await_end(shell, settings, pid, shell.timeout or WAIT_S)
     _print_result(shell, settings.name, pid, time.monotonic() - began)
+    if launch.manager != MANUAL:
+        shell.notify(f"To start it again, {node_advice(START, settings.name, launch)}")
     return exits.OK
 
 

@@ -255,6 +255,7 @@ class Gossip(Message, tag=47):
     life: int
     hash: int  # of the whole cluster state
     level: int = 0
+    launch: str = ""  # how the sender was started (see `launches`)
 
 
 class Buckets(Message, tag=48):
@@ -264,6 +265,7 @@ class Buckets(Message, tag=48):
     life: int
     hashes: list[Any]  # [[bucket, hash], ...]
     level: int = 0
+    launch: str = ""
 
 
 class Items(Message, tag=49):

@@ -144,6 +144,7 @@ class Identity(TypedDict):
     stranded: NotRequired[int]  # partitions whose replicas may lack rows that this node has
     refused_settings: NotRequired[dict[str, dict[str, Any]]]  # of nodes that this one rejects
     locked_out: NotRequired[list[str]]  # peers whose release is too old for groups or sites
+    launches: NotRequired[dict[str, str]]  # how each node was started (see `net/launch`)
     release_needed: NotRequired[str]  # the oldest release that is not locked out
     secret: NotRequired[str]  # "missing" without its file, "rotating" with two secrets, or ""
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone

@@ -34,7 +34,8 @@ of the receiver. Otherwise, a response that was in flight while its receiver los
 convince the empty node that it was up to date. `level` is the sender's feature level (see
 `releases`).
 
-Cost: a round without differences takes two messages of about 60 bytes each, including framing.
+Cost: a round without differences takes two messages of about 60 bytes each, including framing,
+and the sender's `launch` (see `launches`).
 
 Source: Demers et al. 1987 (anti-entropy and rumours).
 """
@@ -56,6 +57,7 @@ from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import KINDS, LEFT, NODES_MAX, REMOVED
+from dynamo.core.cluster.launches import Launches
 from dynamo.core.cluster.releases import GROUPS, LEVEL, Releases
 
 NEWS, PART, LAST = range(3)
@@ -112,6 +114,7 @@ class Gossip:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self.releases = Releases(self._cluster)
+        self.launches = Launches(self._cluster)
         context.turn.grouped = context.store.get(META, groups.IN_USE) is not None
         self._rng = random.Random(context.rng.getrandbits(64))
         self._run_id = context.rng.getrandbits(32)
@@ -263,6 +266,7 @@ class Gossip:
         gossip = m.Gossip(
             promise=self._settings, life=self._run_id, hash=self._cluster.hash, level=LEVEL
         )
+        gossip.launch = self.launches.own
         self._send(receiver, gossip)
         if self._cluster.confirmed and self._cluster.has_departed(self._cluster.name):
             self._send_hashes(receiver)  # see `on_buckets`
@@ -331,6 +335,7 @@ class Gossip:
     def on_gossip(self, sender: str, message: m.Gossip, sent_at_ms: int) -> None:
         if not self._accepts_from(sender, message.promise, message.life, message.level):
             return
+        self.launches.heard(sender, message.launch)
         same = self._peer_records[sender].same = message.hash == self._cluster.hash
         if same:
             self._send_items(sender, LAST, [], [])
@@ -347,6 +352,7 @@ class Gossip:
             is_readable = message.promise == self._settings
             if not is_readable or message.level < self.releases.required():
                 return
+        self.launches.heard(sender, message.launch)
         theirs = self._hashes(message.hashes)
         mine = self._cluster.bucket_hashes()
         differing = [b for b in sorted({**mine, **theirs}) if mine.get(b, 0) != theirs.get(b, 0)]
@@ -587,6 +593,7 @@ class Gossip:
     def _send_hashes(self, receiver: str) -> None:
         hashes = self._cluster.buckets()
         buckets = m.Buckets(promise=self._settings, life=self._run_id, hashes=hashes, level=LEVEL)
+        buckets.launch = self.launches.own
         self._send(receiver, buckets)
 
     def _send(self, receiver: str, message: Message) -> None:

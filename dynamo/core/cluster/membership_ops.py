@@ -626,7 +626,6 @@ def check_conflicts(op: MembershipOp, cluster: ClusterState) -> None:
         raise Refusal(
             f"{op.node} is the last member and cannot leave or be removed: to shut down the "
             "ring, stop the node",
-            "dynamo node stop",
             code="unsafe",
         )
 

@@ -29,7 +29,8 @@ from dynamo.core.cluster.items import (
 from dynamo.core.cluster.ring import Member
 
 DROPPED = "nwlkst"  # kinds of items
-DROPPED_META = (b"place", b"releases")  # META rows about the nodes of the original ring
+# META rows about the nodes of the original ring.
+DROPPED_META = (b"place", b"releases", b"launches")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Any]).decode

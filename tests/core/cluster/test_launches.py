@@ -1,0 +1,18 @@
+"""Nodes remember how their peers were started."""
+
+from dynamo.core.cluster.launches import CHARS_MAX
+from tests.support.manual_ring import ManualRing
+
+
+def test_a_description_outlives_its_node_and_a_restart_of_the_peer() -> None:
+    hand = ManualRing(3, gossip_ms=50)
+    hand.nodes["n2"].gossip.launches.own = "by systemd"
+    hand.nodes["n3"].gossip.launches.own = "x" * (CHARS_MAX + 1)
+    hand.run(2_000)
+    hand.kill("n2")
+    hand.kill("n1")
+    hand.start("n1")
+    assert hand.nodes["n1"].inspection.status()["launches"] == {"n2": "by systemd"}
+    hand.start("n2")  # like an older release, it sends none
+    hand.run(2_000)
+    assert hand.nodes["n1"].inspection.status()["launches"] == {}
