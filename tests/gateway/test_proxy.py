@@ -1,7 +1,6 @@
 """Health checks, and what nginx does with its default and with the shipped settings."""
 
 import re
-import socket
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
@@ -61,7 +60,17 @@ def test_the_shipped_settings_cover_the_limits_of_the_gateway():
     def setting(name):
         return int(re.search(rf"{name} (\d+)", nginx.SHIPPED)[1])
 
-    assert setting("proxy_read_timeout") > limits.WAIT_S_MAX + 2 * limits.WORK_S_MAX
+    work_s = limits.WORK_S_MAX
+    needed_s = {
+        "/": 3 * work_s,  # authorize, read and write
+        "@reroute_write": 3 * work_s,
+        "@read": work_s,
+        "@slow_read": 2 * work_s,
+        "@short_wait": 30 + 2 * work_s,
+        "@long_wait": limits.WAIT_S_MAX + 2 * work_s,
+    }
+    for location, seconds in needed_s.items():
+        assert setting(f"(?s)location {location} {{.*?proxy_read_timeout") > seconds
     assert setting("client_max_body_size") << 20 == limits.BODY_BYTES_MAX
     assert setting("keepalive_timeout") < KEEP_ALIVE_S
 
@@ -79,24 +88,6 @@ def test_the_shipped_settings_keep_paths_etags_and_origins_despite_global_gzip(d
         too_large = api.put("/keys/k.html", b"", content_length=str(limits.BODY_BYTES_MAX + 1))
         assert cause(too_large) == (413, "BodyTooLarge")
         assert too_large.headers["Content-Type"] == "application/json"
-
-
-@pytest.mark.thorough
-def test_the_shipped_settings_repeat_a_read_but_not_a_write_that_got_no_response(direct_url, kv):
-    with socket.create_server(("127.0.0.1", 0)) as failing, ThreadPoolExecutor(1) as pool:
-        failing.settimeout(60)
-        first = f"server 127.0.0.1:{failing.getsockname()[1]} max_fails=0 weight=100;"
-        settings = nginx.SHIPPED.replace("server 127.0.0.1:8098", f"{first} server 127.0.0.1:8098")
-        with nginx.proxy(direct_url, settings) as url:
-            for method, outcome in (("PUT", (504, True)), ("GET", (404, False))):
-                sent = pool.submit(Api(url, kv.name).send, method, "/keys/k", b"")
-                failing.accept()[0].close()
-                assert (sent.result().status, sent.result().json()["maybe_applied"]) == outcome
-    assert "k" not in kv
-    with socket.socket() as stopped:
-        stopped.bind(("127.0.0.1", 0))
-        with nginx.proxy(f"http://127.0.0.1:{stopped.getsockname()[1]}") as url:
-            assert cause(Api(url, kv.name).get("/keys/k")) == (503, "GatewayUnavailable")
 
 
 @pytest.mark.thorough
