@@ -1,6 +1,7 @@
 """A SQLite store is used by other programs, fails a checkpoint, or is left with sparse pages."""
 
 import os
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -16,6 +17,7 @@ from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite import database
 from dynamo.storage.sqlite import store as sqlite_store
 from tests.storage.test_sqlite import create, open_n1
+from tests.support.pages import DOCS
 
 
 def connect(path):
@@ -84,6 +86,34 @@ def test_a_backup_by_sqlite_opens_and_restoring_it_in_place_stops_the_store(tmp_
             store.check_files()
     with closing(open_n1(copy)) as store:
         assert (dict(store.scan(OBJECTS)), store.unclean) == ({b"saved": b"1"}, True)
+
+
+def test_the_manuals_copy_ends_despite_writes_and_opens_as_a_store(tmp_path, monkeypatch):
+    page = (DOCS / "operating/storage-engines.md").read_text("utf-8")
+    (statement,) = re.findall(r'sqlite3 -readonly \S+ "(.*)"', page)
+    data, copy = tmp_path / "data", tmp_path / "copy"
+    monkeypatch.chdir(tmp_path)
+    copy.mkdir()
+    rows, written = create(data, 50), []
+    with closing(open_n1(data)) as store, closing(database.connect(data, "mode=ro")) as other:
+        write(store, b"logged")
+
+        def write_meanwhile():
+            written.append(b"meanwhile %d" % len(written))
+            write(store, written[-1])
+            return len(written) > 1_000  # interrupts the copy
+
+        other.set_progress_handler(write_meanwhile, 20)
+        other.execute(statement)
+    with closing(open_n1(copy)) as store:
+        copied = dict(store.scan(OBJECTS))
+        before = written[: len(copied) - len(rows) - 1]
+        assert len(before) < len(written)
+        assert (copied, store.unclean) == (rows | dict.fromkeys([b"logged", *before], b"1"), True)
+        write(store)
+    with connect(copy) as other:
+        query = "SELECT * FROM pragma_journal_mode, pragma_auto_vacuum, pragma_page_size"
+        assert other.execute(query).fetchone() == ("wal", 2, database.PAGE_BYTES)
 
 
 def test_a_replaced_database_file_stops_the_store(tmp_path):
