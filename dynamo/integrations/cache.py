@@ -56,9 +56,10 @@ HASHED = b"\xff"  # the start of a hashed key; no text encodes to this
 UPDATE_ATTEMPTS = 5
 # The opcodes of pickle protocol 5 around an integer of eight bytes.
 INTEGER_PREFIX, INTEGER_SUFFIX = b"\x80\x05\x8a\x08", b"."
-# The start of a pickled integer, float, Decimal or Fraction, or of a number as text.
+# The start of a number as text, or of a pickled integer, float, True or instance of a class, which
+# may define addition. An instance starts with two strings: its module and its class.
 NUMBER = re.compile(
-    rb"!?\x80.(\x95.{8})?([GJKM\x8a\x8b]|..(decimal|fractions))|!?[-+.\dFIL]", re.DOTALL
+    rb"!?\x80.(\x95.{8})?([GJKM\x88\x8a\x8b]|\x8c.[\w.]+\x94\x8c)|!?[-+.\dFIL]", re.DOTALL
 )
 
 Ttl = float | None  # seconds; None never expires, and zero or less expires immediately
@@ -254,9 +255,12 @@ class Cache:
 
     # --- scans, which cover one site and need a quorum --------------------------------------------
 
-    def clear(self) -> int:
-        """Delete all keys, and return their number."""
-        return self._delete_all(self._prefix, None)
+    def clear(self, is_pickle: bool = True) -> int:
+        """Delete all keys, and return their number.
+
+        Unless the values are plain pickles, any of them may be a number that is being incremented.
+        """
+        return self._delete_all(self._prefix, None, is_pickle)
 
     def keys(self, pattern: str) -> Iterator[str]:
         """Yield the keys that match a Redis pattern, in no order. Hashed keys are left out."""
@@ -289,10 +293,13 @@ class Cache:
             return key if pattern.matches(key) else None
         return None
 
-    def _delete_all(self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None) -> int:
+    def _delete_all(
+        self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None, is_pickle: bool = True
+    ) -> int:
+        is_number = _is_number if is_pickle else lambda _: True
         bucket = _with_one_coordinator(self._bucket.with_options(sites=1))
         with request():
-            delete = partial(clearing.invalidate, is_number=_is_number)
+            delete = partial(clearing.invalidate, is_number=is_number)
             flow = clearing.delete_all(bucket._calls, prefix, clearing.RATE, None, selects, delete)
             deleted: int = bucket._driver.run_batch(flow)
         return deleted

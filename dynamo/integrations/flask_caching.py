@@ -64,9 +64,12 @@ class DynamoCache(BaseCache):
         seconds = self._normalize_timeout(timeout)
         return None if seconds in (0, -1) else seconds  # as in the Redis backend
 
+    @property
+    def _is_pickle(self) -> bool:
+        return type(self.serializer) is BaseSerializer
+
     def _dump(self, key: str, value: Any) -> bytes:
-        is_pickle = type(self.serializer) is BaseSerializer
-        data = (pickled_integer(value) if is_pickle else None) or self.serializer.dumps(value)
+        data = (pickled_integer(value) if self._is_pickle else None) or self.serializer.dumps(value)
         if data is None:
             codec = type(self.serializer).__name__
             raise CodecError(f"the value for {key!r} cannot be serialized", key=key, codec=codec)
@@ -109,7 +112,7 @@ class DynamoCache(BaseCache):
             return self._dump(key, (self._load(data) or 0) + delta)
 
         with self._ignored:
-            if type(self.serializer) is BaseSerializer:
+            if self._is_pickle:
                 return self._load(self._cache.increment(key, delta, incremented))
             return self._load(self._cache.update(key, incremented))
         return None
@@ -139,6 +142,6 @@ class DynamoCache(BaseCache):
 
     def clear(self) -> bool:
         with self._ignored:
-            self._cache.clear()
+            self._cache.clear(self._is_pickle)
             return True
         return False

@@ -1,16 +1,21 @@
 """An invalidation removes a value that other clients touch or increment meanwhile."""
 
 import pickle
+import zlib
 from contextlib import suppress
+from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
+from http import HTTPStatus
 from itertools import count
 
 import pytest
 
 from dynamo import DynamoError
+from dynamo.client.calls import clearing
 from dynamo.integrations.cache import BUCKET, _is_number
 from dynamo.integrations.django.cache import DynamoCache
+from dynamo.integrations.flask_caching import DynamoCache as FlaskCache
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import Network
 
@@ -74,6 +79,35 @@ def test_an_invalidation_through_a_lagging_replica_catches_up(ring, change):
         invalidate_hot_key(ring, change, invalidation, [third, first, second])
 
 
+class Compressing:
+    def dumps(self, value):
+        return zlib.compress(pickle.dumps(value))
+
+    def loads(self, data):
+        return pickle.loads(zlib.decompress(data))
+
+
+@pytest.mark.parametrize(
+    ("serializer", "old"),
+    [(Compressing(), OLD), (FlaskCache.serializer, HTTPStatus.OK)],
+    ids=["custom serializer", "subclass of int"],
+)
+def test_a_number_in_another_encoding_is_cleared_despite_an_increment(
+    ring, monkeypatch, serializer, old
+):
+    cache, other = FlaskCache(ring.client()), FlaskCache(ring.client())
+    cache.serializer = other.serializer = serializer
+    cache.set("hot", old)
+    invalidate = clearing.invalidate
+
+    def increment_after_the_scan(*arguments, **options):
+        assert other.inc("hot") == old + 1
+        return invalidate(*arguments, **options)
+
+    monkeypatch.setattr(clearing, "invalidate", increment_after_the_scan)
+    assert (cache.clear(), cache.get("hot")) == (True, None)
+
+
 def test_simultaneous_invalidations_count_each_key_once(ring):
     DynamoCache(ring.client(), {}).set_many(dict.fromkeys("abcdefgh", OLD))
     counts = ring.run(*[lambda kv: DynamoCache(kv, {}).delete_pattern("*")] * 3)
@@ -116,4 +150,5 @@ def test_numbers_are_recognized_without_unpickling_them(protocol):
         return _is_number(b"\0" + pickle.dumps(value, protocol))
 
     assert all(map(is_number, [0, 300, -1, 1 << 70, 0.5, Decimal(1), Fraction(1, 3)]))
+    assert all(map(is_number, [True, 1j, timedelta(1), HTTPStatus.OK]))
     assert not any(map(is_number, ["1", b"1", [1], {1: 1}, None]))

@@ -7,8 +7,9 @@ never decoded, so the flows work with any codec.
 delete would also remove newer versions. Its deletes therefore use IF_SAME and carry the scanned
 version's timestamp (see `core.values.last_write_wins`).
 
-An invalidation also removes newer versions, because a touch or an increment carries the old value
-into one. It cannot tell those from a new value, whose loss costs a cache only a miss.
+An invalidation also removes a newer version into which a touch or an increment may have carried the
+old value: one with the same payload, or any that follows a number. That may be a new value, whose
+loss costs a cache only a miss.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ def delete_all(
 ) -> Generator[list[Op], list[Op], int]:
     """Delete the keys that start with `prefix` and pass `selects`, and return their number.
 
-    `delete` is the flow for one key, by default `delete_scanned`. With another, the keys that fail
-    do not keep the remaining groups from being deleted, unless a whole group fails.
+    `delete` is the flow for one key, by default `delete_scanned`. With another, a failure is raised
+    only at the end, unless every key of a full group fails. A shorter group, such as the last of a
+    page, may consist of one contended key, so its failure does not show an outage.
     """
     if rate is not None and (type(rate) not in (int, float) or not rate > 0):
         raise ConfigurationError(f"rate must be a positive number of keys per second, not {rate!r}")
