@@ -157,7 +157,7 @@ def status_json(
             "silent_s": survey.silent_s(name),
         }
         kept = ["ready", "up_ms", "durability", "keys", "pending", "hints", "hint_bytes"]
-        kept += ["corrupt", "gaps", "door", "counting", "behind", "disk"]
+        kept += ["corrupt", "gaps", "door", "counting", "behind", "disk", "conflicts"]
         node |= {key: reply.get(key) for key in kept}
         node |= {"version": survey.version(name), "build": reply.get("build")}
         node["engine"] = survey.engine(name)

@@ -19,6 +19,7 @@ from dynamo.core.base import reports
 from dynamo.core.cluster.ring import partition_range
 
 Page = TypeVar("Page", bound=reports.PartitionPage)
+KeyOrder = Literal["bytes", "siblings", "conflicts"]
 
 STEP = "Reading partitions"
 ATTEMPTS = 2  # consecutive unanswered queries after which a node is skipped
@@ -42,14 +43,19 @@ def bucket_usage(
 def top_keys(
     connection: AdminConnection,
     match: bytes,
-    by: Literal["bytes", "siblings"],
+    by: KeyOrder,
     limit: int,
     progress: ProgressCallback = ignore_progress,
 ) -> list[reports.KeyUsage]:
-    """Return the largest keys, or those with most siblings, that a full-key prefix selects."""
+    """Return the largest keys, or those with most siblings, that a full-key prefix selects.
+
+    "conflicts" omits siblings that read as one value, unless their node is older than 0.7.0.
+    """
     top: list[reports.KeyUsage] = []
+    field: Literal["bytes", "siblings"] = "bytes" if by == "bytes" else "siblings"
     for page in _pages(connection, reports.TOP.about(match.hex()), progress):
-        top = nlargest(limit, top + page["keys"], key=lambda key: (key[by], key["key"]))
+        top += [key for key in page["keys"] if by != "conflicts" or key.get("conflict", True)]
+        top = nlargest(limit, top, key=lambda key: (key[field], key["key"]))
     return [key for key in top if by == "bytes" or key["siblings"] > 1]
 
 

@@ -62,6 +62,7 @@ class TestOnARing:
         assert [
             (x["group"], x["key"], x["siblings"]) for x in top("--by", "siblings", "-b", "shop")
         ] == [("g", "conflict", 3)]
+        assert [key["key"] for key in top("--by", "conflicts")] == ["conflict"]
         assert [key["key"] for key in top("-b", "shop", "--prefix", "s")] == ["second"]
         with ring.client(timeout=10) as kv:
             for _ in range(400):

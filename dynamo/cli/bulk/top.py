@@ -15,7 +15,13 @@ from dynamo.core.cluster.ring import full_key
 _NOTHING = {
     "size": "No keys.",
     "siblings": "No key has siblings.",
+    "conflicts": "No key has unresolved siblings.",
     "requests": "No requests were sampled in the last 30 seconds.",
+}
+_ORDERS: dict[str, usage.KeyOrder] = {
+    "size": "bytes",
+    "siblings": "siblings",
+    "conflicts": "conflicts",
 }
 
 
@@ -23,6 +29,7 @@ _NOTHING = {
     examples="""
     dynamo top                           the largest keys
     dynamo top --by siblings -b carts    the keys with most siblings
+    dynamo top --by conflicts            the keys whose reads raise ConflictError
     dynamo top --by requests             the hottest keys
     """
 )
@@ -48,7 +55,8 @@ _NOTHING = {
 def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, limit: int) -> None:
     """List the largest keys, the keys with most siblings, or the hottest keys.
 
-    Ranking by size or siblings reads one replica of every key. Request rates are estimated from a
+    Ranking by size, siblings or conflicts reads one replica of every key. Conflicts omit the
+    siblings that read as one value, such as those of a CRDT. Request rates are estimated from a
     sample of the last 30 to 60 seconds. You need read access to all the ranked keys, so pass
     --bucket and --prefix if your access key is restricted.
     """
@@ -61,9 +69,7 @@ def top(shell: Shell, by: str, bucket: str | None, prefix: str | bytes | None, l
         columns = [">REQUESTS/S"]
     else:
         with shell.progress_callback() as progress:
-            largest = usage.top_keys(
-                shell.connection, match, "bytes" if by == "size" else "siblings", limit, progress
-            )
+            largest = usage.top_keys(shell.connection, match, _ORDERS[by], limit, progress)
         figures = {
             bytes.fromhex(key["key"]): {"bytes": key["bytes"], "siblings": key["siblings"]}
             for key in largest

@@ -109,6 +109,7 @@ def status(shell: Shell) -> None:
         shell.print(show.text((name, "bold"), f" {STARTED_EMPTY}: {STARTED_EMPTY_FIX}."))
         shell.print()
     _print_tombstones(shell, survey)
+    _print_conflicts(shell, survey)
     if membership.staged:
         staged = "; ".join(map(describe_change, membership.staged))
         shell.print(show.text(("Staged", "bold"), f", not committed: {staged}."))
@@ -199,6 +200,18 @@ def _print_tombstones(shell: Shell, survey: Survey) -> None:
         why = "; ".join(kept.values())
         shell.print(show.text(f"{what} waiting to be purged, the oldest for {age}: {why}."))
     shell.print()
+
+
+def _print_conflicts(shell: Shell, survey: Survey) -> None:
+    """Report unresolved siblings. They are the application's concern, so health ignores them."""
+    replies = survey.replies.values()
+    if most := max((reply.get("conflicts", 0) for reply in replies), default=0):
+        is_counting = any(reply.get("conflicts_uncounted") for reply in replies)
+        is_exact = survey.ring.n == len(survey.ring.nodes) and not is_counting
+        keys = f"{'' if is_exact else 'at least '}{plural(most, 'key')}"
+        effect = "Without a merge function, a read raises ConflictError."
+        shell.print(show.text(("Unresolved siblings", "bold yellow"), f" in {keys}. {effect}"))
+        shell.print(f"List the keys: {suggest.command('top', by='conflicts')}\n")
 
 
 def _agreement(survey: Survey, membership: Membership) -> str:

@@ -39,6 +39,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from dynamo.core.admin.changes import ChangeHandler
+from dynamo.core.admin.conflicts import count_conflicts
 from dynamo.core.admin.large_groups import large_groups
 from dynamo.core.admin.ringview import RingView
 from dynamo.core.admin.site_lag import SiteLag
@@ -199,6 +200,10 @@ class Inspection:
             "hints_uncounted": len(self._hints.uncounted),
             "keys": replica.keys,
             "counting": len(replica.trees.unknown),
+            "conflicts": count_conflicts(
+                self._store, replica, self._cluster.properties, self._turn.wall_ms
+            ),
+            "conflicts_uncounted": replica.trees.uncounted,
             "unsynced": self._unsynced(),
             "departed": self._cluster.has_departed(self._name),
             "awaits_ring": not self._cluster.confirmed,

@@ -20,6 +20,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.bucket_summary import candidate_rows
+from dynamo.core.rows.conflict_counts import conflict_end_s
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
@@ -34,6 +35,7 @@ class LiveKey(NamedTuple):
     full: bytes
     size: int
     siblings: int
+    is_conflict: bool
 
 
 def matches(full: bytes, match: bytes) -> bool:
@@ -70,11 +72,12 @@ class Usage:
         page: reports.TopPage = {"cursors": {}, "unsynced": [], "keys": []}
         keys = list(self._walk(cursors, bytes.fromhex(match), page))
         chosen = nlargest(TOP_MAX, keys, key=lambda key: key.size)
-        conflicts = [key for key in keys if key.siblings > 1]
-        chosen += nlargest(TOP_MAX, conflicts, key=lambda key: key.siblings)
+        with_siblings = [key for key in keys if key.siblings > 1]
+        for candidates in with_siblings, [key for key in with_siblings if key.is_conflict]:
+            chosen += nlargest(TOP_MAX, candidates, key=lambda key: key.siblings)
         page["keys"] = [
-            {"key": key.full.hex(), "bytes": key.size, "siblings": key.siblings}
-            for key in dict.fromkeys(chosen)
+            {"key": full.hex(), "bytes": size, "siblings": siblings, "conflict": is_conflict}
+            for full, size, siblings, is_conflict in dict.fromkeys(chosen)
         ]
         return page
 
@@ -104,5 +107,6 @@ class Usage:
                     if live := self._visibility.visible_values(
                         clock, self._visibility.is_last_write_wins(full)
                     ):
-                        yield LiveKey(full, len(storage_key) + len(record), len(live))
+                        is_conflict = conflict_end_s(live) > 0
+                        yield LiveKey(full, len(storage_key) + len(record), len(live), is_conflict)
             page["cursors"][str(partition)] = ""

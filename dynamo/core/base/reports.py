@@ -233,6 +233,8 @@ class Status(Identity):
     hints_uncounted: NotRequired[int]  # partitions that may have more hints than `hints` includes
     keys: int
     counting: NotRequired[int]
+    conflicts: NotRequired[int]  # its keys with unresolved siblings
+    conflicts_uncounted: NotRequired[int]  # partitions that `conflicts` does not include yet
     unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R
     departed: NotRequired[bool]  # it has left or was removed, so it serves nothing
     awaits_ring: NotRequired[bool]  # it started empty, and has not received the ring's state yet
@@ -779,6 +781,7 @@ class KeyUsage(TypedDict):
     key: str  # the hex-encoded full key
     bytes: int
     siblings: int
+    conflict: NotRequired[bool]  # whether a read raises `ConflictError`
 
 
 class TopPage(PartitionPage):

@@ -302,6 +302,10 @@ class PutIds:
             self._still_stored[put_id] = storage_key
             self._store.put(META, STILL_STORED_PREFIX + put_id, storage_key)
 
+    def rows_with_hidden_values(self, limit: int) -> list[bytes]:
+        """The storage keys of up to `limit` rows that may hold a value of a superseded put."""
+        return list(dict.fromkeys(islice(self._still_stored.values(), limit)))
+
     def _is_still_stored(self, put_id: bytes) -> bool:
         storage_key = self._still_stored[put_id]
         if put_id in dvv.ids_of(dvv.decode(self._read_object(storage_key))):

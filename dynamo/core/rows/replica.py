@@ -20,6 +20,7 @@ from dynamo.core.base.spaces import ASIDE, CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
+from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
 from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.forks import Forks
 from dynamo.core.rows.identity import ReplicaIdentity
@@ -200,6 +201,12 @@ class Replica:
             self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
 
+    def _count_conflict(self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock) -> None:
+        """Update the conflict counts after a write. Needless unless a clock has several values."""
+        before, after = conflict_entry(storage_key, old), conflict_entry(storage_key, new)
+        if before != after:
+            self.trees.change_conflict(storage_key, before, after)
+
     def release(self, storage_key: bytes, record: bytes, wall_ms: int) -> bool:
         """Replace the values that have expired by `wall_ms` by tombstones. Return False if none."""
         clock = dvv.decode(record[CHECKSUM_BYTES:])
@@ -208,6 +215,7 @@ class Replica:
             return False
         self.expiry_index.update(storage_key, clock, released, self.superseded_ids, self._now)
         self._write(storage_key, record, dvv.encode(released))
+        self._count_conflict(storage_key, clock, released)
         return True
 
     def purge(self, storage_key: bytes, record: bytes) -> None:
@@ -216,6 +224,7 @@ class Replica:
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         self.identity.retired_actors.add(storage_key, clock, prefix)
         self._remove(storage_key, record)
+        self._count_conflict(storage_key, clock, [])
         self.expiry_index.update(storage_key, clock, [], (), self._now)
         if self.missing.pop(storage_key, self) is None:
             self._store.delete(CORRUPT, storage_key)
@@ -247,6 +256,7 @@ class Replica:
         self.expiry_index.drop_partition(partition)
         for storage_key, record in self._store.scan(OBJECTS, start, end):
             self.trees.change(storage_key, tree_hash(record), 1)
+            self.trees.change_conflict(storage_key, 0, entry_of_record(storage_key, record))
             clock = clock_of(storage_key, record)
             self.expiry_index.update(storage_key, [], clock, self.superseded_ids, self._now)
         self.ids.mark_incomplete(partition)
@@ -360,17 +370,21 @@ class Replica:
                 for lost in values:
                     superseded.append(lost[dvv.PUT_ID])
             self.ids.remember_all(superseded, partition, storage_key)
+            may_conflict = len(superseded) > 1
         else:
             purged_actor = self.identity.retired_actors.actor_for_key(storage_key)
             new, actor, n = self.assign_dot(
                 partition, clock, context, value, update, separate_actor, purged_actor
             )
-            if clock:
+            if may_conflict := bool(clock):
                 new, superseded = self.apply_superseded(storage_key, clock, new)
         index = self.expiry_index
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
             index.update(storage_key, clock, new, self.superseded_ids, self._now)
-        return new, self._write(storage_key, old, dvv.encode(new), True), actor, n, superseded
+        obj = self._write(storage_key, old, dvv.encode(new), True)
+        if may_conflict:
+            self._count_conflict(storage_key, clock, new)
+        return new, obj, actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
@@ -454,7 +468,10 @@ class Replica:
             index = self.expiry_index
             if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
                 index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
-            return self._write(storage_key, old, dvv.encode(theirs), actor != b""), 0
+            obj = self._write(storage_key, old, dvv.encode(theirs), actor != b"")
+            if mine and len(mine[at][dvv.VALUES]) > 1:
+                self._count_conflict(storage_key, mine, theirs)
+            return obj, 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
             if seen:
@@ -478,7 +495,9 @@ class Replica:
         if merged == mine:
             return stored, 0
         self.expiry_index.update(storage_key, mine, merged, self.superseded_ids, self._now)
-        return self._write(storage_key, old, dvv.encode(merged), actor != b""), 0
+        obj = self._write(storage_key, old, dvv.encode(merged), actor != b"")
+        self._count_conflict(storage_key, mine, merged)
+        return obj, 0
 
     def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
         """The index of the entry whose single new value replaces the whole row, or -1.

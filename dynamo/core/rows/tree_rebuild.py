@@ -13,13 +13,14 @@ the next run's first batch. A tree that missed a write would hide it from repair
 complete. A mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is
 used.
 
-Bucket summaries are saved after BOOT_KEY, where releases up to 0.6.0 delete them unread. Each names
-the root of its tree. A tree that is loaded without its summary is used, and rebuilt to gain one.
+Bucket summaries and conflict counts are saved after BOOT_KEY, where releases up to 0.6.0 delete
+them unread. Each names the root of its tree. A tree that is loaded without them is used, and
+rebuilt to gain them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
@@ -29,7 +30,9 @@ from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.bucket_summary import BucketSummary
+from dynamo.core.rows.conflict_counts import ConflictCounts, entry_of_record
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.trees import MerkleTree
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
 # Rows per rebuild slice, and the pause between slices at the default repair rate. Lowering that
@@ -45,6 +48,7 @@ PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 PROBE_BYTES = 16 << 20  # of rows read at startup to find the empty partitions
 
 BOOT_KEY = b"\xff\xff\xff"  # the boot that saved the trees; sorts after all partitions
+CONFLICTS_PREFIX = BOOT_KEY + b"\xff\xff\xff"  # sorts after all bucket summaries
 BOOT_BYTES = 8
 PARTIAL = b"partial"  # follows the boot if some trees are missing; earlier releases then load none
 ROOT_BYTES = 8
@@ -65,7 +69,8 @@ class TreeRebuilder:
         whole = self._load()
         context.store.delete_range(TREES, b"", None)
         for partition in self._trees.roots():
-            if self._trees.buckets(partition) is None:
+            tree = self._trees.tree(partition)
+            if tree.buckets is None or tree.conflicts is None:
                 self._trees.start_rebuild(partition)
         if not whole:
             for partition in self._populated():
@@ -90,11 +95,23 @@ class TreeRebuilder:
         return self._trees.loaded
 
     def _load_summaries(self) -> None:
-        for name, record in self._store.scan(TREES, BOOT_KEY + b"\0"):
-            tree = self._trees.tree(int.from_bytes(name[len(BOOT_KEY) :], "big"))
+        """Load the bucket summaries and conflict counts of the loaded trees."""
+        for tree, body in self._saved_parts(BOOT_KEY, CONFLICTS_PREFIX):
+            tree.buckets = BucketSummary.unpack(body)
+        for tree, body in self._saved_parts(CONFLICTS_PREFIX, None):
+            tree.conflicts = ConflictCounts(body)
+
+    def _saved_parts(self, prefix: bytes, end: bytes | None) -> Iterator[tuple[MerkleTree, bytes]]:
+        """Yield each loaded tree with what was saved for it under a prefix, if that is usable."""
+        for name, record in self._store.scan(TREES, prefix + b"\0", end):
+            tree = self._trees.tree(int.from_bytes(name[len(prefix) :], "big"))
             root, body = tree.root.to_bytes(ROOT_BYTES, "big"), record[CHECKSUM_BYTES:]
-            if tree.buckets is None and intact(name, record) and body.startswith(root):
-                tree.buckets = BucketSummary.unpack(body[ROOT_BYTES:])
+            if tree.rows and intact(name, record) and body.startswith(root):
+                yield tree, body[ROOT_BYTES:]
+
+    def _save_part(self, name: bytes, tree: MerkleTree, packed: bytes) -> None:
+        body = tree.root.to_bytes(ROOT_BYTES, "big") + packed
+        self._store.put(TREES, name, encode_record(name, body))
 
     def save(self) -> None:
         """Save the trees under the current boot number. No row may change afterwards."""
@@ -103,8 +120,9 @@ class TreeRebuilder:
             self._store.put(TREES, name, encode_record(name, packed))
             tree = self._trees.tree(partition)
             if tree.buckets is not None and not tree.buckets.is_wrong:
-                body = tree.root.to_bytes(ROOT_BYTES, "big") + tree.buckets.pack()
-                self._store.put(TREES, BOOT_KEY + name, encode_record(BOOT_KEY + name, body))
+                self._save_part(BOOT_KEY + name, tree, tree.buckets.pack())
+            if tree.conflicts is not None:
+                self._save_part(CONFLICTS_PREFIX + name, tree, tree.conflicts.pack())
         boot = self._replica.identity.boot.to_bytes(BOOT_BYTES, "big")
         self._store.put(TREES, BOOT_KEY, boot + PARTIAL if self._trees.unknown else boot)
 
@@ -156,6 +174,10 @@ class TreeRebuilder:
         if self._trees.rebuilding.get(partition) is not rebuild:
             return len(rows), size  # the scan found lost rows, which restarted the rebuild
         at = rows[-1][0] + b"\0" if len(rows) == rows_max or size >= bytes_max else b""
+        assert rebuild.tree.conflicts is not None, "only a loaded tree lacks its counts"
+        for storage_key, record in rows:
+            if entry := entry_of_record(storage_key, record):
+                rebuild.tree.conflicts.replace(0, entry)
         checksums = ((storage_key, tree_hash(record)) for storage_key, record in rows)
         if self._trees.rebuild_slice(partition, checksums, at) is False:
             self.stats["trees_wrong"] += 1

@@ -23,7 +23,8 @@ A rebuild reads slices in key order while writes continue. Changes below the cur
 new tree; later rows are still to be read. The old tree stays in use (`start_rebuild`) unless it is
 known to be wrong (`forget`).
 
-Each tree carries a summary of the buckets in its leaves, for scans (see `bucket_summary`).
+Each tree carries a summary of the buckets in its leaves, for scans (see `bucket_summary`), and
+the counts of its rows with unresolved siblings (see `conflict_counts`).
 
 Cost: 0.6 us per change; 0.6 kB per non-empty parent, and at most 39 kB per partition, or twice
 that with key groups.
@@ -40,6 +41,7 @@ from collections.abc import Iterable
 
 from dynamo.core.base import groups
 from dynamo.core.rows.bucket_summary import BucketSummary
+from dynamo.core.rows.conflict_counts import ConflictCounts
 
 FANOUT = 64  # parents per root, and leaves per parent
 GROUP_BYTES = 8 * FANOUT
@@ -70,7 +72,16 @@ def unequal(mine: bytes, theirs: bytes) -> list[int]:
 class MerkleTree:
     """The Merkle tree of one partition."""
 
-    __slots__ = ("_parents", "buckets", "grouped_rows", "groups", "large", "root", "rows")
+    __slots__ = (
+        "_parents",
+        "buckets",
+        "conflicts",
+        "grouped_rows",
+        "groups",
+        "large",
+        "root",
+        "rows",
+    )
 
     def __init__(self) -> None:
         self.root = 0
@@ -82,6 +93,7 @@ class MerkleTree:
         self.grouped_rows: dict[int, array[int]] = {}
         self.large: dict[int, int] = {}
         self.buckets: BucketSummary | None = BucketSummary()  # None if loaded without one
+        self.conflicts: ConflictCounts | None = ConflictCounts()  # likewise
         # Computed on first use and then maintained. Recomputing them for each request was a third
         # of the cost of syncing a partition.
         self._parents: array[int] | None = None
@@ -134,7 +146,7 @@ class MerkleTree:
         return self.buckets is None or self.buckets.covers(rebuilt.buckets)
 
     def pack(self) -> bytes:
-        """Serialize the tree, without its bucket summary. Equal trees give equal bytes."""
+        """Serialize the tree, without its summary and counts. Equal trees give equal bytes."""
         parts = [
             b"%c%b" % (number, _GROUP.pack(*group))
             for number, group in enumerate(self.groups)
@@ -150,7 +162,7 @@ class MerkleTree:
     @classmethod
     def unpack(cls, packed: bytes) -> MerkleTree:
         tree = cls()
-        tree.buckets = None
+        tree.buckets = tree.conflicts = None
         tree.root, tree.rows = _HEAD.unpack_from(packed)
         for at in range(_HEAD.size, len(packed), 1 + GROUP_BYTES):
             number, values = packed[at], array("Q", _GROUP.unpack_from(packed, at + 1))
@@ -209,6 +221,15 @@ class MerkleTrees:
         """A partition's bucket summary, or None until it has been built."""
         return None if partition in self.unknown else self.tree(partition).buckets
 
+    def conflicts(self) -> dict[int, ConflictCounts]:
+        """The conflict counts of the non-empty partitions in which they are complete."""
+        return {at: x.conflicts for at, x in self._trees.items() if x.conflicts is not None}
+
+    @property
+    def uncounted(self) -> int:
+        """The number of partitions whose conflicts have yet to be counted."""
+        return sum(x in self.unknown or self.tree(x).conflicts is None for x in self.rebuilding)
+
     def roots(self) -> dict[int, int]:
         """The root hashes of all known, non-empty partitions, in order."""
         return {partition: self._trees[partition].root for partition in sorted(self._trees)}
@@ -253,6 +274,15 @@ class MerkleTrees:
             rebuild = self.rebuilding.get(partition)
             if rebuild is not None and storage_key < rebuild.at:
                 rebuild.tree.change(storage_key, delta, rows)
+
+    def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
+        """Replace a row's `conflict_entry`, after its `change`."""
+        partition = storage_key[0] << 8 | storage_key[1]
+        tree, rebuild = self._trees.get(partition), self.rebuilding.get(partition)
+        rebuilt = rebuild.tree if rebuild is not None and storage_key < rebuild.at else None
+        for each in (tree, rebuilt):
+            if each is not None and each.conflicts is not None:
+                each.conflicts.replace(old, new)
 
     def drop(self, partition: int) -> None:
         """Remove a partition's tree."""

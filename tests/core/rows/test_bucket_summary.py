@@ -16,7 +16,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.rows import bucket_summary, tree_rebuild
 from dynamo.core.rows.bucket_summary import BucketSummary
-from dynamo.core.rows.tree_rebuild import BOOT_KEY
+from dynamo.core.rows.tree_rebuild import BOOT_KEY, CONFLICTS_PREFIX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import HintRow, encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
@@ -238,7 +238,7 @@ def test_summary_is_loaded_after_a_clean_shutdown(one):
 @pytest.mark.parametrize("fault", ["saved by 0.6.0", "corrupt", "stale", "crash"])
 def test_scan_reads_rows_until_an_unusable_summary_is_rebuilt(one, fault):
     one.node.tree_rebuilder.save()
-    [(name, stale)] = one.store.scan(TREES, BOOT_KEY + b"\0")
+    [(name, stale)] = one.store.scan(TREES, BOOT_KEY + b"\0", CONFLICTS_PREFIX)
     one.write([SMALL + b"later"])
     one.node.close()
     if fault == "saved by 0.6.0":
