@@ -153,6 +153,10 @@ class NodeMetrics:
         )
         text = "Boot counter of the node; never decreases, and can increase while it is running"
         yield _gauge("boot_number", text, status["boot"])
+        text = "1 while a rotation of the ring's secret is unfinished, so two secrets are valid"
+        yield _gauge("secret_rotating", text, int(bool(status.get("rotating"))))
+        text = "1 if a change to this node's files would stop its next start"
+        yield _gauge("restart_blocked", text, int(bool(status.get("start_problem"))))
         yield from self._requests(status)
         yield from _hints(status)
         yield from self._replicas(status)
@@ -199,6 +203,8 @@ class NodeMetrics:
         exchange = self._node.exchange
         sums = exchange.peer_progress.totals(self._node.turn.now_ms)
         yield _gauge("keys", "Keys stored on this node, including tombstones", status["keys"])
+        text = "Keys stored on this node with unresolved siblings, whose reads raise ConflictError"
+        yield _gauge("conflicted_keys", text, status["conflicts"])
         text = "Longest time since a partition was verified as equal to another replica"
         yield _gauge("oldest_unverified_arc_age_seconds", text, sums["oldest_ms"] / 1000)
         text = "Keys that differed in the last anti-entropy run, in partitions not yet in sync"
@@ -232,6 +238,9 @@ class NodeMetrics:
         peers = [[{"state": state}, states.count(state)] for state in STATES]
         yield _gauge("peers", "Other nodes, by their state in this node's failure detector", peers)
         yield from _links(status)
+        avoided = {x: 1 for x in status["outliers"] if status["peers"].get(x) != "down"}
+        text = "1 for each running node of this site that clients avoid because it is slow"
+        yield _gauge("avoided_nodes", text, _top_samples("peer", avoided))
         yield _gauge(
             "ring_version",
             "Ring version; increases whenever partition ownership changes",

@@ -6,6 +6,7 @@ Needs `promtool` (Debian: apt-get install prometheus).
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import subprocess
 from pathlib import Path
@@ -13,6 +14,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from dynamo.cli.manual import slug
+from tests.support.commands import Out, run_text
 from tests.support.pages import DOCS, ROOT, blocks
 
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
@@ -40,6 +43,10 @@ WELL = {
     'dynamo_site_lag_seconds{source="eu",target="us"': "0.2x100",
     "dynamo_oldest_unverified_arc_age_seconds{": "60x100",
     "dynamo_damaged_keys{": "0x100",
+    "dynamo_conflicted_keys{": "0x10 3x5 0x85",
+    'dynamo_avoided_nodes{peer="others"': "0x100",
+    "dynamo_secret_rotating{": "0x10 1x30 0x60",
+    "dynamo_restart_blocked{": "0x100",
     'dynamo_lost_keys{state="gone"': "0x100",
     'dynamo_lost_keys{state="healing"': "3x100",
     "dynamo_unreadable_ranges_total{": "0x100",
@@ -83,6 +90,10 @@ ILL = {
         'process_start_time_seconds{job="dynamo"': "1700000000x70 1700000100+100x30"
     },
     "DynamoFileDescriptorsLow": {'process_open_fds{job="dynamo"': "900x100"},
+    "DynamoNodeAvoided": {'dynamo_avoided_nodes{peer="n2"': "1x100"},
+    "DynamoUnresolvedSiblings": {"dynamo_conflicted_keys{": "1x100"},
+    "DynamoSecretRotationUnfinished": {"dynamo_secret_rotating{": "1x100"},
+    "DynamoRestartBlocked": {"dynamo_restart_blocked{": "1x100"},
 }
 
 
@@ -129,6 +140,16 @@ def fired(series: dict[str, str], expected: list[str], folder: Path) -> str:
 def test_each_alert_has_a_case() -> None:
     rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
     assert sorted(rule["alert"] for rule in rules) == sorted(ILL)
+
+
+def test_each_alert_has_a_severity_and_a_runbook_that_can_be_shown(capsys: Out) -> None:
+    rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
+    assert {rule["labels"]["severity"] for rule in rules} == {"warning", "critical"}
+    for runbook in {rule["annotations"]["runbook"] for rule in rules}:
+        program, *arguments = shlex.split(runbook)
+        heading = run_text(capsys, *arguments)[0].splitlines()[0]
+        assert (program, arguments[0]) == ("dynamo", "docs")
+        assert slug(heading.lstrip("# ")) == runbook.partition("#")[2]
 
 
 def test_the_manual_names_only_existing_alerts() -> None:
@@ -246,6 +267,7 @@ def test_node_down_describes_its_cause_and_clears_when_the_node_is_removed(
 ) -> None:
     rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
     (annotations,) = (rule["annotations"] for rule in rules if rule["alert"] == DOWN)
+    labels = labels | {"severity": "critical"}
     alert = {"exp_labels": labels, "exp_annotations": annotations | {"summary": summary}}
     checks = [
         {"alertname": DOWN, "eval_time": "7m", "exp_alerts": [alert]},

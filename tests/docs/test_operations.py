@@ -87,8 +87,8 @@ def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics
     names = exported(node_metrics)
     assert len(rules) > 10
     for rule in rules:
-        assert set(rule) <= {"alert", "expr", "for", "annotations"}
-        assert set(rule["annotations"]) == {"summary", "action"}
+        assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}
+        assert set(rule["annotations"]) == {"summary", "action", "runbook"}
         used = {name.removesuffix("_bucket") for name in METRIC.findall(rule["expr"])}
         assert used <= set(names), rule["alert"]
         assert used or 'up{job="dynamo"}' in rule["expr"]
