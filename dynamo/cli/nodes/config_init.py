@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import tomllib
 from collections.abc import Iterator
 from contextlib import suppress
@@ -24,7 +25,7 @@ from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.fsync import make_directory, write_user_file
 from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
-from dynamo.server.key_generation import SECRET, join_keys, key_line, new_ring_keys
+from dynamo.server.key_generation import join_keys, key_line, new_ring_keys
 from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 
@@ -36,6 +37,7 @@ COPIES = 3
 DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 
 SEEDS = 5
+SERVICE_DIRECTORY = "/var/lib/dynamo"  # where the systemd unit expects a node's files
 ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
 _NO_METRICS = '# metrics = "127.0.0.1:9101"'
@@ -321,9 +323,7 @@ def _print_joiners(
         shell.emit({"files": [str(file) for file in files], "next": commands})
         return
     shell.print(f"Wrote {join_words(str(file) for file in files)}.")
-    shell.print("\nNext, with the ring running:")
-    for line in commands:
-        shell.print(f"  {line}")
+    _print_steps(shell, "Next, with the ring running:", files, commands)
 
 
 # --- both -----------------------------------------------------------------------------------------
@@ -373,26 +373,52 @@ def _print_result(
     shell.print(f"Wrote {join_words(str(file) for file in files)}.")
     if keys:
         shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
-    shell.print("\nNext:")
-    for line in commands:
-        shell.print(f"  {line}")
+    _print_steps(shell, "Next:", files, commands)
 
 
 def _starts(files: dict[Path, MemberAddresses]) -> Iterator[str]:
-    """How to start each node: here, or on its machine, with its files copied there."""
+    """Yield the commands that start each node: by hand here, or under systemd on its host."""
     for file, member in files.items():
-        host = member["client"].rpartition(":")[0]
-        if not host.startswith("127."):
-            names = [file, file.with_suffix(".key"), file.with_name(SECRET)]
-            if file.stem != member["name"]:
-                names[1] = file.with_name(f"{member['name']}.key")
-            listed = " ".join(shell_word(str(name)) for name in names)
-            yield f"scp -p {listed} {host}:"
-            yield f"ssh {host} 'nohup dynamo node start -c {file.name} > /dev/null 2> node.log &'"
-            continue
-        start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
-        log = shell_word(str(file.with_suffix(".log")))
-        yield f"{start} 2> {log} &"
+        if host := _remote_host(member):
+            yield from _start_on_host(file, host)
+        else:
+            start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
+            yield f"{start} 2> {shell_word(str(file.with_suffix('.log')))} &"
+
+
+def _remote_host(member: MemberAddresses) -> str | None:
+    host = member["client"].rpartition(":")[0]
+    return None if host.startswith("127.") or host == "localhost" else host
+
+
+def _start_on_host(file: Path, host: str) -> Iterator[str]:
+    """Yield the commands of the three-host guide, which copy a node's files and enable its unit."""
+    settings = tomllib.loads(read_text(file))
+    secret = Path(settings["cluster"]["secret_file"])
+    needed = (file.name, settings["node"].get("key_file"), secret)
+    paths = [os.path.normpath(file.parent / name) for name in needed if name]
+    # scp would take a relative path with a colon for a host, or with a leading dash for an option.
+    paths = [os.path.join(".", x) if ":" in x or x.startswith("-") else x for x in paths]
+    login = f"root@{host}"
+    yield shlex.join(["scp", "-p", *paths, f"{login}:{SERVICE_DIRECTORY}"])
+    steps = [f"chown -R dynamo: {SERVICE_DIRECTORY}", f"systemctl enable --now dynamo@{file.stem}"]
+    if secret.parent != Path():  # on the host, it is next to the configuration file
+        edit = r's|^(secret_file = ")[^"]*/|\1|'
+        steps.insert(0, shlex.join(["sed", "-Ei", edit, f"{SERVICE_DIRECTORY}/{file.name}"]))
+    yield shlex.join(["ssh", login, " && ".join(steps)])
+
+
+def _print_steps(
+    shell: Shell, heading: str, files: dict[Path, MemberAddresses], commands: list[str]
+) -> None:
+    if any(map(_remote_host, files.values())):
+        shell.print(
+            "\nFirst install dynamo and its systemd unit on each host: dynamo docs three-hosts\n"
+            "To run the nodes in containers instead: dynamo docs containers"
+        )
+    shell.print(f"\n{heading}")
+    for line in commands:
+        shell.print(f"  {line}")
 
 
 def _warn_of_ports(shell: Shell, members: list[MemberAddresses]) -> None:

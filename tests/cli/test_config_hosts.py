@@ -1,0 +1,51 @@
+"""The steps that `dynamo config init --hosts` prints start each node as the manual does."""
+
+import json
+import shlex
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from dynamo.cli.main import main
+from dynamo.server.config import load
+from tests.support.pages import DOCS, shell_environment
+from tests.support.procedures import steps
+
+
+@pytest.fixture(autouse=True)
+def _workstation(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert main(["config", "init", "prod", "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]) == 0
+    printed = capsys.readouterr().out
+    assert "dynamo docs three-hosts" in printed
+    assert printed.count("systemctl enable --now") == 3
+    assert "node start" not in printed
+
+
+def next_steps(capsys, *arguments):
+    assert main(["config", "init", *arguments, "--json"]) == 0
+    return json.loads(capsys.readouterr().out)["next"]
+
+
+def test_the_printed_steps_are_those_of_the_runbook(capsys):
+    init, *shown = (x.command for x in steps(DOCS / "operating/change-the-ring.md", "Add a node"))
+    printed = next_steps(capsys, *shlex.split(init)[3:])
+    assert printed == [command.removesuffix(" --yes --wait") for command in shown]
+
+
+@pytest.mark.parametrize("directory", ["prod", "other", "it's here", "a:b", "./-x"])
+def test_a_host_gets_a_configuration_that_loads(capsys, tmp_path, directory):
+    _, copy, start, *_ = next_steps(capsys, directory, "--join", "prod/n1.toml", "--hosts", "db4")
+    assert not [x for x in shlex.split(copy)[2:-1] if ":" in x.partition("/")[0] or x[0] == "-"]
+    script = f"{copy}\n{start.replace('systemctl', 'true')}"
+    environment = shell_environment(tmp_path / "bin", None)
+    subprocess.run(["sh", "-ec", script], env=environment, check=True)
+    on_host = load(Path("hosts/db4/var/lib/dynamo/n4.toml"), {}, make=False)
+    assert on_host.cluster == load(Path("prod/n1.toml"), {}, make=False).cluster
+    assert on_host.key
+
+
+def test_a_node_on_this_machine_is_started_by_hand(capsys):
+    start, *_ = next_steps(capsys, "local", "--hosts", "localhost")
+    assert start.startswith("dynamo node start -c local/dynamo.toml")
