@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import signal
 import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
@@ -18,9 +20,9 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
-from tests.support.gateway import until
-from tests.support.pages import DOCS, commands
+from tests.support.pages import DOCS, THREE_HOSTS, commands, shell_environment
 from tests.support.procedures import Step, Terminal, steps
+from tests.support.stand_in_hosts import on_loopback
 
 PAGE = DOCS / "operating/disaster-recovery.md"
 DISK, NODE, QUORUM = "A disk is lost", "A node is lost", "A quorum is lost"
@@ -28,30 +30,33 @@ SITE, FOUNDING_SITE = "A site is lost", "The founding site is lost"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
 RETURN = "A removed node or site returns"
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
-FIRST_URL = "dynamo://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003"
-US_URL = "dynamo://127.0.0.1:7004,127.0.0.1:7005,127.0.0.1:7006?site=us"
+FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
+US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
+START = "3. Start the nodes under systemd"
 WAIT_S = 120
 RETURNED = 'import json, sys; json.load(sys.stdin)["returned"][sys.argv[1]]'
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(900)]
 
 
+def address(name: str) -> str:
+    return f"10.0.0.{name[1:]}"
+
+
 class Deployment(Terminal):
-    """The manual's local ring, and the siblings that each of its keys should have."""
+    """The manual's ring on `stand_in_hosts`, and the siblings that each key should have."""
 
     def __init__(self, folder: Path) -> None:
-        super().__init__(folder, DYNAMO_CLUSTER_PARTITIONS="8")
+        environment = shell_environment(folder / "bin", None)
+        super().__init__(folder, ["bash"], environment | {"DYNAMO_CLUSTER_PARTITIONS": "8"})
         self.expected: dict[str, list[Any]] = {}
 
-    def create(self, secure: bool = False) -> None:
+    def run(self, command: str, code: int = 0) -> str:
+        return super().run(on_loopback(command, self.folder), code)
+
+    def create(self) -> None:
         """Start the ring, and store values, siblings, a TTL, a counter and tombstones."""
-        flags = "--client-port 7001 --peer-port 7101" + " --secure" * secure
-        self.run(self.with_free_ports(f"dynamo config init ring --nodes 3 {flags}"))
-        if secure:
-            self.run("export DYNAMO_KEY=ring/admin.key")
-        self.use(FIRST_URL)
-        self.start(*FIRST)
-        self.call("health", "--wait", f"{WAIT_S}s")
+        self.deploy()
         self.write({f"key{number}": number for number in range(60)})
         self.write({"key0": None, "key1": None, "key2": "overwritten"})
         with self.client() as kv:
@@ -61,9 +66,22 @@ class Deployment(Terminal):
             kv.wait_converged(timeout=WAIT_S)
         self.expected |= {"key3": [3, 33], "expiring": [1]}
 
+    def deploy(self) -> None:
+        self.follow(steps(THREE_HOSTS, "2. Configure"))
+        self.follow(steps(THREE_HOSTS, START))
+        self.run("export DYNAMO_KEY=prod/admin.key")
+        self.use(FIRST_URL)
+        self.call("health", "--wait", f"{WAIT_S}s")
+
+    def add(self, *names: str, options: str = "") -> None:
+        """Follow the steps that `config init` prints, up to `cluster join`."""
+        hosts = ",".join(map(address, names))
+        init = f"dynamo config init --join prod/n1.toml --hosts {hosts} {options}"
+        printed = re.findall(r"(?m)^  (.*)", self.run(init).partition("dynamo cluster join")[0])
+        self.follow([Step(command, "") for command in printed if command])
+
     def add_site(self) -> None:
-        self.run("dynamo config init --join ring/n1.toml --site us --nodes 3")
-        self.start(*US)
+        self.add(*US, options="--site us")
         for name in US:
             self.call("cluster", "join", name, "--site", "us")
         with dynamo.admin.connect(self.url()) as admin:
@@ -72,12 +90,12 @@ class Deployment(Terminal):
             assert admin.health(wait=WAIT_S).ok
 
     def use(self, url: str) -> None:
-        self.run(f"export DYNAMO_URL='{self.with_free_ports(url)}'")
+        self.run(f"export DYNAMO_URL='{url}'")
 
     def url(self) -> str:
         """Return the URL and the access key that the shell's commands use."""
-        url, *key = self.run("echo $DYNAMO_URL $DYNAMO_KEY").split()
-        return f"{url}?key={self.folder / key[0]}" if key else url
+        url, key = self.run("echo $DYNAMO_URL $DYNAMO_KEY").split()
+        return f"{url}{'&' if '?' in url else '?'}key={self.folder / key}"
 
     def call(self, *words: str) -> None:
         """Run a command that is not on the page in this process, which is cheaper."""
@@ -87,19 +105,26 @@ class Deployment(Terminal):
         return dynamo.connect(self.url(), timeout=10, wait=WAIT_S, **options)
 
     def start(self, *names: str) -> None:
-        """Start nodes, and wait until they listen."""
         for name in names:
-            self.run(f": > {name}.ready")
-            self.run(f"dynamo node start -c ring/{name}.toml > {name}.ready 2>> ring/{name}.log &")
-        until(lambda: all((self.folder / f"{x}.ready").read_text() for x in names), WAIT_S)
+            self.run(f"ssh root@{address(name)} systemctl start dynamo@{name}")
+
+    def home(self, name: str) -> Path:
+        return self.folder / "hosts" / address(name) / "var/lib/dynamo"
 
     def kill(self, *names: str) -> None:
-        pids = " ".join((self.folder / "ring" / x / "pid").read_text().strip() for x in names)
-        self.run(f"kill -9 {pids}; wait {pids} || true")
+        for name in names:
+            os.kill(int((self.home(name) / name / "pid").read_text()), signal.SIGKILL)
+        for name in names:
+            self.run(f"flock hosts/{address(name)}/{name}.unit true")  # waits for the exit
 
     def destroy(self, *names: str) -> None:
+        """Kill nodes, and delete their data directories."""
         self.kill(*names)
-        self.run(f"rm -r {' '.join(f'ring/{name}' for name in names)}")
+        self.run(f"rm -r {' '.join(str(self.home(name) / name) for name in names)}")
+
+    def destroy_hosts(self, *names: str) -> None:
+        self.kill(*names)
+        self.run(f"rm -r {' '.join(f'hosts/{address(name)}' for name in names)}")
 
     def repeat(self, command: str) -> None:
         """Run a command until it succeeds. Each attempt starts an interpreter, so they are rare."""
@@ -163,7 +188,7 @@ class Deployment(Terminal):
             self.repeat(f"dynamo status --json | {sys.executable} -c '{RETURNED}' {name}")
         *review, stop = steps(PAGE, RETURN)
         self.follow(review)
-        self.follow([Step(stop.command.replace("n3", name), stop.output) for name in names])
+        self.follow([Step(stop.command.replace("3", name[1:]), stop.output) for name in names])
 
 
 @pytest.fixture
@@ -202,6 +227,7 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.destroy("n3")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down("n3")
+    ring.add("n4")
     ring.follow(steps(PAGE, NODE), {"dynamo health": 5})
     ring.verify("n1", "n2", "n4")
 
@@ -224,6 +250,7 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.await_down("n2", "n3")
     ring.check_reads(r=1)
     ring.write({"key5": "during the outage"}, r=1, w=1)
+    ring.add("n4", "n5")
     ring.follow(steps(PAGE, QUORUM), {"dynamo health": 5})
     exported = (ring.folder / "rest.jsonl").read_text().splitlines()
     assert len(exported) == sum(map(bool, ring.expected.values())) + 1  # and the counter
@@ -243,21 +270,19 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.write({"key4": None, "key5": "during the outage"})
     ring.start(*US)
     ring.use(US_URL)
-    ring.follow(steps(PAGE, FOUNDING_SITE)[-1:])
+    ring.call("health", "--wait", f"{WAIT_S}s")
     ring.verify(*FIRST, *US)
 
-    ring.destroy(*FIRST)
-    ring.run("rm ring/*.seeds ring/n[123].log")
+    ring.destroy_hosts(*FIRST)
     ring.write({"key6": None, "key7": "during the outage"})
     ring.kill(*US)  # so that the founders could create an empty ring
-    start, wait = steps(PAGE, FOUNDING_SITE)
-    ring.follow([start])
-    ring.run("until [ $(cat ring/n[123].log | grep -c 'serving client=') = 3 ]; do sleep 0.1; done")
-    errors = dynamo.OperationError, ConnectionError
-    with pytest.raises(errors), dynamo.connect(ring.with_free_ports(FIRST_URL), timeout=3) as kv:
+    ring.follow([*steps(PAGE, FOUNDING_SITE), *steps(THREE_HOSTS, START)])
+    errors = dynamo.OperationError, dynamo.AccessDenied, ConnectionError
+    url = f"{on_loopback(FIRST_URL, ring.folder)}?key={ring.folder}/prod/admin.key"
+    with pytest.raises(errors), dynamo.connect(url, timeout=3) as kv:
         kv.get("key7")
     ring.start(*US)
-    ring.follow([wait])
+    ring.follow([Step("dynamo health --wait 60s", "HEALTHY: all 6 nodes are up")])
     ring.use(FIRST_URL)
     ring.verify(*FIRST, *US)
 
@@ -285,47 +310,51 @@ def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: De
 
 
 def test_every_machine_is_restored_at_new_addresses(ring: Deployment) -> None:
-    ring.create(secure=True)
-    ring.run("dynamo backup saved && mkdir keys && cp ring/*.key keys")
+    ring.create()
+    ring.run("dynamo backup saved --fetch")
     backed_up = ring.expected | {"after the backup": []}
     ring.write({"key4": None, "after the backup": 1})
     ring.expected = backed_up
-    ring.kill(*FIRST)
-    ring.run("rm -r ring && mv keys ring")
-    procedure = steps(PAGE, MACHINES)
-    moves = "".join(f"s/:7{port}0{n}/:8{port}0{n}/;" for port in "01" for n in "123")
-    procedure.insert(2, Step(f"sed -i '{moves}' ring/*.toml", ""))
+    ring.destroy_hosts(*FIRST)
+    ring.run("for n in n1 n2 n3; do cp saved/$n/node.toml prod/$n.toml; done")
+    ring.run("cp saved/n1/cluster.secret prod")
+    ring.run(r"sed -Ei 's/:7([01]01)/:8\1/' prod/*.toml")
     ring.use(FIRST_URL.replace(":7", ":8"))
-    ring.follow(procedure)
+    ring.follow(steps(PAGE, MACHINES))
     ring.verify(*FIRST)
 
 
-def test_a_lost_secret_is_copied_from_a_backup(ring: Deployment) -> None:
+def test_a_lost_secret_is_copied_from_the_workstation(ring: Deployment) -> None:
     ring.create()
-    ring.run("dynamo backup saved && rm ring/cluster.secret")
+    (ring.home("n1") / "cluster.secret").unlink()
     ring.write({"key4": None, "key5": "without the secret"})
-    ring.run("dynamo backup failed", code=5)
+    ring.run("dynamo backup failed --fetch", code=5)
     ring.kill("n1")
-    ring.follow(steps(PAGE, SECRET), {"dynamo node start -c ring/n1.toml": 2})
+    assert "there is no secret file" in ring.run("ssh root@10.0.0.1 systemctl start dynamo@n1", 1)
+    ring.follow(steps(PAGE, SECRET))
     ring.verify(*FIRST)
 
 
 def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deployment) -> None:
-    ring.create(secure=True)
-    ring.run("dynamo keys new second --allow admin && mv ring/admin.key lost.key")
+    ring.create()
+    ring.run("dynamo keys new second --allow admin && mv prod/admin.key lost.key")
     ring.follow(steps(PAGE, ADMIN_KEY))
     ring.verify(*FIRST)
 
-    ring.run("rm -r second.key ops.key ring/cluster.secret check")
+    ring.run("rm -r second.key ops.key prod")
     ring.follow(steps(PAGE, ADMIN_KEY, 1))
+    ring.run("rm -r hosts/*/var/lib/dynamo/n?")  # the reset
+    ring.deploy()
+    ring.run("dynamo import all.jsonl")
     ring.verify(*FIRST)
 
 
 def test_backups_without_key_files_are_salvaged_into_a_new_ring(ring: Deployment) -> None:
-    ring.create(secure=True)
-    ring.run("dynamo backup saved")
-    ring.kill(*FIRST)
-    ring.run("rm -r ring")
-    _, salvage, *rest = steps(PAGE, ADMIN_KEY, 1)
-    ring.follow([salvage._replace(command=salvage.command.replace("ring", "saved")), *rest])
+    ring.create()
+    ring.run("dynamo backup saved --fetch")
+    ring.destroy_hosts(*FIRST)
+    ring.run("rm -r prod")
+    ring.run(steps(PAGE, ADMIN_KEY, 1)[-1].command.replace("old", "saved"))
+    ring.deploy()
+    ring.run("dynamo import all.jsonl")
     ring.verify(*FIRST)

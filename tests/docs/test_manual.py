@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import tomllib
+from configparser import ConfigParser
 from pathlib import Path
 
 import pytest
@@ -32,7 +33,12 @@ TYPED = re.compile(
     r"|import \w|from [\w.]+ import )",
     re.MULTILINE,
 )
-PARSERS = {"toml": tomllib.loads, "json": json.loads, "yaml": lambda x: [*yaml.safe_load_all(x)]}
+PARSERS = {
+    "ini": lambda text: ConfigParser().read_string(text),
+    "json": json.loads,
+    "toml": tomllib.loads,
+    "yaml": lambda text: [*yaml.safe_load_all(text)],
+}
 
 
 def matches(pattern: re.Pattern[str], pages: list[Path]) -> list[str]:

@@ -19,10 +19,11 @@ from tests.support.pages import (
     COMMANDS_TIMEOUT_S,
     DOCS,
     GENERATED,
-    NEEDS_RING,
+    NEEDS_HOSTS,
     PAGES,
     README,
     ROOT,
+    THREE_HOSTS,
     Block,
     blocks,
     check_output,
@@ -35,12 +36,10 @@ from tests.support.pages import (
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
-HOSTS = DOCS / "operating/three-hosts.md"  # see tests/system
-WITH_COMMANDS = [
-    x for x in PAGES[1:] if x not in (RECOVERY, HOSTS) and script(x.read_text("utf-8"))
-]
+ELSEWHERE = RECOVERY, THREE_HOSTS  # see tests/system for the second
+WITH_COMMANDS = [x for x in PAGES[1:] if x not in ELSEWHERE and script(x.read_text("utf-8"))]
 # Replacements that make a page's commands cheaper. With `-m slow`, they also run as written.
-INIT = "dynamo config init ring"
+INIT = "dynamo config init prod"
 FEW_PARTITIONS = INIT, f"export DYNAMO_CLUSTER_PARTITIONS=16; {INIT}"
 SMALLER = {
     "operating/sites.md": FEW_PARTITIONS,
@@ -144,7 +143,7 @@ def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path
     page, section = task_text(task)
     shown = []  # a page's first commands run in `test_the_commands_of_a_page_run`
     if has_earlier_commands(page, section):
-        shown = script(f"{NEEDS_RING}\n{section}" if NEEDS_RING in page else section)
+        shown = script(f"{NEEDS_HOSTS}\n{section}" if NEEDS_HOSTS in page else section)
     if program := "\n".join(block.text for block in programs(section, slow=False)):
         (tmp_path / "task.py").write_text(program, "utf-8")
         shown.append(Block("sh", 0, "python task.py\n", ""))

@@ -11,6 +11,10 @@ before its own:
 
     <!-- needs: local ring -->
 
+With this line, the ring of the three-host guide is started instead, on `stand_in_hosts`:
+
+    <!-- needs: three hosts -->
+
 A text block marked `<!-- output -->` must have been printed by the examples, in the page's order;
 "..." stands for any text. `<!-- may exit with 5 -->` allows that exit code in a block of commands.
 """
@@ -25,14 +29,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 
-from tests.support import ROOT
+from tests.support import ROOT, stand_in_hosts
 
 README = ROOT / "README.md"
 DOCS = ROOT / "dynamo" / "docs"
@@ -40,6 +44,8 @@ PAGES = [README, *sorted(DOCS.rglob("*.md"))]
 FENCE = re.compile(r"```(\w*)$")
 MARK = re.compile(r"<!-- (slow|output|may exit with \d|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
+NEEDS_HOSTS = "<!-- needs: three hosts -->"
+THREE_HOSTS = DOCS / "operating/three-hosts.md"
 COMMANDS = ("sh", "bash", "shell", "console")
 # Only for commands that hang. Linux shares the CPU between sessions, and all of a page's nodes are
 # in one, so a page that takes one minute alone can take six beside other tests.
@@ -97,9 +103,17 @@ def local_ring() -> Block:
     return commands(below)[0]
 
 
+def three_hosts() -> list[Block]:
+    """Return the commands that configure and start the ring of the three-host guide."""
+    configure, start, connect, *_ = script(THREE_HOSTS.read_text("utf-8"))
+    return [configure, start, connect._replace(text=connect.text.split("dynamo keys new")[0])]
+
+
 def script(markdown: str) -> list[Block]:
     """Return the command blocks that a test of this page runs, in order."""
     first = [local_ring()] if NEEDS_RING in markdown.splitlines() else []
+    if NEEDS_HOSTS in markdown.splitlines():
+        first = three_hosts()
     return first + [
         block for block in map(_allowing_exit_code, commands(markdown)) if not block.mark
     ]
@@ -152,7 +166,7 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     """
     lines = "set -euxo pipefail\n"
     lines += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
-    lines += "".join(block.text for block in shown)
+    lines += stand_in_hosts.on_loopback("".join(block.text for block in shown), folder)
     shell = subprocess.Popen(
         ["bash", "-c", lines],
         cwd=folder,
@@ -167,6 +181,8 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     except subprocess.TimeoutExpired:
         os.killpg(shell.pid, signal.SIGKILL)  # kill the whole group: nodes keep the pipe open
         printed = f"{shell.communicate()[0]}\nTimed out after {COMMANDS_TIMEOUT_S} seconds."
+    with suppress(ProcessLookupError):
+        os.killpg(shell.pid, signal.SIGKILL)  # the nodes on stand-in hosts
     assert shell.returncode == 0, printed
     return printed
 
@@ -178,6 +194,7 @@ def shell_environment(folder: Path, site: Path | None) -> dict[str, str]:
         launcher = folder / name
         launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
         launcher.chmod(0o755)
+    stand_in_hosts.install(folder)
     kept = {name: text for name, text in os.environ.items() if not name.startswith("DYNAMO_")}
     kept |= {"PATH": f"{folder}:{os.environ['PATH']}", "COLUMNS": "120"}
     return kept | ({"PATH": f"{site}/bin:{kept['PATH']}", "PYTHONPATH": str(site)} if site else {})

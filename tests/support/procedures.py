@@ -1,7 +1,6 @@
 """Follow a page's procedures one command at a time, in a shell that keeps its state.
 
-A comment line in a block is text that the command above it must print. The page's ports are
-replaced with free ones, and nothing else is changed.
+A comment line in a block is text that the command above it must print.
 """
 
 from __future__ import annotations
@@ -16,13 +15,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.pages import commands, shell_environment
-from tests.support.ports import port_ranges
+from tests.support.pages import commands
 
 COMMAND_TIMEOUT_S = 240
-# A command is one line, or a loop whose body is indented.
+# A command is one line, with any indented lines below it, and the end of its loop.
 STEP = re.compile(r"^([^#\n].*(?:\n  .*)*(?:\ndone)?)\n(?:# (.*)\n)?", re.MULTILINE)
-PORT = re.compile(r"\b([78][01])0([1-6])\b")
 
 
 class Step(NamedTuple):
@@ -30,26 +27,28 @@ class Step(NamedTuple):
     output: str  # part of what it prints, or ""
 
 
+def section(page: Path, heading: str) -> str:
+    """Return the text between a heading and the next one of the second level."""
+    return page.read_text("utf-8").split(f"## {heading}\n")[1].split("\n## ")[0]
+
+
 def steps(page: Path, heading: str, block: int = 0) -> list[Step]:
     """Return the commands in one block of a section."""
-    section = page.read_text("utf-8").split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    text = commands(section)[block].text
+    text = commands(section(page, heading))[block].text
     assert not STEP.sub("", text), "some lines are neither commands nor their output"
     return [Step(*match) for match in STEP.findall(text)]
 
 
 class Terminal:
-    """A shell in an empty directory. Closing it kills every process that it started."""
+    """A shell that writes its output to `folder`. Closing it kills every process it started."""
 
-    def __init__(self, folder: Path, **variables: str) -> None:
+    def __init__(self, folder: Path, shell: list[str], environment: dict[str, str] | None) -> None:
         self.folder = folder
-        first, _ = port_ranges(12)
-        self._first_ports = {"70": first, "71": first + 6, "80": first + 12, "81": first + 18}
         self._count = 0
         self._shell = subprocess.Popen(
-            ["bash"],
+            shell,
             cwd=folder,
-            env=shell_environment(folder / "bin", None) | variables,
+            env=environment,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -60,9 +59,6 @@ class Terminal:
     def close(self) -> None:
         with self._shell, suppress(ProcessLookupError):
             os.killpg(self._shell.pid, signal.SIGKILL)
-
-    def with_free_ports(self, text: str) -> str:
-        return PORT.sub(lambda port: str(self._first_ports[port[1]] + int(port[2]) - 1), text)
 
     def run(self, command: str, code: int = 0) -> str:
         """Run a command, check its exit code, and return its stdout and stderr."""
@@ -84,6 +80,6 @@ class Terminal:
     def follow(self, procedure: list[Step], codes: dict[str, int] | None = None) -> None:
         """Run the steps and compare their output. `codes` has the commands that must fail."""
         for command, expected in procedure:
-            printed = self.run(self.with_free_ports(command), (codes or {}).get(command, 0))
+            printed = self.run(command, (codes or {}).get(command, 0))
             words = rf"(?<!\w){re.escape(expected)}(?!\w)"
             assert not expected or re.search(words, " ".join(printed.split())), printed

@@ -27,7 +27,7 @@ def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path
         assert done.returncode == 0, done.stdout
         return done.stdout
 
-    configure, *later = (block.text for block in script(page))
+    configure, _, *later = (block.text for block in script(page))
     printed = on_workstation(configure)
     (settings,) = (block.text for block in blocks(page) if block.language == "toml")
     for number in (1, 2, 3):

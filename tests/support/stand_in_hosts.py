@@ -1,0 +1,107 @@
+"""Stand-ins for `ssh`, `scp`, `systemctl` and `chown`, so that runbooks run without root.
+
+A host is a directory, and its address is a loopback address. Commands and files on the workstation
+keep the manual's addresses, except in URLs. `tests/system/test_systemd_hosts.py` runs the same
+runbooks on real hosts.
+
+This file is also the program: `stand_in_hosts.py ssh root@10.0.0.1 COMMAND`.
+"""
+
+import fcntl
+import os
+import re
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from zlib import crc32
+
+STATE = "/var/lib/dynamo"
+ADDRESS_WITH_PORT = re.compile(r"\b10\.0\.0\.(\d+:\d)")
+
+
+def install(folder: Path) -> None:
+    """Put the stand-ins into `folder`. The hosts are created in `hosts`, next to it."""
+    for name in ("ssh", "scp", "systemctl", "chown"):
+        launcher = folder / name
+        command = f'exec "{sys.executable}" -I -S "{__file__}" {name} "$@"'
+        launcher.write_text(f'#!/bin/sh\nexport HOSTS="{folder.parent}/hosts"\n{command}\n')
+        launcher.chmod(0o755)
+
+
+def on_loopback(text: str, folder: Path) -> str:
+    """Replace each address that has a port. The hosts of each folder have their own network."""
+    number = crc32(os.fsencode(folder))
+    return ADDRESS_WITH_PORT.sub(rf"127.{1 + number % 250}.{number // 250 % 256}.\1", text)
+
+
+def _host(login: str) -> Path:
+    user, address = login.split("@")
+    assert user == "root", login
+    host = Path(os.environ["HOSTS"], address)
+    for directory in ("root", STATE[1:]):
+        (host / directory).mkdir(parents=True, exist_ok=True)
+    return host
+
+
+def ssh(login: str, *words: str) -> None:
+    host = _host(login)
+    command = " ".join(words).replace(STATE, f"{host}{STATE}").replace("/opt/dynamo/bin/", "")
+    kept = {k: v for k, v in os.environ.items() if k not in ("DYNAMO_URL", "DYNAMO_KEY")}
+    os.chdir(host / "root")
+    os.execvpe("bash", ["bash", "-c", command], kept | {"HOST": str(host)})
+
+
+def scp(*words: str) -> None:
+    def local_path(word: str) -> str:
+        if not word.startswith("root@"):
+            return word
+        login, path = word.split(":")
+        return f"{_host(login)}{path if path.startswith('/') else f'/root/{path}'}"
+
+    subprocess.run(["cp", *map(local_path, words)], check=True)
+    if words[-1].endswith(STATE):
+        for file in Path(local_path(words[-1])).glob("*.toml"):
+            file.write_text(on_loopback(file.read_text(), Path(os.environ["HOSTS"]).parent))
+
+
+def chown(*words: str) -> None:
+    assert Path(words[-1]).exists(), words
+
+
+def systemctl(*words: str) -> None:
+    """A node holds a lock on its unit's file, which contains its process id."""
+    verb, name = " ".join(words).split(" dynamo@")
+    is_start = verb in ("start", "restart", "enable --now")
+    is_stop = verb in ("stop", "restart", "disable --now")
+    assert is_start or is_stop, words
+    host = Path(os.environ["HOST"])
+    unit = os.open(host / f"{name}.unit", os.O_RDWR | os.O_CREAT)
+    try:
+        fcntl.flock(unit, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        if not is_stop:
+            return
+        os.kill(int(os.read(unit, 16)), signal.SIGTERM)
+        fcntl.flock(unit, fcntl.LOCK_EX)
+    if is_start:
+        _start(host, name, unit)
+
+
+def _start(host: Path, name: str, unit: int) -> None:
+    with open(host / f"{name}.log", "ab") as log:
+        node = subprocess.Popen(
+            ["dynamo", "node", "start", "-c", f"{host}{STATE}/{name}.toml"],
+            cwd=f"{host}{STATE}",
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=log,
+            pass_fds=[unit],
+        )
+    os.pwrite(unit, b"%-16d" % node.pid, 0)
+    if not node.stdout.readline():
+        sys.exit(f"dynamo@{name} failed:\n{Path(log.name).read_text()}")
+
+
+if __name__ == "__main__":
+    globals()[sys.argv[1]](*sys.argv[2:])
