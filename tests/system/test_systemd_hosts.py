@@ -1,0 +1,239 @@
+"""The runbooks, followed as root on Debian hosts with real systemd and SSH.
+
+Every command comes from the manual. A command is changed only where the manual tells the reader to
+change it: for another host, an earlier release, or another path.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from tests.support import ROOT
+from tests.support.debian_hosts import DebianHosts
+from tests.support.debian_hosts import debian_hosts as debian_hosts
+from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_output
+from tests.support.procedures import Terminal, section, steps
+from tests.support.releases import RELEASES
+
+pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
+
+CURRENT, PREVIOUS = dynamo.__version__, "0.6.0"
+WORKSTATION, WITH_SECOND_DISK = 9, 3
+MEMBERS = (1, 2, 3, 4)
+UPGRADE, SECURITY, CHANGES, BACKUPS, RECOVERY, OPERATE = (
+    DOCS / f"operating/{name}.md"
+    for name in (
+        *("upgrade", "security", "change-the-ring"),
+        *("backup-and-repair", "disaster-recovery", "operate"),
+    )
+)
+# The application applies the changes in a file, or else prints all of its keys.
+APPLICATION = """
+import json, sys, dynamo
+with dynamo.connect(key="shop.key", timeout=30, wait=60) as kv:
+    carts = kv.bucket("carts")
+    if sys.argv[1:]:
+        for key, value in json.load(open(sys.argv[1])).items():
+            context = carts.read(key).context
+            if value is None:
+                carts.delete(key, context=context)
+            else:
+                carts.put(key, value, context=context)
+    else:
+        print(json.dumps({key: carts.read(key, r="all").siblings for key in carts.keys()}))
+"""
+
+
+def text_of(page: Path, heading: str, language: str = "sh", number: int = 0) -> str:
+    return [x.text for x in blocks(section(page, heading)) if x.language == language][number]
+
+
+def for_host(number: int, text: str, shown: int = 1) -> str:
+    """Adapt commands that the manual shows for one host to another."""
+    return re.sub(rf"(\bn|\b10\.0\.0\.){shown}\b", rf"\g<1>{number}", text)
+
+
+def build_wheels(folder: Path) -> None:
+    """Build both releases from git, and download their dependencies for Debian's Python."""
+    pip = [sys.executable, "-m", "pip", "--quiet"]
+    for revision in (RELEASES[PREVIOUS], "HEAD"):
+        source = folder / revision
+        source.mkdir(parents=True)
+        packed = subprocess.check_output(["git", "-C", ROOT, "archive", revision])
+        subprocess.run(["tar", "-xC", source], input=packed, check=True)
+        subprocess.run([*pip, "wheel", "--no-deps", "-w", folder, source], check=True)
+    download = [*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", folder]
+    for wheel in [*folder.glob("dynamo_ring-*.whl")]:
+        subprocess.run([*download, f"{wheel}[metrics]"], check=True)
+
+
+class Operator(Terminal):
+    """Root's shell on the workstation, and the values that the application has written."""
+
+    def __init__(self, hosts: DebianHosts) -> None:
+        hosts.boot(WORKSTATION)
+        super().__init__(hosts.shared, hosts.login(WORKSTATION), None)
+        self.hosts = hosts
+        self.expected = {"7": "tea"}  # from the guide
+        self.round = 0
+        self.run("export PATH=/opt/dynamo/bin:$PATH")
+
+    def type_in(self, text: str) -> str:
+        return self.run(text.rstrip("\n"))
+
+    def install(self, number: int, release: str) -> None:
+        self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
+        self.hosts.run(number, text_of(THREE_HOSTS, "1. Install").replace(CURRENT, release))
+
+    def new_host(self, number: int, release: str) -> None:
+        self.hosts.boot(number)
+        self.install(number, release)
+        if number == WITH_SECOND_DISK:
+            fstab = "echo '/disk /data none bind' >> /etc/fstab"
+            self.hosts.run(number, f"mkdir /disk /data; {fstab}; systemctl daemon-reload")
+            self.hosts.run(number, "mount /data")
+            override = shlex.quote(text_of(THREE_HOSTS, "Use another disk", "ini"))
+            self.hosts.run(number, f"printf %s {override} > override.conf")
+            script = for_host(number, text_of(THREE_HOSTS, "Use another disk"))
+            script = f"set -e; export SYSTEMD_EDITOR='cp /root/override.conf'\n{script}"
+            self.run(f"ssh -tt root@10.0.0.{number} {shlex.quote(script)}")
+
+    def write(self) -> None:
+        """Add 200 keys, and overwrite or delete some of the earlier ones."""
+        self.round += 1
+        earlier = [key for key in self.expected if key != "7"]
+        changes: dict[str, str | None] = {f"{self.round}/{n}": f"value {n}" for n in range(200)}
+        changes |= dict.fromkeys(earlier[::7], f"overwritten in round {self.round}")
+        changes |= dict.fromkeys(earlier[::11])
+        (self.folder / "changes.json").write_text(json.dumps(changes))
+        self.run(f"python -c {shlex.quote(APPLICATION)} {self.folder}/changes.json")
+        self.expected = {key: value for key, value in (self.expected | changes).items() if value}
+
+    def verify(self, members: tuple[int, ...] = MEMBERS) -> None:
+        """Check every key on all of its replicas, the units, and the owner of every file."""
+        self.run("dynamo health --wait 120s")
+        self.run(f"python -c {shlex.quote(APPLICATION)} > {self.folder}/keys.json")
+        stored = json.loads((self.folder / "keys.json").read_text())
+        assert stored == {key: [value] for key, value in self.expected.items()}
+        for number in members:
+            shown = "systemctl show --value -p ActiveState -p UnitFileState -p NRestarts"
+            state = self.hosts.run(number, f"{shown} dynamo@n{number}")
+            assert sorted(state.split()) == ["0", "active", "enabled"]
+            homes = "/var/lib/dynamo" + " /data/*" * (number == WITH_SECOND_DISK)
+            assert self.hosts.run(number, f"find {homes} ! -user dynamo -o ! -group dynamo") == ""
+
+
+@pytest.fixture
+def operator(debian_hosts: DebianHosts) -> Iterator[Operator]:
+    build_wheels(debian_hosts.shared / "wheels")
+    terminal = Operator(debian_hosts)
+    yield terminal
+    terminal.close()
+
+
+def deploy(operator: Operator, release: str) -> str:
+    operator.install(WORKSTATION, release)
+    for number in (1, 2, 3):
+        operator.new_host(number, release)
+    printed = operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
+    for number in (1, 2, 3):
+        lines = for_host(number, text_of(THREE_HOSTS, "2. Configure", "toml"))
+        operator.run(f"printf %s {shlex.quote(lines)} > lines")
+        operator.run(rf"sed -i '/^\[node\]/r lines' prod/n{number}.toml")
+    setting = for_host(WITH_SECOND_DISK, 'data_dir = "/data/n1"')
+    operator.run(f"sed -i 's|^data_dir.*|{setting}|' prod/n{WITH_SECOND_DISK}.toml")
+    operator.type_in(text_of(THREE_HOSTS, "3. Start the nodes under systemd"))
+    return printed + operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+
+
+def upgrade(operator: Operator) -> None:
+    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
+    operator.run(f"pip install --quiet dynamo_ring-{CURRENT}-*.whl")
+    for number in MEMBERS:
+        operator.type_in(for_host(number, text_of(UPGRADE, "Rolling upgrade")))
+        operator.write()
+    assert PREVIOUS not in operator.run("dynamo version")
+
+
+def rotate_the_secret(operator: Operator) -> None:
+    operator.run("dynamo keys new second --allow admin && cp prod/cluster.secret retired.secret")
+    rotation = text_of(SECURITY, "Rotate the ring's secret")
+    operator.type_in(rotation.replace(" shop.key", " shop.key backup.key"))
+    operator.run("! cmp prod/cluster.secret retired.secret")
+    for number in MEMBERS:
+        operator.type_in(for_host(number, text_of(OPERATE, "Restart a node"), shown=2))
+    operator.follow(steps(RECOVERY, "The admin key is lost"))  # the spare missed the rotation
+
+
+def run_the_nightly_job(operator: Operator) -> str:
+    job = "/etc/cron.daily/dynamo-backup"
+    operator.run(f"printf %s {shlex.quote(text_of(BACKUPS, 'A nightly job'))} > {job}")
+    operator.run(f"chmod +x {job} && (cd / && env -i PATH=/usr/bin:/bin run-parts /etc/cron.daily)")
+    return operator.run("echo /backup/*").strip()
+
+
+def replace_a_disk(operator: Operator) -> None:
+    number, unit = WITH_SECOND_DISK, f"dynamo@n{WITH_SECOND_DISK}"
+    operator.hosts.run(number, f"systemctl stop {unit}; umount /data; rm -r /disk; mkdir /disk")
+    operator.write()
+    advice = operator.run("until ! dynamo health; do sleep 1; done; dynamo status || true")
+    assert f"systemctl start {unit}" in " ".join(advice.split())
+    assert "node start" not in advice
+    create, _ = for_host(number, text_of(THREE_HOSTS, "Use another disk")).splitlines()
+    operator.hosts.run(number, f"mount /data; {create}")
+    operator.type_in(text_of(RECOVERY, "A disk is lost"))
+
+
+def restore_every_machine(operator: Operator, backup: str) -> None:
+    for number in MEMBERS:
+        operator.hosts.destroy(number)
+    for number in MEMBERS:
+        operator.new_host(number, CURRENT)
+    procedure = text_of(RECOVERY, "Every machine is lost").replace("saved", backup)
+    operator.type_in(procedure.replace("in 1 2 3;", "in 1 2 3 4;"))
+
+
+@pytest.mark.parametrize("release", [PREVIOUS, CURRENT])
+def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, release: str) -> None:
+    printed = deploy(operator, release)
+    if release == CURRENT:
+        printed += operator.type_in(text_of(THREE_HOSTS, "5. Monitor"))
+        printed += operator.type_in(text_of(THREE_HOSTS, "6. Back up"))
+        check_output(THREE_HOSTS.read_text("utf-8"), COMMANDS, printed)
+    operator.write()
+
+    operator.new_host(4, release)
+    operator.type_in(text_of(CHANGES, "Add a node"))
+    operator.verify()
+
+    if release == PREVIOUS:
+        upgrade(operator)
+        operator.type_in(text_of(THREE_HOSTS, "6. Back up"))
+        operator.verify()
+
+    rotate_the_secret(operator)
+    operator.write()
+    operator.type_in(text_of(BACKUPS, "Backup and restore"))
+    operator.hosts.cut_power(1)
+    operator.hosts.boot(1)
+    operator.verify()
+
+    backup, backed_up = run_the_nightly_job(operator), operator.expected
+    replace_a_disk(operator)
+    operator.verify()
+
+    restore_every_machine(operator, backup)
+    operator.expected = backed_up
+    operator.verify()
+    operator.write()
+    operator.verify()
+    operator.run("dynamo doctor")
