@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
@@ -83,6 +84,7 @@ class AdminConnection:
         self.url = url
         self.timeout = timeout
         self.key = key  # the access key file, if it overrides the URL and DYNAMO_KEY
+        self.server_keys: list[str] = []  # if set, they override those in the key file
         self._key_file = ""
         self._closed = False
         self._open = ExitStack()
@@ -136,6 +138,9 @@ class AdminConnection:
         elif self._key_file:  # a rotation of the ring's secret changes it
             with suppress(ConfigurationError):
                 self._transport.key = read_key(self._key_file)
+        if self.server_keys and (key := self._transport.key):
+            server, *other = self.server_keys
+            self._transport.key = replace(key, server=server, other_server="".join(other))
         return self._transport
 
     @property

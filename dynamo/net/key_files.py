@@ -128,6 +128,7 @@ class ClientKey:
     pair: KeyPair
     server: str
     other_server: str = ""
+    ring: str = field(default="", compare=False)  # the ring's id; files before 0.7.0 have none
 
     @property
     def servers(self) -> list[str]:
@@ -152,7 +153,8 @@ class ClientKey:
 
 def read_client_key(path: Path) -> ClientKey:
     """Read a client key file written by `dynamo keys new`. Raises SecretFileError."""
-    fields = read_secret(path, ("name", "public", "secret", "server"), optional=("other_server",))
+    required = "name", "public", "secret", "server"
+    fields = read_secret(path, required, optional=("other_server", "ring"))
     name, *keys = (fields or {"name": "", "public": ""}).values()
     if any(len(key) != 40 for key in keys[:3]) or len(keys[3]) not in (0, 40):
         raise SecretFileError(f"{path} is not a client key file: create one with `dynamo keys new`")

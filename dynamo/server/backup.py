@@ -172,6 +172,7 @@ def _finish(
         configuration, secret = _read_settings(file)
         write_synced(draft / CONFIG_FILE, configuration)
         write_synced(draft / SECRET, secret, 0o600)
+        settings.ring_secret.update(draft / SECRET)  # the node's file may have been replaced
         manifest = _describe(draft, order, settings, contents, began)
         write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
         if not order.is_fetched and (problems := verify_draft(draft)):

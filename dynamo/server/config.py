@@ -76,6 +76,7 @@ _LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
 # The last label is not a number, which resolvers would read as part of an IP address.
 _HOST = re.compile(rf"(?=.{{1,253}}$)({_LABEL}\.)*(?!(\d+|0[xX][0-9a-fA-F]*)\.?$){_LABEL}\.?")
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+NO_SECRET = RingSecret("", "")
 
 COLD_START_VARIABLE = "DYNAMO_COLD_START"  # set by `dynamo.local` (see `cold_start`)
 
@@ -198,6 +199,7 @@ class Settings:
     # Set if the node is one of them, and stores the ring on disk (see `site_seeds`).
     seeds_files: tuple[Path, ...] = ()
     secret_file: Path = Path("cluster.secret")
+    ring_secret: RingSecret = NO_SECRET  # the contents of that file
     launch: Launch = field(default_factory=Launch, compare=False)  # set in a node's own process
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
@@ -259,7 +261,7 @@ def load(
         raise ConfigError(str(error)) from None
     # With authentication, the secret must be copied. Otherwise each machine would create its own.
     data_dir, may_make = base / (node.data_dir or node.name), make and bool(ring) and key is None
-    identity, label = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
+    identity, label, secret = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
     if make and not identity.secret:
         raise _missing_secret(base / cluster.secret_file, bool(founders))
     initial_names = founders or tuple(member.name for member in ring)
@@ -288,6 +290,7 @@ def load(
         drain_ms=node.drain_ms,
         engine=node.engine,
         secret_file=base / cluster.secret_file,
+        ring_secret=secret,
         initial_names=initial_names,
         seeds_files=_seeds_files(node, initial_names, base / cluster.secret_file, data_dir),
     )
@@ -681,18 +684,18 @@ def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
 
 def _identity(
     cluster: ClusterSection, path: Path, data_dir: Path, make: bool
-) -> tuple[ClusterIdentity, str]:
-    """Return the cluster's name and secret, and a label that omits the secret."""
+) -> tuple[ClusterIdentity, str, RingSecret]:
+    """Return the cluster's identity, a label that omits the secret, and the secret file."""
     _check_name("cluster.name", cluster.name)
     try:
         if not path.exists():
             if not make or engine_of(data_dir):  # a new secret cannot open existing data
-                return ClusterIdentity(cluster.name, b""), cluster.name
+                return ClusterIdentity(cluster.name, b""), cluster.name, NO_SECRET
             make_ring_secret(path)
         secret = read_ring_file(path)
     except SecretFileError as error:
         raise ConfigError(str(error)) from None
-    return identity_of(cluster.name, secret), f"{cluster.name}/{secret.id}"
+    return identity_of(cluster.name, secret), f"{cluster.name}/{secret.id}", secret
 
 
 def _missing_secret(path: Path, is_founder: bool) -> ConfigError:

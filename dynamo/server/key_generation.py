@@ -39,9 +39,10 @@ def new_ring_keys(directory: Path, names: list[str]) -> Keys:
     secret = directory / SECRET
     new_files = [] if secret.exists() else [secret]
     make_ring_secret(secret)
-    server = port_pair(read_ring_secret(secret)[1], CLIENT).public
+    ring, ring_secret = read_ring_secret(secret)
+    server = port_pair(ring_secret, CLIENT).public
     publics = {name: _key(directory, name, "", new_files) for name in names}
-    return Keys(publics, _key(directory, INITIAL_ADMIN, server, new_files), new_files)
+    return Keys(publics, _key(directory, INITIAL_ADMIN, server, new_files, ring), new_files)
 
 
 def shared_secrets(directory: Path) -> list[Path]:
@@ -69,10 +70,10 @@ def join_keys(directory: Path, names: list[str]) -> list[Path]:
     return new_files
 
 
-def _key(directory: Path, name: str, server: str, new_files: list[Path]) -> str:
+def _key(directory: Path, name: str, server: str, new_files: list[Path], ring: str = "") -> str:
     path = directory / f"{name}.key"
     if not path.exists():
-        write_key(path, name, new_pair(), server)
+        write_key(path, name, new_pair(), server, ring=ring)
         new_files.append(path)
     return read_key(path)[1].public
 

@@ -4,7 +4,7 @@
                      keys of both ports and the key that seals contexts are derived. A rotation adds
                      a second secret for a while, and retains that key (see `secret_rotation`)
     n1.key           the key with which n1 authenticates to other nodes
-    admin.key        a client's key, and the public key of the client port
+    admin.key        a client's key, the public key of the client port, and the ring's id
 
 The files are written by `net.key_files`. Their contents never appear in a log or repr.
 """
@@ -73,25 +73,50 @@ def server_keys(secrets: Iterable[bytes], port: str = CLIENT) -> list[str]:
 # --- Files ----------------------------------------------------------------------------------------
 
 
-def write_key(path: Path, name: str, pair: KeyPair, server: str = "", other: str = "") -> None:
+def write_key(
+    path: Path, name: str, pair: KeyPair, server: str = "", other: str = "", ring: str = ""
+) -> None:
     """Write a key file. A client also needs the public key of the client port (see `ClientKey`)."""
-    if not write_secret(path, _fields(name, pair, [server, other])):
+    if not write_secret(path, _fields(name, pair, [server, other], ring)):
         raise SecretFileError(f"{path} already exists, and a key file is never overwritten")
 
 
-def _fields(name: str, pair: KeyPair, servers: Sequence[str]) -> dict[str, str]:
+def _fields(name: str, pair: KeyPair, servers: Sequence[str], ring: str) -> dict[str, str]:
     fields = {"name": name, "public": pair.public, "secret": pair.secret}
-    return fields | {
-        x: key for x, key in zip(("server", "other_server"), servers, strict=False) if key
-    }
+    optional = dict(zip(("server", "other_server"), servers, strict=False), ring=ring)
+    return fields | {field: text for field, text in optional.items() if text}
 
 
-def update_client_keys(files: Iterable[Path], secret: RingSecret) -> None:
-    """Set the server keys in client key files. Raises SecretFileError."""
+def check_same_ring(files: Iterable[Path], secret: RingSecret) -> None:
+    """Raise SecretFileError if a client key file names another ring than the secret's."""
+    for file in files:
+        if read_client_key(file).ring not in ("", secret.id):
+            raise SecretFileError(
+                f"{file} and the secret file belong to different rings: nothing was changed. If "
+                'you have moved the key to this ring, delete "ring" from its file'
+            )
+
+
+def outdated_client_keys(files: Iterable[Path], secret: RingSecret) -> list[Path]:
+    """Return the key files to update. Raises SecretFileError if one cannot be replaced."""
     servers = server_keys(secret.keys())
-    for file, key in [(file, read_client_key(file)) for file in files]:
-        if key.servers != servers:
-            write_secret(file.resolve(), _fields(key.name, key.pair, servers), replace=True)
+    outdated = [file for file in files if read_client_key(file).servers != servers]
+    for file in outdated:
+        check_secret_replaceable(file)
+    return outdated
+
+
+def update_client_keys(files: Iterable[Path], secret: RingSecret) -> list[Path]:
+    """Set the server keys in client key files, and return those that changed.
+
+    Raises SecretFileError.
+    """
+    outdated = outdated_client_keys(files, secret)
+    for file in outdated:
+        key = read_client_key(file)
+        fields = _fields(key.name, key.pair, server_keys(secret.keys()), secret.id)
+        write_secret(file.resolve(), fields, replace=True)
+    return outdated
 
 
 def read_key(path: Path) -> tuple[str, KeyPair]:
@@ -128,7 +153,11 @@ class RingSecret(NamedTuple):
         """Write the file. An existing one is kept unless `replace` is set. Raises
         SecretFileError.
         """
-        write_secret(path, {name: text for name, text in self._asdict().items() if text}, replace)
+        write_secret(path, self.fields(), replace)
+
+    def fields(self) -> dict[str, str]:
+        """Return the fields of the file."""
+        return {name: text for name, text in self._asdict().items() if text}
 
     def update(self, path: Path) -> None:
         """Replace the file, unless it has these contents already. Raises SecretFileError."""
@@ -136,6 +165,15 @@ class RingSecret(NamedTuple):
             if read_ring_file(path) == self:
                 return
         self.write(path.resolve(), replace=True)
+
+    def follows(self, earlier: RingSecret) -> bool:
+        """Return whether this is the same phase as `earlier`, or a later one.
+
+        A later phase neither drops an installed secret nor brings back a replaced one.
+        """
+        if self.secret == earlier.secret:
+            return earlier.next in ("", self.next) and self.previous in ("", earlier.previous)
+        return self.previous == earlier.secret and earlier.next in ("", self.secret)
 
     def keys(self) -> list[bytes]:
         """Return the key of the secret in use, and that of the second secret if there is one."""
@@ -201,6 +239,7 @@ def replace_ring_secret(path: Path, client_files: Iterable[Path]) -> None:
     """
     clients = [file for file in client_files if read_client_key(file)]
     secret = RingSecret(read_ring_file(path).id, os.urandom(SECRET_BYTES).hex())
+    check_same_ring(clients, secret)
     for file in (path, *clients):
         check_secret_replaceable(file)
     secret.update(path)

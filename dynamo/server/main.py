@@ -38,7 +38,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import NoReturn, cast
+from typing import NamedTuple, NoReturn, cast
 
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
@@ -76,6 +76,7 @@ from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
 from dynamo.server.reclaim import Reclaimer
 from dynamo.server.secret_rotation import SecretRotation, with_current_secret
+from dynamo.server.start_check import StartCheck
 from dynamo.server.timing import RequestStats
 from dynamo.storage import (
     MemoryStore,
@@ -125,6 +126,7 @@ def start(
     where = path
     try:
         settings = load(path, os.environ, True, join, insecure, open_metrics)
+        files = _Files(path, partial(load, path, os.environ, False, join, insecure, open_metrics))
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
         manager = PROGRAM if exit_with_stdin else MANUAL
@@ -138,7 +140,7 @@ def start(
         settings = replace(settings, launch=launch)
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         tries = 1 if exit_with_stdin else ports.TRIES
-        code = _serve_and_rebuild(settings, partial(_serve, path, wake, exit_with_stdin, tries))
+        code = _serve_and_rebuild(settings, partial(_serve, files, wake, exit_with_stdin, tries))
         if code == STOPPED and exit_with_stdin:
             _prevent_restart()
         return code
@@ -156,6 +158,13 @@ def _prevent_restart() -> None:
     if run_file := os.environ.get("DYNAMO_RUN_FILE"):
         with suppress(OSError):
             os.unlink(run_file)
+
+
+class _Files(NamedTuple):
+    """The configuration file, and a function that loads it again without writing anything."""
+
+    path: Path
+    reload: Callable[[], Settings]
 
 
 class _Attempt:
@@ -187,7 +196,12 @@ def _serve_and_rebuild(settings: Settings, serve: Callable[[Settings, _Attempt],
 
 
 def _serve(
-    path: Path, wake: int, exit_with_stdin: bool, tries: int, settings: Settings, attempt: _Attempt
+    files: _Files,
+    wake: int,
+    exit_with_stdin: bool,
+    tries: int,
+    settings: Settings,
+    attempt: _Attempt,
 ) -> int:
     """Run the node once it has an address and its ports, and again if the address changes."""
     stops = [wake, 0] if exit_with_stdin else [wake]
@@ -195,7 +209,7 @@ def _serve(
     with closing(Discovery(settings)) as discovery:
         while address := _await_address(discovery, stops):
             try:
-                if (code := _run(discovery, address, path, stops, memory, attempt)) is not None:
+                if (code := _run(discovery, address, files, stops, memory, attempt)) is not None:
                     return code
             except StartError as error:
                 tries -= 1
@@ -225,7 +239,7 @@ def _await_address(discovery: Discovery, stops: list[int]) -> str:
 def _run(
     discovery: Discovery,
     address: str,
-    path: Path,
+    files: _Files,
     stops: list[int],
     memory: Store | None,
     attempt: _Attempt,
@@ -265,9 +279,13 @@ def _run(
             store.close(clean=True)
         resources.pop_all()
 
-    begin_backup = partial(_begin_backup, store, settings, path, node)
+    def begin_backup(order: backup.BackupOrder) -> backup.Finish:
+        current = replace(settings, ring_secret=rotation.secret)
+        return _begin_backup(store, current, files.path, node, order)
+
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage, store=store)
     resources.callback(server.close)
+    rotation = SecretRotation(settings, node, server)
     try:
         server.open()
         if http is not None:
@@ -277,19 +295,14 @@ def _run(
         raise
     if settings.key is not None:
         logs.open_audit_log(settings.data_dir / "audit.log", settings.name)
-    was_duplicate = _loop(settings, store, node, server, lifecycle, table)
+    with closing(StartCheck(settings, store.engine, node, rotation, files.reload)) as check:
+        was_duplicate = _loop(settings, store, node, server, lifecycle, table, rotation, check)
     if lifecycle.moved:
         log.warning("this node's IP address has changed: listening on the new one")
         close(0)
         gc.unfreeze()
         return None
-    log.info(
-        "the other process with this node's name has stopped: exiting; restart this node to "
-        "resume service"
-        if was_duplicate
-        else "stopping"
-    )
-    _notify_systemd("STOPPING=1")
+    _announce_stop(was_duplicate)
     close(LINGER_MS)
     return FAILED if was_duplicate else STOPPED
 
@@ -327,6 +340,8 @@ def _loop(
     server: Server,
     lifecycle: Lifecycle,
     table: CacheTable | None,
+    rotation: SecretRotation,
+    start_check: StartCheck,
 ) -> bool:
     """Serve until stopped. Return True if this process was a duplicate and must now restart."""
     replica = node.replica
@@ -340,7 +355,6 @@ def _loop(
         "top": usage.top,
         "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
     }
-    rotation = SecretRotation(settings, node, server)
     node.inspection.handlers[reports.SECRET] = rotation.report
     node.changes.handlers[reports.SET_SECRET] = rotation.change
 
@@ -353,6 +367,7 @@ def _loop(
         if now_ms >= check_files_ms:
             check_files_ms = now_ms + CHECK_FILES_MS
             store.check_files()
+            start_check.poll()
             if isinstance(store, DiskStore):
                 server.connection_limit.tables = store.table_descriptors()
         seeds.poll()
@@ -447,6 +462,16 @@ def _announce(settings: Settings, engine: str) -> None:
     _notify_systemd("READY=1")
     storage = {"durability": settings.durability, "engine": engine}
     log.info("serving", extra={"data": addresses | storage})
+
+
+def _announce_stop(was_duplicate: bool) -> None:
+    log.info(
+        "the other process with this node's name has stopped: exiting; restart this node to "
+        "resume service"
+        if was_duplicate
+        else "stopping"
+    )
+    _notify_systemd("STOPPING=1")
 
 
 def _notify_systemd(state: str) -> None:

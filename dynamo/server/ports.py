@@ -32,12 +32,13 @@ def wait(addresses: Sequence[Address], wake: int, stop_requested: Callable[[], b
     while time.monotonic() < until:
         if poll.poll(POLL_S * 1000) and stop_requested():
             return False
-        if all(map(_can_bind, addresses)):
+        if all(map(can_bind, addresses)):
             break
     return True
 
 
-def _can_bind(address: Address) -> bool:
+def can_bind(address: Address) -> bool:
+    """Return whether this machine has the address, and its port is free."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as ZeroMQ does
         try:

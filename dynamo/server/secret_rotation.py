@@ -12,6 +12,9 @@ The secret file records the phase, so a restart continues in it. Each request ca
 in a box that only this node's access key opens, because whoever has the old secret can pose as a
 node. A port has one server key, so `use` binds both ports again. That closes their connections, so
 the node drains first.
+
+A node accepts only a file that follows from its own, so of two rotations that begin at once, the
+one that reaches it first wins.
 """
 
 from __future__ import annotations
@@ -46,8 +49,20 @@ def with_current_secret(settings: Settings) -> Settings:
     with suppress(SecretFileError):
         secret = read_ring_file(settings.secret_file)
         if f"/{secret.id}," in settings.label:
-            return replace(settings, cluster=identity_of(settings.cluster.name, secret))
+            cluster = identity_of(settings.cluster.name, secret)
+            return replace(settings, cluster=cluster, ring_secret=secret)
     return settings
+
+
+def can_restart_with(stored: RingSecret, used: RingSecret) -> bool:
+    """Return whether a secret file is the one in use, or its next phase.
+
+    An operator puts the next phase in place if the node cannot write the file.
+    """
+    stored_keys, used_keys = stored.keys(), used.keys()
+    if stored_keys == used_keys:
+        return stored == used
+    return stored.follows(used) and stored_keys[0] in used_keys and used.tag in ("", stored.tag)
 
 
 class SecretRotation:
@@ -55,7 +70,9 @@ class SecretRotation:
 
     def __init__(self, settings: Settings, node: Node, server: Server) -> None:
         self._settings, self._node, self._server = settings, node, server
+        self.secret = settings.ring_secret  # the latest phase that the node has accepted
         self._applied = self._wanted = settings.cluster
+        self._has_next = bool(self.secret.next)  # in the applied phase
         self._began_ms, self._check_ms = -1, 0  # when the wait to bind the ports again began
         self._is_draining = False
 
@@ -69,7 +86,16 @@ class SecretRotation:
             "public": key.public if key else "",
             "members": {name: newest.get(name, shared) for name in cluster.table.names},
             "keeps_context_key": True,
+            "has_context_key": bool(self._applied.context_key),
+            "has_next": self._has_next,
+            "has_wrong_file": self._has_wrong_file(),
         }
+
+    def _has_wrong_file(self) -> bool:
+        try:
+            return not can_restart_with(read_ring_file(self._settings.secret_file), self.secret)
+        except SecretFileError:
+            return True
 
     def change(self, body: dict[str, Any]) -> dict[str, str]:
         """Store a new version of the secret file. Raises Refusal."""
@@ -80,6 +106,13 @@ class SecretRotation:
         wanted = identity_of(settings.cluster.name, secret)
         if self._applied.secret not in wanted.secrets or wanted.tag != self._applied.tag:
             raise Refusal(f"{settings.name} uses a secret that is not in this file")
+        held = self.secret._replace(next="") if body.get("replace_pending") else self.secret
+        if not secret.follows(held):
+            raise Refusal(
+                f"your secret file is outdated, or from another rotation than that of "
+                f"{settings.name}: replace it with a copy of that node's",
+                code="wrong_state",
+            )
         try:
             secret.update(settings.secret_file)
         except SecretFileError as error:
@@ -88,7 +121,12 @@ class SecretRotation:
                 "secret file, and run this command again",
                 code="wrong_state",
             ) from None
-        self._wanted, self._check_ms = wanted, 0
+        if held.context_key and not secret.context_key:
+            log.warning(
+                "earlier contexts and etags are now invalid: the rotation involves a command or a "
+                "node before 0.7.0"
+            )
+        self.secret, self._wanted, self._check_ms = secret, wanted, 0
         return {}
 
     def poll(self, now_ms: int) -> None:
@@ -99,6 +137,7 @@ class SecretRotation:
             state = "rotating" if wanted.other_secret else ""
             has_file = os.path.exists(self._settings.secret_file)
             node.configured["secret"] = state if has_file else "missing"
+            node.configured["rotating"] = bool(wanted.other_secret)
             self._choose_sealing_keys()
         if wanted == self._applied:
             return
@@ -114,7 +153,7 @@ class SecretRotation:
             if self._is_draining:
                 node.cluster.drain(False)
         self._server.use_secrets(wanted.secrets, rebind=wanted.secret != self._applied.secret)
-        self._applied = wanted
+        self._applied, self._has_next = wanted, bool(self.secret.next)
         self._choose_sealing_keys()
         log.info("the secret file has changed", extra={"data": {"secrets": len(wanted.secrets)}})
 

@@ -261,6 +261,7 @@ def use_without_a_ring(run: Any) -> None:
     for line in (
         *("salvage ring/n3", "salvage ring/n3 --into salvaged", "keys init secrets", "docs"),
         *("restore backup/n3 -c ring/n3.toml", "keys renew secrets/cluster.secret"),
+        "keys update secrets/cluster.secret secrets/admin.key",
         "restore on-nodes/n3 -c ring/n3.toml --dry-run",
         *("cluster init other", "docs --search ring", "completion bash"),
         *("sim coverage --count 1 --profile short", "sim shrink 2 --within 0.1 " + bug),

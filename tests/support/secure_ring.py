@@ -23,7 +23,7 @@ class SecureRing:
     def __init__(self) -> None:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
-    def start(self, *names: str) -> None:
+    def start(self, *names: str, env: dict[str, str] | None = None) -> None:
         for name in names:
             if not Path(name).exists():
                 Path(name).mkdir()
@@ -31,7 +31,9 @@ class SecureRing:
                     shutil.copy2(Path("ring", file), name)
             command = [sys.executable, "-m", "dynamo", "node", "start", "-c", f"{name}.toml"]
             with open(f"{name}/log", "ab") as log:
-                self.processes[name] = subprocess.Popen(command, cwd=name, stdout=log, stderr=log)
+                self.processes[name] = subprocess.Popen(
+                    command, cwd=name, stdout=log, stderr=log, env=env
+                )
 
     def kill(self, *names: str) -> None:
         for name in names:

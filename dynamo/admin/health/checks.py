@@ -18,7 +18,7 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.admin.health.deployment_checks import bootstrap, ignored_settings
+from dynamo.admin.health.deployment_checks import bootstrap, ignored_settings, start_files
 from dynamo.admin.health.deployment_checks import zones as zone_placement
 from dynamo.admin.health.disk_checks import disks
 from dynamo.admin.health.findings import (
@@ -448,6 +448,7 @@ CHECKS = (
     Check("versions", "all nodes run the same version", versions, _STATUS),
     Check("settings", "client-visible settings match on all nodes", settings, _STATUS),
     Check("config", "the configured replication factor is in effect", ignored_settings, _STATUS),
+    Check("files", "no change to a node's files would stop its next start", start_files, _STATUS),
     Check("clocks", "node clocks are in sync", clocks, _STATUS),
     Check("copies", "there are enough nodes and zones for the replicas", replication),
     Check("hints", "hinted handoff has no backlog", hints, _HINTS),

@@ -102,6 +102,19 @@ def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:
         )
 
 
+def start_files(inputs: CheckInput) -> Iterator[Finding]:
+    """Report running nodes whose files have changed in a way that would stop their next start."""
+    for name, reply in inputs.survey.replies.items():
+        # A missing secret file is a finding of `authentication`, for older nodes too.
+        if reply.get("start_problem") and reply.get("secret") != "missing":
+            yield Finding(
+                f"{name} would not come back from a restart: {reply['start_problem']}",
+                f"correct this on the machine of {name} before it restarts, and in any "
+                "configuration management that wrote the file",
+                nodes=(name,),
+            )
+
+
 def zones(inputs: CheckInput) -> Iterator[Finding]:
     """Report replicas that were placed before their nodes' zones were set."""
     ring, membership = inputs.survey.ring, inputs.membership

@@ -33,6 +33,7 @@ OUT = click.option(
     dynamo keys rotate shop            add a new key; the old one works until revoked
     dynamo keys revoke shop --old
     dynamo keys admit ring/n4.key      authorise a joining node
+    dynamo keys update ring/cluster.secret spare.key    after a rotation of the secret
     """
 )
 def keys() -> None:
@@ -107,10 +108,10 @@ def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str
     from dynamo.server.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
-    servers = require_key(shell.connection).servers
+    own = require_key(shell.connection)
     contact = choose_contact(shell.connection)
     pair = new_pair()
-    write_key(path, name, pair, *servers)
+    write_key(path, name, pair, own.server, own.other_server, own.ring)
     try:
         access_key = register_key(shell.connection, contact, name, pair.public, grants)
     except Refused:
@@ -225,6 +226,32 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
         shell.print(f"{what} of {escaped(name)} has been revoked.")
 
 
+# --- update, renew --------------------------------------------------------------------------------
+
+
+@command(examples="dynamo keys update ring/cluster.secret spare.key", common_help=NO_RING)
+@click.argument("secret", type=click.Path(path_type=Path), metavar="SECRET")
+@click.argument(
+    "clients", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="KEY..."
+)
+def update(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
+    """Update client key files that missed a rotation of the ring's secret.
+
+    SECRET is the ring's current secret file, in any phase of a rotation. Changes only the files
+    given as KEY, which keep their permissions, and needs no running node.
+    """
+    from dynamo.server.keyring import check_same_ring, read_ring_file, update_client_keys
+
+    ring_secret = read_ring_file(secret)
+    check_same_ring(clients, ring_secret)
+    updated = update_client_keys(clients, ring_secret)
+    if shell.json:
+        shell.emit({"updated": [str(file) for file in updated]})
+        return
+    for file in clients:
+        shell.print(f"Updated {file}." if file in updated else f"{file} already matches {secret}.")
+
+
 @command(
     examples="""
     dynamo keys renew ring/cluster.secret ring/admin.key shop.key    with all nodes stopped
@@ -252,5 +279,5 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
 
 
 list_.name = "list"
-for verb in (init, new, admit, list_, rotate, revoke, renew):
+for verb in (init, new, admit, list_, rotate, revoke, update, renew):
     keys.add_command(verb)

@@ -1,7 +1,8 @@
 """`dynamo secret`: replace the ring's secret in phases (see `server/secret_rotation`).
 
-The operator's secret file records the current phase, and is written before any node changes. A
-command that was interrupted therefore continues when it is repeated.
+The nodes determine the state of a rotation. The operator's secret file is one copy of many, so it
+must agree with them before anything changes. It is then written before any node, so that a command
+that was interrupted continues when it is repeated.
 """
 
 from __future__ import annotations
@@ -13,24 +14,31 @@ from pathlib import Path
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.access_keys import require_key
+from dynamo.admin.access_keys import list_access_keys, require_key
 from dynamo.admin.changes import ContactNode, send_change
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey, query_responding
+from dynamo.admin.transport import ACCEPTED, MISMATCH
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
-from dynamo.net.key_files import read_client_key
+from dynamo.net.key_files import read_client_key, read_secret, write_secret
 from dynamo.server import keyring
 from dynamo.server.config import identity_of
 
 SWITCH_S, POLL_S = 30.0, 0.1
 RECONNECT_S = 1.5  # for clients to return to a node, before the next one drains
 OLD, INSTALLED, IN_USE, CURRENT = PHASES = "old", "installed", "in use", "current"
-DOWN, UNKNOWN = "not responding", "another secret"
+DOWN, UNKNOWN, WRONG_FILE = "not responding", "another secret", "wrong file"
+# A field of the operator's file while nodes before 0.7.0 may have the old secret: its server key.
+RETIRING = "retiring"
+GET_CURRENT_FILE = (
+    "Replace it with the current secret file: that of whoever ran the last `dynamo secret` "
+    "command, a node's cluster.secret, or the one in a new `dynamo backup DIR --fetch`"
+)
 
 SECRET = click.argument("file", type=click.Path(path_type=Path), metavar="SECRET")
 KEYS = click.argument("clients", nargs=-1, type=click.Path(path_type=Path), metavar="[KEY]...")
@@ -41,47 +49,136 @@ class _Rotation:
     """The operator's secret file, and the state of each member."""
 
     def __init__(self, shell: Shell, file: Path, clients: tuple[Path, ...] = ()) -> None:
-        self._shell, self._file = shell, file
-        require_key(shell.connection)
+        self._shell, self._file, self._connection = shell, file, shell.connection
+        own_key = require_key(shell.connection)
         self.secret = keyring.read_ring_file(file)
         own = Path(shell.connection.options().key).expanduser()
         self._clients = [*{path.resolve(): path for path in (own, *clients)}.values()]
         for path in self._clients:
             read_client_key(path)
+        self._choose_server_keys(own_key.servers)
         survey = collect_survey(shell.connection)
         self.ring = survey.ring
         self._states = query_responding(shell.connection, survey, reports.SECRET)
+        if not self._states:
+            raise shell.connection.unreachable(shell.connection.seeds())
         if old := [name for name, state in self._states.items() if not state]:
             raise Refused(f"first upgrade {join_words(old)} to 0.6.0 or later", code="old_version")
+        silent = {name: x for name, x in self.ring.nodes.items() if name not in self._states}
+        outcomes = self._connection.transport.handshakes(silent, self._connection.first_timeout)
+        self._mismatched = [name for name, outcome in outcomes.items() if outcome == MISMATCH]
+        self._previous = self._previous_keys()
+        self.replaces_pending = False
+
+    def _choose_server_keys(self, of_key_file: list[str]) -> None:
+        """Connect with those of the secret file, unless the key file's reach more nodes."""
+        connection, of_secret = self._connection, keyring.server_keys(self.secret.keys())
+        seeds = connection.seeds()
+
+        def outcomes(servers: list[str]) -> list[str]:
+            connection.server_keys = servers
+            return [*connection.transport.handshakes(seeds, connection.query_timeout / 2).values()]
+
+        with_secret = outcomes(of_secret)
+        if MISMATCH not in with_secret:
+            return
+        if outcomes(of_key_file).count(ACCEPTED) > with_secret.count(ACCEPTED):
+            return
+        connection.server_keys = of_secret
+        if with_secret == [MISMATCH] * len(with_secret):
+            raise Refused(
+                f"the handshake failed, because {self._file} lacks the secret of the nodes: it is "
+                "outdated, or belongs to another ring",
+                hint=GET_CURRENT_FILE,
+                code="wrong_state",
+            )
+
+    def _previous_keys(self) -> set[str]:
+        """Return those of the nodes' second server keys that belong to a replaced secret.
+
+        Nodes before 0.7.0 do not say whether theirs is that or a new one. It is a replaced one if
+        the file says so, or if a `retire` has left it on the later nodes only.
+        """
+        marks = read_secret(self._file, (), optional=(RETIRING,)) or {}
+        previous, pending, retired_on = {marks.get(RETIRING, "")}, set(), set()
+        for state in self._states.values():
+            first, *others = state["server_keys"]
+            if state.get("has_next"):
+                pending.update(others)
+            elif "has_next" in state or first in retired_on:
+                previous.update(others)
+            if not others and self.secret.tag:  # a file without a tag has seen no rotation
+                retired_on.add(first)
+        return previous - pending - {""}
 
     def phase(self, name: str) -> str:
         """Return a member's phase, relative to the secret file."""
         if name not in self._states:
-            return DOWN
-        secret, keys = self.secret, self._states[name]["server_keys"]
-        first, *others = keyring.server_keys(secret.keys())
-        old, new = (first, others[0]) if secret.next else ("".join(others), first)
-        if keys[0] == new:
-            return IN_USE if keys[1:] else CURRENT
-        return UNKNOWN if keys[0] != old else INSTALLED if new in keys else OLD
+            return UNKNOWN if name in self._mismatched else DOWN
+        secret, (first, *others) = self.secret, self._states[name]["server_keys"]
+        used, *unused = keyring.server_keys(secret.keys())
+        old, new = (used, unused[0]) if secret.next else ("".join(unused), used)
+        if first == old and others == [new]:
+            return INSTALLED
+        if first == new and (others == [old] or (others and not old and self._is_previous(others))):
+            return IN_USE
+        if first == new and not others:
+            return CURRENT
+        if self.replaces_pending and first == used:
+            return OLD
+        return OLD if first == old and self._is_previous(others) else UNKNOWN
+
+    def _is_previous(self, keys: list[str]) -> bool:
+        return self._previous.issuperset(keys)
+
+    def _members_in(self, *phases: str) -> list[str]:
+        return [name for name in self.ring.nodes if self.phase(name) in phases]
+
+    def check_file(self, at_most: str = CURRENT) -> None:
+        """Raise Refused unless the file has the secrets of the nodes, and none is beyond a phase.
+
+        A few nodes that fail the handshake have missed a rotation, and count as down.
+        """
+        unknown = self._members_in(UNKNOWN)
+        if {*unknown} & {*self._states} or len(unknown) >= len(self._states):
+            raise Refused(
+                f"{self._file} lacks the secret of {join_words(unknown)}: it is outdated, or from "
+                "another rotation",
+                hint=self._remedy(unknown),
+                code="wrong_state",
+            )
+        is_rotating = self.secret.next or self.secret.previous
+        if is_rotating and (ahead := self._members_in(*PHASES[PHASES.index(at_most) + 1 :])):
+            raise Refused(
+                f"{self._file} is outdated: the rotation has gone further on {join_words(ahead)}",
+                hint=GET_CURRENT_FILE,
+                code="wrong_state",
+            )
+
+    def _remedy(self, unknown: list[str]) -> str:
+        """Say how to make the file and the `unknown` members agree."""
+        used = keyring.server_keys(self.secret.keys())[0]
+        agreeing = {name for name, x in self._states.items() if x["server_keys"][0] == used}
+        if not self.secret.previous and agreeing == {*self._states, *unknown}:
+            replace = suggest.command("secret install", self._file, replace_pending=True)
+            return (
+                f"{GET_CURRENT_FILE}. To discard the installed secret instead, run `{replace}`, "
+                "and deploy all key files again"
+            )
+        if agreeing.isdisjoint(unknown) and len(unknown) < len(agreeing):
+            return f"Copy it to {join_words(unknown)}, which missed a rotation, and restart there"
+        return GET_CURRENT_FILE
 
     def check(self, force: bool, at_least: str, remedy: str) -> None:
         """Raise Refused unless every member has reached a phase, which `remedy` brings about."""
-        phases = {name: self.phase(name) for name in self.ring.nodes}
-        if unknown := [name for name, phase in phases.items() if phase == UNKNOWN]:
-            raise Refused(
-                f"{self._file} lacks the secret of {join_words(unknown)}",
-                hint="Use the file of the last rotation, or a copy from a node",
-                code="wrong_state",
-            )
-        if (down := [name for name, phase in phases.items() if phase == DOWN]) and not force:
+        if (down := self._members_in(DOWN, UNKNOWN)) and not force:
             raise Refused(
                 f"{join_words(down)} would miss the rotation, and could then not connect",
                 hint="Start or remove such nodes. Or add --force, and copy the secret file to them "
                 "before they start",
                 code="node_down",
             )
-        if behind := [x for x, at in phases.items() if at in PHASES[: PHASES.index(at_least)]]:
+        if behind := self._members_in(*PHASES[: PHASES.index(at_least)]):
             raise Refused(
                 f"the previous phase has not reached {join_words(behind)}",
                 then=self.command(remedy),
@@ -98,54 +195,158 @@ class _Rotation:
                     then=suggest.command("keys list"),
                     code="unsafe",
                 )
+        self._check_clients()
+
+    def _check_clients(self) -> None:
+        """Raise Refused if a key file is of another ring. Those before 0.7.0 do not name it."""
+        ring, servers = self.secret.id, {*keyring.server_keys(self.secret.keys()), *self._previous}
+        keys = {path: read_client_key(path) for path in self._clients[1:]}
+        unsure = {
+            path: x for path, x in keys.items() if x.ring != ring and not servers & {*x.servers}
+        }
+        listed = list_access_keys(self._connection) if unsure else []
+        publics = {public for key in listed for public in key["publics"]}
+        for path, key in unsure.items():
+            if key.pair.public not in publics:
+                raise Refused(
+                    f"the access key in {path} belongs to another ring, or was revoked",
+                    then=suggest.command("keys list"),
+                )
 
     def command(self, verb: str) -> str:
         return suggest.command(f"secret {verb}", self._file)
 
+    def is_finished(self) -> bool:
+        """Return whether all members that respond have only the newest secret."""
+        return not self._members_in(OLD, INSTALLED, IN_USE)
+
     def distribute(self, secret: keyring.RingSecret, phase: str) -> None:
-        """Write the secret file and the key files, and then bring each node to `phase`."""
-        if old := [name for name, x in self._states.items() if not x.get("keeps_context_key")]:
-            secret = secret._replace(context_key="")  # they would omit it from their files
-            self._shell.notify(
-                f"This rotation invalidates contexts and etags, because 0.7.0 or later is not "
-                f"running on {join_words(old)}."
-            )
-        secret.update(self._file)
-        self.secret = secret
+        """Write the secret file and the key files, and bring each node to `phase`."""
+        before, secret = self.secret, self._with_usable_context_key(secret)
+        self._verify(phase)  # a confirmation may have taken long
+        keyring.outdated_client_keys(self._clients, secret)
+        self._write(secret)
+        names = sorted(self._states, key=lambda name: self.phase(name) != OLD)
+        if phase == INSTALLED and not self._members_in(INSTALLED):
+            self._begin(names[0], before)
         keyring.update_client_keys(self._clients, secret)
-        for name in sorted(self._states, key=lambda name: self.phase(name) != OLD):
-            if self.phase(name) in PHASES[: PHASES.index(phase)]:
-                self._send(name, phase)
-                self._shell.notify(f"{name}: {phase}")
+        for name in names:
+            self._advance(name, phase)
+        self._verify(phase)
+        if behind := self._members_in(*PHASES[: PHASES.index(phase)]):
+            text = f"{join_words(behind)} went back to an earlier phase"
+            raise Unfinished(text, hint="Run this command again")
+        self._write(secret)
+
+    def _with_usable_context_key(self, secret: keyring.RingSecret) -> keyring.RingSecret:
+        states = self._states
+        if old := [name for name, x in states.items() if not x.get("keeps_context_key")]:
+            reason = f"0.7.0 or later is not running on {join_words(old)}"
+        elif not self.secret.context_key and any(x["has_context_key"] for x in states.values()):
+            reason = f"{self._file} was written by a release before 0.7.0"
+        else:
+            return secret
+        self._shell.notify(f"This rotation invalidates contexts and etags, because {reason}.")
+        return secret._replace(context_key="") if old else secret  # they would omit it
+
+    def _verify(self, at_most: str) -> None:
+        """Read the nodes and the file again, because another command may have changed them."""
+        for name in self._states:
+            self._await(name)
+        self.check_file(at_most)
+        if keyring.read_ring_file(self._file) != self.secret:
+            raise Refused(
+                f"another command has changed {self._file}",
+                then=self.command("status"),
+                code="wrong_state",
+            )
+
+    def _write(self, secret: keyring.RingSecret) -> None:
+        """Update the operator's file, and record what `_previous_keys` could not infer later."""
+        if self.secret.previous:
+            self._previous.add(keyring.server_keys(self.secret.keys())[1])
+        self.secret, fields = secret, secret.fields()
+        self._connection.server_keys = keyring.server_keys(secret.keys())
+        if not secret.previous and self._previous and self._may_keep_previous():
+            fields[RETIRING] = min(self._previous)
+        names = (*secret._fields, RETIRING)
+        if read_secret(self._file, (), optional=names) != dict.fromkeys(names, "") | fields:
+            write_secret(self._file.resolve(), fields, replace=True)
+
+    def _may_keep_previous(self) -> bool:
+        """Return whether a node before 0.7.0 has a replaced secret, or may come back with one."""
+        old = [state for state in self._states.values() if "has_next" not in state]
+        has_previous = any(self._previous.intersection(x["server_keys"]) for x in old)
+        return has_previous or bool(old and self._members_in(DOWN))
+
+    def _begin(self, name: str, before: keyring.RingSecret) -> None:
+        """Send a new secret to the first node. If another one got there first, restore the file."""
+        try:
+            self._advance(name, INSTALLED)
+        except Refused:
+            self._await(name)
+            if self.phase(name) == UNKNOWN and keyring.read_ring_file(self._file) == self.secret:
+                self._write(before)
+                self.check_file()
+            raise
+
+    def _await(self, name: str, phase: str = OLD) -> None:
+        """Read a node's state again, until it is not in a phase before `phase`."""
+        connection, node = self._connection, {name: self.ring.nodes[name]}
+
+        def has_reached() -> bool:
+            states = connection.transport.status(node, reports.SECRET, connection.query_timeout)
+            self._states |= states
+            return bool(states) and self.phase(name) not in PHASES[: PHASES.index(phase)]
+
+        if not wait_until(has_reached, self._shell.timeout or SWITCH_S, POLL_S):
+            raise Unfinished(f"{name} has not confirmed the change", hint="Run this command again")
+
+    def _advance(self, name: str, phase: str) -> None:
+        """Send the file to a node, unless it has that file already."""
+        self._await(name)  # nodes before 0.7.0 accept a file from another rotation
+        self.check_file(phase)
+        state, has_context_key = self._states[name], bool(self.secret.context_key)
+        differs = state.get("has_context_key", has_context_key) != has_context_key
+        if self.phase(name) != phase or differs or state.get("has_wrong_file"):
+            self._send(name, phase)
+            self._shell.notify(f"{name}: {phase}")
 
     def _send(self, name: str, phase: str) -> None:
-        connection, address = self._shell.connection, self.ring.nodes[name]
+        connection, address = self._connection, self.ring.nodes[name]
         sealed = self.secret.seal(self._states[name]["public"])
-        contact = ContactNode(name, address)
+        body = {"sealed": sealed, "replace_pending": self.replaces_pending}
         # The response is lost if the node binds its ports first. Its state shows the outcome.
         with suppress(Unfinished):
-            send_change(connection, contact, reports.SET_SECRET, {"sealed": sealed})
-
-        def has_applied() -> bool:
-            wait_s = connection.first_timeout
-            self._states |= connection.transport.status({name: address}, reports.SECRET, wait_s)
-            return self.phase(name) == phase
-
-        if not wait_until(has_applied, self._shell.timeout or SWITCH_S, POLL_S):
-            raise Unfinished(f"{name} has not confirmed the change", hint="Run this command again")
+            send_change(connection, ContactNode(name, address), reports.SET_SECRET, body)
+        self._await(name, phase)
+        self.check_file(phase)
         time.sleep(RECONNECT_S if phase == IN_USE else 0)
 
     def print(self, text: str = "", then: str = "") -> None:
         """Print the phase of each member, and the key files if a command has updated them."""
+        wrong = [name for name, state in self._states.items() if state.get("has_wrong_file")]
         phases = {name: self.phase(name) for name in self.ring.nodes}
+        phases |= {name: WRONG_FILE for name in wrong if phases[name] != UNKNOWN}
         clients = [*map(str, self._clients)] if text else []
         if not self._shell.json:
+            if wrong:
+                self._shell.notify(
+                    f"A restart would fail with the secret file on {join_words(wrong)}: see "
+                    f"`{suggest.command('doctor')}`."
+                )
             if not text:
                 self._shell.print(show.table(("NODE", "SECRET"), list(phases.items())))
+                if unknown := self._members_in(UNKNOWN):
+                    lacks = f"{self._file} lacks the secret of {join_words(unknown)}"
+                    self._shell.notify(f"{lacks}. {self._remedy(unknown)}.")
                 return
             text += f" Updated {join_words(clients)}."
-            if down := [name for name, phase in phases.items() if phase == DOWN]:
-                text += f" Copy {self._file} to {join_words(down)} before the next start."
+            if down := self._members_in(DOWN, UNKNOWN):
+                text += (
+                    f" This has not reached {join_words(down)}: copy {self._file} there before "
+                    "the next start."
+                )
         self._shell.print_result({"nodes": phases, "clients": clients}, text, then)
 
 
@@ -161,7 +362,7 @@ def secret() -> None:
 
     Requires a ring with authentication. SECRET is your copy of the ring's secret file. Each command
     updates that file, the nodes' copies, your own key file and the client key files given as KEY.
-    It is safe to repeat, for example after an interruption, or to update further key files.
+    It refuses a copy that is outdated, and is safe to repeat, for example after an interruption.
     """
 
 
@@ -169,13 +370,23 @@ def secret() -> None:
 @SECRET
 @KEYS
 @FORCE
-def install(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> None:
+@click.option(
+    "--replace-pending",
+    is_flag=True,
+    help="Discard an installed secret that SECRET lacks. Key files that were updated for it must "
+    "be updated again before `use`.",
+)
+def install(
+    shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, replace_pending: bool = False
+) -> None:
     """Create a new secret, and make every node accept it.
 
     Afterwards, deploy the updated key files. Running clients reread them.
     """
     rotation = _Rotation(shell, file, clients)
     held = rotation.secret
+    rotation.replaces_pending = replace_pending and not held.previous
+    rotation.check_file(IN_USE if held.previous else INSTALLED)
     if held.previous:
         then = rotation.command("retire")
         raise Refused("the last rotation is unfinished", then=then, code="wrong_state")
@@ -201,6 +412,7 @@ def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: b
     """
     rotation = _Rotation(shell, file, clients)
     held = rotation.secret
+    rotation.check_file(IN_USE)
     if not held.next and not held.previous:
         then = rotation.command("install")
         raise Refused(f"{file} has no new secret", then=then, code="wrong_state")
@@ -223,12 +435,15 @@ def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> 
     Deploy the updated key files: until then, clients still trust a server that has the old secret.
     """
     rotation = _Rotation(shell, file, clients)
+    rotation.check_file(INSTALLED if rotation.secret.next else CURRENT)
     if rotation.secret.next:
         then = rotation.command("use")
         raise Refused("the new secret is not in use yet", then=then, code="wrong_state")
     rotation.check(force, IN_USE, "use")
+    is_over = rotation.is_finished() and not rotation.secret.previous
     rotation.distribute(rotation.secret._replace(previous=""), CURRENT)
-    rotation.print("The old secret is retired. Deploy updated key files to all clients.")
+    outcome = "No rotation is in progress." if is_over else "The old secret is retired."
+    rotation.print(f"{outcome} Deploy updated key files to all clients.")
 
 
 @command(examples="dynamo secret status ring/cluster.secret")

@@ -147,6 +147,8 @@ class Identity(TypedDict):
     launches: NotRequired[dict[str, str]]  # how each node was started (see `net/launch`)
     release_needed: NotRequired[str]  # the oldest release that is not locked out
     secret: NotRequired[str]  # "missing" without its file, "rotating" with two secrets, or ""
+    rotating: NotRequired[bool]  # the node has two secrets, even if its file is missing
+    start_problem: NotRequired[str]  # why a restart with the present files would fail, or ""
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     site_seeds_needed: NotRequired[list[str]]  # of other sites, if its site could create a ring
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
@@ -639,7 +641,10 @@ class SecretState(TypedDict):
     server_keys: list[str]  # of the client port: for the secret in use, and for a second one
     public: str  # the node's own access key
     members: dict[str, list[str]]  # the newest access key of each member, unless it is revoked
-    keeps_context_key: NotRequired[bool]  # absent before 0.7.0
+    keeps_context_key: NotRequired[bool]  # absent before 0.7.0, like the following fields
+    has_context_key: NotRequired[bool]
+    has_next: NotRequired[bool]  # the second secret is the new one, and not the old one
+    has_wrong_file: NotRequired[bool]  # the node could not restart with its secret file
 
 
 class BackupContents(TypedDict):
