@@ -49,7 +49,7 @@ with dynamo.connect(key="shop.key", timeout=30, wait=60) as kv:
             else:
                 carts.put(key, value, context=context)
     else:
-        print(json.dumps({key: carts.read(key, r="all").siblings for key in carts.keys()}))
+        print(json.dumps({x.key: carts.read(x.key, r="all").siblings for x in carts.scan()}))
 """
 
 
