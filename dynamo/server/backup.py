@@ -42,6 +42,7 @@ from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.server.backup_destination import BackupError as BackupError
 from dynamo.server.backup_destination import check_destination
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
+from dynamo.server.keyring import RingSecret
 from dynamo.storage import Store, StoreError
 from dynamo.textfile import read_text
 
@@ -119,11 +120,13 @@ def begin(
     file: Path,
     order: BackupOrder,
     contents: reports.BackupContents,
+    secret_in_use: RingSecret | None = None,
 ) -> Finish:
     """Checkpoint the node for `order.into`/NAME, and return a function that finishes the backup.
 
     That function can run in any thread, and returns the contents of `backup.json`, including the
-    extra fields in `contents`. Both steps raise BackupError.
+    extra fields in `contents`. Both steps raise BackupError. `secret_in_use` is saved instead of a
+    secret file that differs from it.
 
     The node is blocked during this call, so it only hard-links the tables next to the store, or
     starts a read transaction. Copying can take minutes, and happens in the second step.
@@ -139,7 +142,7 @@ def begin(
         raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
         raise BackupError(str(error)) from None
-    return partial(_finish, snapshot, order, settings, file, contents, began)
+    return partial(_finish, snapshot, order, settings, file, secret_in_use, contents, began)
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
@@ -152,6 +155,7 @@ def _finish(
     order: BackupOrder,
     settings: Settings,
     file: Path,
+    secret_in_use: RingSecret | None,
     contents: reports.BackupContents,
     began: float,
 ) -> reports.Backup:
@@ -172,7 +176,8 @@ def _finish(
         configuration, secret = _read_settings(file)
         write_synced(draft / CONFIG_FILE, configuration)
         write_synced(draft / SECRET, secret, 0o600)
-        settings.ring_secret.update(draft / SECRET)  # the node's file may have been replaced
+        if secret_in_use:
+            secret_in_use.update(draft / SECRET)
         manifest = _describe(draft, order, settings, contents, began)
         write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
         if not order.is_fetched and (problems := verify_draft(draft)):

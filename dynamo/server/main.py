@@ -70,6 +70,7 @@ from dynamo.server.exit_codes import (
     is_address_error,
 )
 from dynamo.server.http_process import HttpProcess
+from dynamo.server.keyring import RingSecret
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError
 from dynamo.server.memory_pid import record_pid
@@ -280,8 +281,7 @@ def _run(
         resources.pop_all()
 
     def begin_backup(order: backup.BackupOrder) -> backup.Finish:
-        current = replace(settings, ring_secret=rotation.secret)
-        return _begin_backup(store, current, files.path, node, order)
+        return _begin_backup(store, settings, files.path, node, order, rotation.secret)
 
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage, store=store)
     resources.callback(server.close)
@@ -321,7 +321,12 @@ def _watch_syncs(store: Store, finish: Callable[[], None]) -> dict[int, Callable
 
 
 def _begin_backup(
-    store: Store, settings: Settings, path: Path, node: Node, order: backup.BackupOrder
+    store: Store,
+    settings: Settings,
+    path: Path,
+    node: Node,
+    order: backup.BackupOrder,
+    secret: RingSecret | None = None,
 ) -> backup.Finish:
     contents: reports.BackupContents = {
         "keys": node.replica.keys,
@@ -330,7 +335,7 @@ def _begin_backup(
         "lost_ms": node.latest_loss_ms,
         "repairing": bool(node.loss_outcomes.view()["healing"]["arcs"]),
     }
-    return backup.begin(store, settings, path, order, contents)
+    return backup.begin(store, settings, path, order, contents, secret)
 
 
 def _loop(
