@@ -110,6 +110,20 @@ def test_label_cardinality_is_bounded_and_the_rest_is_summed(node_metrics: NodeM
     assert sum(hints.values()) == sum(counts.values())
 
 
+def test_slow_nodes_rotations_and_changed_files_are_exported(node_metrics: NodeMetrics) -> None:
+    node = node_metrics._node
+    node.configured |= {"rotating": True, "start_problem": "the secret file has changed"}
+    outliers = {name: {"why": "it stalls", "for_ms": 1} for name in ("n2", "n3")}
+    status = node.inspection.status() | {"outliers": outliers, "peers": {"n2": "up", "n3": "down"}}
+    node.inspection.status = lambda: status | {"links": {}}  # type: ignore[method-assign]
+    lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
+    assert {"dynamo_secret_rotating 1.0", "dynamo_restart_blocked 1.0"} <= {*lines}
+    assert [line for line in lines if line.startswith("dynamo_avoided_nodes")] == [
+        'dynamo_avoided_nodes{peer="n2"} 1.0',
+        'dynamo_avoided_nodes{peer="others"} 0.0',
+    ]
+
+
 def test_metrics_are_cached_for_one_second(
     node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,6 +13,7 @@ Cost: 8 bytes per conflict. A write that neither creates nor replaces siblings d
 
 from __future__ import annotations
 
+import re
 import struct
 from array import array
 from bisect import bisect_left, bisect_right, insort
@@ -29,6 +30,8 @@ from dynamo.core.values.records import CHECKSUM_BYTES
 TIME_BITS = 32
 NEVER_S = (1 << TIME_BITS) - 1
 CRDT_TYPE_BYTES = 3  # the start of a CRDT payload: its tag, an array header and its type
+# Matches an encoded clock of one entry with a counter below 128 and one value.
+_ONE_VALUE = re.compile(rb"\x91\x93\xc4\x0c.{12}[\x01-\x7f]\x91", re.DOTALL).match
 
 
 def conflict_end_s(values: list[dvv.Value], superseded: Iterable[bytes] = ()) -> int:
@@ -67,6 +70,8 @@ def conflict_entry(storage_key: bytes, clock: dvv.Clock, superseded: Iterable[by
 
 def entry_of_record(storage_key: bytes, record: bytes, superseded: Iterable[bytes] = ()) -> int:
     """The entry of a stored row. A corrupt row has its tree rebuilt once it is found."""
+    if _ONE_VALUE(record, CHECKSUM_BYTES):  # nearly every row; decoding slows a rebuild by 25%
+        return 0
     try:
         return conflict_entry(storage_key, dvv.decode(record[CHECKSUM_BYTES:]), superseded)
     except Malformed:

@@ -202,7 +202,9 @@ class Replica:
         return obj
 
     def _count_conflict(self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock) -> None:
-        """Update the conflict counts after a write. Needless unless a clock has several values."""
+        """Update the conflict counts after a write."""
+        if len(dvv.values_of(old)) < 2 and len(dvv.values_of(new)) < 2:
+            return
         before, after = conflict_entry(storage_key, old), conflict_entry(storage_key, new)
         if before != after:
             self.trees.change_conflict(storage_key, before, after)
