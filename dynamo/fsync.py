@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO
 
-from dynamo.ownership import inherit_access, is_root, owner_of
+from dynamo.ownership import check_links, inherit_access, is_root, owner_of
 
 # Clients import this module on Windows, which has no `fcntl`.
 _fcntl = import_module("fcntl") if find_spec("fcntl") else None
@@ -152,6 +152,7 @@ def write_user_file(path: Path, text: str) -> None:
     if not os.path.lexists(path):
         write_synced(path, text)
         return
+    check_links(path)
     path.write_text(text, "utf-8")
     if path.is_file():
         sync(path)

@@ -1,20 +1,31 @@
 """Gives files the right owner, group and mode, whichever user writes them.
 
 A file that replaces another keeps those of the original. What root adds to another user's directory
-belongs to that user.
+belongs to that user. Single files get there through `inherit_access`. Libraries create the files of
+a store at any time, so code that writes one runs in `acting_as`.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import shlex
 import stat
-from contextlib import suppress
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 ROOT = 0
 _ACL = "system.posix_acl_access"
+_CAPABILITY_VERSION = 0x20080522  # of capget(2)
+_CAP_DAC_OVERRIDE = 1 << 1
+_PR_GET_DUMPABLE, _PR_SET_DUMPABLE = 3, 4
+
+
+class OwnershipError(Exception):
+    """Continuing would lock a user out of its files, or let it reach those of another user."""
 
 
 class Owner(NamedTuple):
@@ -54,6 +65,9 @@ def owner_of(*paths: Path) -> Owner | None:
                 return Owner(status.st_uid, status.st_gid)
             break
     return None
+
+
+# --- Single files ---------------------------------------------------------------------------------
 
 
 def inherit_access(descriptor: int, path: Path) -> None:
@@ -103,3 +117,137 @@ def _copy_attributes(descriptor: int, path: Path) -> None:
         for name in os.listxattr(path, follow_symlinks=False):
             with suppress(OSError):
                 os.setxattr(descriptor, name, os.getxattr(path, name, follow_symlinks=False))
+
+
+# --- Directories ----------------------------------------------------------------------------------
+
+
+def file_uid() -> int:
+    """Return the user who owns the files that this thread creates."""
+    if not is_root() or sys.platform != "linux":
+        return os.geteuid()
+    reader, writer = os.pipe()
+    try:
+        return os.fstat(reader).st_uid
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+@contextmanager
+def acting_as(owner: Owner | None) -> Iterator[None]:
+    """Create files as `owner`, in this thread and in the threads that it starts.
+
+    Does nothing unless this is root on Linux (see `check_may_write`), or if it is nested. Root
+    keeps its rights, because the interpreter or a parent directory may be closed to `owner`.
+    """
+    if owner is None or sys.platform != "linux" or file_uid() != ROOT:
+        yield
+        return
+    sys.dont_write_bytecode = True  # `owner` could otherwise change the modules that root imports
+    try:
+        _set_file_owner(owner)
+        yield
+    finally:
+        _set_file_owner(Owner(ROOT, os.getegid()))
+
+
+def _set_file_owner(owner: Owner) -> None:
+    """Set this thread's file system ids if possible, and restore what the kernel then resets."""
+    with suppress(ImportError, OSError, AttributeError):
+        import ctypes
+
+        libc = ctypes.CDLL(None)
+        header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
+        capabilities = (ctypes.c_uint32 * 6)()
+        is_dumpable = libc.prctl(_PR_GET_DUMPABLE, 0, 0, 0, 0)
+        if libc.capget(header, capabilities) or libc.capset(header, capabilities):
+            return
+        if not capabilities[0] & _CAP_DAC_OVERRIDE:
+            return  # root would lose access to its own files
+        libc.setfsgid(owner.gid)
+        libc.setfsuid(owner.uid)
+        libc.capset(header, capabilities)
+        libc.prctl(_PR_SET_DUMPABLE, is_dumpable, 0, 0, 0)
+
+
+def check_may_write(directory: Path) -> None:
+    """Raise OwnershipError if another user has data in `directory`, and this thread's files would
+    not be that user's.
+
+    A directory that is empty, or has files of this user already, may be a container's volume.
+    """
+    owner, own = owner_of(directory), file_uid()
+    if owner is None or owner.uid == own or not os.path.isdir(directory):
+        return
+    from tempfile import TemporaryFile
+
+    try:
+        users = {entry.lstat().st_uid for entry in directory.iterdir()}
+        if own in users or owner.uid not in users:
+            return
+        with TemporaryFile(dir=directory) as probe:
+            if os.fstat(probe.fileno()).st_uid == owner.uid:
+                return  # the file system gives all files one owner
+    except OSError as error:
+        if not isinstance(error, PermissionError):
+            return
+    raise OwnershipError(
+        f"{directory} belongs to the user {owner.user}, and this process cannot create files as "
+        f"that user. Run: {_command_as(owner)}"
+    )
+
+
+def _command_as(owner: Owner) -> str:
+    """Return the command line that repeats this process as `owner`."""
+    if owner.user.isdigit():
+        prefix = f"setpriv --reuid {owner.uid} --regid {owner.gid} --clear-groups"
+    elif sys.platform == "linux":
+        prefix = f"runuser -u {owner.user} --"
+    else:
+        return f"sudo -u {owner.user} {shlex.join(sys.orig_argv)}"
+    return f"{'' if is_root() else 'sudo '}{prefix} {shlex.join(sys.orig_argv)}"
+
+
+def check_links(*paths: Path) -> None:
+    """Raise OwnershipError if root would follow a user's link to a file that is not that user's.
+
+    Directories are searched recursively.
+    """
+    if not is_root():
+        return
+    for path in paths:
+        for link, status in _walk(path):
+            if not stat.S_ISLNK(status.st_mode) or status.st_uid == ROOT:
+                continue
+            target = os.path.realpath(link)
+            owner = owner_of(Path(target))
+            if target != os.devnull and (owner is None or owner.uid != status.st_uid):
+                raise OwnershipError(
+                    f"{link} is a link of the user {Owner(status.st_uid, ROOT).user} to {target}, "
+                    "which that user does not own, so root does not follow it. Remove the link, "
+                    f"or accept it with: chown -h root {shlex.quote(str(link))}"
+                )
+
+
+def _walk(path: Path) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield a path and everything readable below it, without following the links below it."""
+    with suppress(OSError):
+        yield path, path.lstat()
+    for folder, folders, files in os.walk(path):
+        for name in sorted([*folders, *files]):
+            with suppress(OSError):
+                yield Path(folder, name), os.lstat(os.path.join(folder, name))
+
+
+def chown_advice(top: Path) -> str:
+    """Name a file of root at or below a path that this user cannot use, and the remedy, if any."""
+    if is_root():
+        return ""
+    for path, status in _walk(top):
+        is_foreign = status.st_uid == ROOT and path.name != "lost+found"
+        if is_foreign and not os.access(path, os.R_OK | os.W_OK):
+            owner = f"{Owner(os.geteuid(), ROOT).user}:{os.getegid()}"
+            target = shlex.quote(os.path.realpath(top))
+            return f"{path} belongs to root. As root, run: chown -R {owner} {target}"
+    return ""

@@ -35,6 +35,7 @@ from dynamo.bulk.progress import Advance, start_step
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.net.addresses import Address
+from dynamo.ownership import acting_as, check_links, owner_of
 from dynamo.server.backup import (
     CONFIG_FILE,
     DAMAGED,
@@ -295,7 +296,8 @@ def fetch_backups(
     """Back up one node or all into a directory on this machine."""
     survey, names = choose_nodes(connection, node)
     try:
-        with ExitStack() as locks:
+        check_links(*(parts.draft_of(directory / name) for name in names))
+        with acting_as(owner_of(directory)), ExitStack() as locks:
             make_directory(directory)
             # Commands for different nodes may share the directory.
             locks.enter_context(parts.locked(directory, shared=node is not None))

@@ -12,9 +12,7 @@ from __future__ import annotations
 
 import gzip
 import json
-import os
 import shutil
-import stat
 import zlib
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -29,7 +27,8 @@ from dynamo.client.calls.scan import Position
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import storage_key
-from dynamo.fsync import sync, try_lock, write_synced
+from dynamo.fsync import check_replaceable, sync, try_lock, write_synced
+from dynamo.ownership import check_links, inherit_access
 
 CHUNK_BYTES = 1 << 20
 SUM_BYTES = 4
@@ -77,6 +76,7 @@ class ExportFile:
 
     def __init__(self, path: Path, scope: ExportScope, totals: ExportTotals) -> None:
         self._compresses = path.suffix == ".gz"
+        check_links(path)
         self.path = path = path.resolve() if path.is_symlink() else path
         self.partial = path.with_name(path.name + ".partial")
         self._info = path.with_name(path.name + ".partial.info")
@@ -95,8 +95,10 @@ class ExportFile:
         position = None
         if self.path.exists():
             self.path.open("ab").close()  # a file that may not be written is not replaced either
+            check_replaceable(self.path)
+        check_links(self.partial)
         with ExitStack() as stack:
-            self._sums = stack.enter_context(self._sums_path.open("a+b"))
+            self._sums = stack.enter_context(self._open_draft(self._sums_path, "a+b"))
             if not try_lock(self._sums.fileno()):
                 raise Refused(f"another export is writing {self.path}: choose another FILE")
             if restart or not self.partial.exists():
@@ -112,12 +114,10 @@ class ExportFile:
 
     def _open_draft(self, draft: Path, mode: str) -> IO[bytes]:
         """Open a file that will replace the output, with the owner and permissions of that."""
+        check_links(draft)
         file = draft.open(mode, CHUNK_BYTES)
-        with suppress(OSError):  # there is no output yet, or only root may change the owner
-            status = self.path.stat()
-            draft.chmod(stat.S_IMODE(status.st_mode))
-            if os.name == "posix":
-                os.chown(draft, status.st_uid, status.st_gid)
+        with suppress(OSError):  # `open` has checked that those of an existing output can be kept
+            inherit_access(file.fileno(), self.path)
         return file
 
     def _check(self) -> None:

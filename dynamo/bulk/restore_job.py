@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from functools import partial
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from dynamo.bulk.progress import start_step
 from dynamo.bulk.restore_access import check_access
 from dynamo.bulk.salvage import salvage_store
 from dynamo.client.formatting import join_words
+from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
 from dynamo.server import restore
 from dynamo.server.backup import (
     CONFIG_FILE,
@@ -44,6 +46,12 @@ class RestoreJob:
 
     def __init__(self, backup: Path, settings: Settings, file: Path) -> None:
         self.backup, self.settings, self._file = backup, settings, file
+        # The data directory may be missing, or an earlier release may have made it root's.
+        data_dir = settings.data_dir
+        self._owner = owner_of(data_dir, data_dir.parent, file)
+        check_links(backup, data_dir)
+        with acting_as(self._owner):
+            check_may_write(data_dir if os.path.exists(data_dir) else data_dir.parent)
         try:
             self.note = read_manifest(backup)
         except BackupError as error:
@@ -117,9 +125,10 @@ class RestoreJob:
         backup, settings = self.backup, self.settings
         advance = start_step(progress, "bytes copied", size_of(backup / DATA))
         salvage = partial(self._salvage, progress) if self.is_store_corrupt else None
-        return restore.restore(
-            backup, settings.data_dir, settings.secret_file, advance, self._convert, salvage
-        )
+        with acting_as(self._owner):
+            return restore.restore(
+                backup, settings.data_dir, settings.secret_file, advance, self._convert, salvage
+            )
 
     def _salvage(self, progress: ProgressCallback, target: Path) -> None:
         """Create a store of the readable rows, which knows that it lacks the others."""

@@ -38,6 +38,7 @@ from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
 from dynamo.fsync import make_directory
+from dynamo.ownership import acting_as, check_links, owner_of
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import MissingRange, SalvageReader
@@ -135,6 +136,8 @@ def salvage_store(
 
     `engine` defaults to that of the source.
     """
+    from dynamo.server.backup import MANIFEST
+    from dynamo.storage.locking import copy_permissions
     from dynamo.storage.offline import write_store
 
     stores = find_stores(directory)
@@ -149,13 +152,18 @@ def salvage_store(
         raise Refused(f"{into} already exists: choose a new directory", code="already_exists")
     if path.resolve() in target.resolve().parents:
         raise Refused(f"{into} is inside the source directory, which must not be modified")
+    check_links(path)
+    is_backup = (path.parent / MANIFEST).exists()  # otherwise the result replaces the source
+    owner = owner_of(target) if is_backup else owner_of(path, target)
     make_directory(target.parent)
     totals = SalvageTotals()
-    with open_stores(stores, target.parent, older) as readers:
+    with acting_as(owner), open_stores(stores, target.parent, older) as readers:
         store = readers[name]
         _count_keys(store, totals, start_step(progress, "keys checked"))
         advance = start_step(progress, "rows written and read back", 2 * store.count)
         write_store(store, target, engine or store.engine, advance)
+        if not is_backup:
+            copy_permissions(path, target)
         return totals, UnreadableData.of(readers, progress)
 
 

@@ -115,10 +115,11 @@ def is_expected(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
     from dynamo.client.errors import DynamoError
     from dynamo.net.key_files import SecretFileError
+    from dynamo.ownership import OwnershipError
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError
 
-    of_nodes = ConfigError | SecretFileError | StoreError
+    of_nodes = ConfigError | SecretFileError | StoreError | OwnershipError
     return isinstance(error, DynamoError | click.ClickException | OSError | of_nodes)
 
 

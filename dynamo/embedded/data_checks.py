@@ -2,14 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from shlex import quote
 
 from dynamo.client.errors import ConfigurationError
+from dynamo.ownership import OwnershipError, check_may_write, chown_advice
 from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
 
 DATA = "data"
+
+
+@contextmanager
+def ownership_errors(path: Path | None) -> Iterator[None]:
+    """Raise ConfigurationError, with the remedy, if another user's files prevent opening a ring."""
+    try:
+        try:
+            yield
+        except PermissionError:
+            if path is not None:
+                check_may_write(path)
+                if advice := chown_advice(path):
+                    raise OwnershipError(advice) from None
+            raise
+    except OwnershipError as error:
+        raise ConfigurationError(str(error)) from None
 
 
 def check_is_not_a_store(path: Path) -> None:

@@ -132,7 +132,8 @@ class RingLifecycle:
         with self._opening:
             if self._path is None:
                 try:
-                    self._open()
+                    with data_checks.ownership_errors(self._given_path):
+                        self._open()
                 except BaseException:
                     self.close()
                     self._was_closed = False  # the next use may try again

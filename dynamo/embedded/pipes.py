@@ -20,6 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo.embedded.pidfile import ACQUIRE_S, lock, until
+from dynamo.ownership import file_uid
 
 
 class HoldersNotVisible(Exception):
@@ -44,8 +45,8 @@ def reading_end(pipe: int) -> int:
 def hide(pipe: int, file: Path) -> int:
     """Replace the named pipe with a holder list. Return its locked descriptor, or -1 if unable."""
     try:
-        if os.stat("/proc/self").st_uid != os.geteuid():
-            return -1  # a privileged process, whose /proc entries its user cannot read
+        if os.stat("/proc/self").st_uid != file_uid():
+            return -1  # a privileged process, whose /proc entries the ring's owner cannot read
         os.close(reading_end(pipe))
     except OSError:
         return -1

@@ -27,6 +27,7 @@ from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
 from dynamo.fsync import make_directory, update_synced
 from dynamo.net.addresses import Address
+from dynamo.ownership import acting_as, check_links, owner_of
 from dynamo.server.cache_table import PATH_VARIABLE
 from dynamo.server.config import COLD_START_VARIABLE
 
@@ -107,6 +108,7 @@ class NodeProcess:
         environ[COLD_START_VARIABLE] = str(cold_start)
         if is_alone:
             environ[PATH_VARIABLE] = str(self._directory / CACHE_FILE)
+        check_links(self._directory)
         make_directory(self._directory, 0o777)
         file = self._directory / "node.toml"
         update_synced(file, self._toml(sections))
@@ -174,7 +176,8 @@ class NodeProcess:
                 self.await_end()
                 self._raise_ended()
             line += part
-        (self._directory / RUN_FILE).touch()
+        with acting_as(owner_of(self._directory)):
+            (self._directory / RUN_FILE).touch()
 
     def keep_down(self) -> None:
         """Prevent automatic restarts until the node is started again."""

@@ -26,6 +26,7 @@ from dynamo.embedded import pipes
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
+from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
 
 # The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S
@@ -40,7 +41,11 @@ class RingLease:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._folder = path / "ring.run"
-        self._folder.mkdir(mode=0o700, exist_ok=True)
+        self._owner = owner_of(path)
+        check_links(self._folder)
+        with acting_as(self._owner):
+            check_may_write(path)
+            self._folder.mkdir(mode=0o700, exist_ok=True)
         self._folder_inode = self._folder.stat().st_ino
         self._thread_lock = threading.RLock()
         self._lock_depth = 0
@@ -53,12 +58,16 @@ class RingLease:
 
     @contextmanager
     def locked(self, seconds: float = LOCK_S) -> Iterator[None]:
-        """Hold the ring's lock, excluding other users and threads. Reentrant. Raises NodeFailed."""
+        """Hold the ring's lock, excluding other users and threads. Reentrant. Raises NodeFailed.
+
+        Meanwhile, root creates files as the owner of the directory.
+        """
         if not self._thread_lock.acquire(timeout=seconds):
             raise self._busy(seconds)
         try:
             self._lock_depth += 1
-            with self._file_lock(seconds) if self._lock_depth == 1 else nullcontext():
+            file_lock = self._file_lock(seconds) if self._lock_depth == 1 else nullcontext()
+            with acting_as(self._owner), file_lock:
                 yield
         finally:
             self._lock_depth -= 1

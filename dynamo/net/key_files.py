@@ -46,7 +46,7 @@ def check_secret_replaceable(path: Path) -> None:
     try:
         check_replaceable(path.resolve())
     except OSError as error:
-        advice = ". Repeat the command as root" if isinstance(error, PermissionError) else ""
+        advice = ". Replacing it requires root" if isinstance(error, PermissionError) else ""
         raise SecretFileError(
             f"cannot replace the secret file {path}: {error.strerror}{advice}"
         ) from None

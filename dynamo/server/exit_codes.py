@@ -11,7 +11,9 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
+from dynamo.ownership import chown_advice
 from dynamo.storage import StoreError, StoreUnusable
 
 STOPPED, FAILED, REFUSED = 0, 1, 2
@@ -26,6 +28,13 @@ _DISK_ERRORS = {
     errno.EMFILE: "too many files are open: raise the limit (ulimit -n, or LimitNOFILE)",
     errno.ENFILE: "too many files are open on this machine: raise fs.file-max",
 }
+# In the words of the system, of SQLite and of `prepare_directory`.
+_ACCESS_TEXTS = (
+    os.strerror(errno.EACCES),
+    "readonly database",
+    "unable to open database",
+    "cannot be read and written",
+)
 _ADDRESS_ERRORS = (errno.EADDRINUSE, errno.EADDRNOTAVAIL)
 
 
@@ -49,6 +58,18 @@ def disk_problem(error: BaseException) -> str:
             if os.strerror(number) in str(cause):
                 return advice
     return ""
+
+
+def ownership_problem(error: BaseException, where: Path) -> str:
+    """Name the file of root that probably caused an error, and the remedy, or return "".
+
+    `where` is the data directory, or the configuration file if that has not been loaded.
+    """
+    causes = [cause for cause in _chain(error) if any(x in str(cause) for x in _ACCESS_TEXTS)]
+    if causes and os.path.isdir(where):
+        return chown_advice(where)
+    files = [Path(x.filename) for x in causes if isinstance(x, OSError) and x.filename]
+    return chown_advice(files[0]) if files and os.path.isfile(files[0]) else ""
 
 
 def is_address_error(error: BaseException) -> bool:

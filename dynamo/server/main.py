@@ -32,8 +32,8 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -47,6 +47,14 @@ from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
 from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.net.launch import MANUAL, PROGRAM, Launch
+from dynamo.ownership import (
+    OwnershipError,
+    acting_as,
+    check_links,
+    check_may_write,
+    is_root,
+    owner_of,
+)
 from dynamo.server import (
     backup,
     backup_download,
@@ -68,6 +76,7 @@ from dynamo.server.exit_codes import (
     disk_problem,
     exit_code,
     is_address_error,
+    ownership_problem,
 )
 from dynamo.server.http_process import HttpProcess
 from dynamo.server.keyring import RingSecret
@@ -91,6 +100,7 @@ from dynamo.storage import (
 )
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE
+from dynamo.storage.locking import LOCK_FILE
 
 log = logging.getLogger("dynamo.server")
 
@@ -124,10 +134,14 @@ def start(
             "a node cannot run under python -O, because its assertions protect the data"
         )
     wake = _catch_signals()
-    where = path
+    where, ownership = path, ExitStack()
     try:
-        settings = load(path, os.environ, True, join, insecure, open_metrics)
-        files = _Files(path, partial(load, path, os.environ, False, join, insecure, open_metrics))
+        inspect = partial(load, path, os.environ, False, join, insecure, open_metrics)
+        settings = inspect()
+        ownership.enter_context(_as_owner(settings.data_dir, path))
+        if not settings.cluster.secret:
+            settings = load(path, os.environ, True, join, insecure, open_metrics)
+        files = _Files(path, inspect)
         where = settings.data_dir
         logs.setup(settings.name, settings.log, settings.log_level)
         manager = PROGRAM if exit_with_stdin else MANUAL
@@ -145,6 +159,8 @@ def start(
         if code == STOPPED and exit_with_stdin:
             _prevent_restart()
         return code
+    except OwnershipError as error:
+        return _print_error(str(error))
     except StoreDisplaced as error:
         log.critical(str(error))
         if exit_with_stdin:
@@ -152,6 +168,23 @@ def start(
         os._exit(REFUSED)
     except Exception as error:
         return _end(error, where)
+    finally:
+        ownership.close()
+
+
+@contextmanager
+def _as_owner(data_dir: Path, config: Path) -> Iterator[None]:
+    """Create files as the user whose node this is. Raises OwnershipError."""
+    # The lock file is as old as the store, and a missing one counts as its directory.
+    lock = data_dir / LOCK_FILE
+    owner = owner_of(lock) if os.path.exists(data_dir) else owner_of(data_dir, config)
+    check_links(data_dir)
+    if owner is not None and is_root() and sys.platform == "linux":
+        with suppress(OSError):
+            os.setresuid(-1, -1, owner.uid)  # lets that user send signals to the node
+    with acting_as(owner):
+        check_may_write(data_dir)
+        yield
 
 
 def _prevent_restart() -> None:
@@ -533,7 +566,7 @@ def _tune_gc() -> None:
 
 def _end(error: Exception, where: Path) -> int:
     """Report a startup error and return the exit code. After a runtime error, exit here."""
-    problem = disk_problem(error)
+    problem = disk_problem(error) or ownership_problem(error, where)
     if isinstance(error, StoreFailed):
         _die(
             "the store failed; the uncommitted writes were not acknowledged", error, where, problem

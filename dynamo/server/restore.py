@@ -37,7 +37,7 @@ from dynamo.server.config import ConfigError, Settings, is_fileless
 from dynamo.server.keyring import RingSecret
 from dynamo.storage import StoreError
 from dynamo.storage.engines import choose_engine
-from dynamo.storage.locking import locked
+from dynamo.storage.locking import copy_permissions, locked
 
 
 def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> None:
@@ -49,6 +49,11 @@ def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> Non
         )
     if settings.durability == "memory":
         raise BackupError(f'{settings.name} keeps nothing on disk: its durability is "memory"')
+    if os.path.ismount(settings.data_dir.resolve()):
+        raise BackupError(
+            f"{settings.data_dir} is a mount point, which cannot be replaced: set node.data_dir to "
+            f"a directory in it, such as {settings.data_dir / settings.name}"
+        )
     try:
         choose_engine(backup / DATA, settings.engine)
     except StoreError as error:
@@ -118,6 +123,8 @@ def restore(
     corrupt backup, instead of the copy. For `convert`, see `separate_ring_converter`. After an
     error or an interrupt, the data directory and the secret file are as they were.
     """
+    if data_dir.is_symlink():
+        data_dir = data_dir.resolve()  # the data stays on the disk that the link leads to
     draft, note = data_dir.with_name(data_dir.name + PART), read_manifest(backup)
     if backup.resolve().is_relative_to(draft.resolve()):
         raise BackupError(f"restoring needs {draft} for its temporary files: move the backup")
@@ -137,6 +144,7 @@ def restore(
             elif not secret.exists():
                 write_synced(secret, (backup / SECRET).read_bytes(), 0o600, replace=False)
             write_synced(draft / RESTORED, json.dumps(_source_of(note)))
+            copy_permissions(data_dir, draft)
             previous = _replace(data_dir, draft)
             undo.pop_all()
         sync(data_dir.parent)

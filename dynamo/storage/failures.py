@@ -22,6 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
+from dynamo.ownership import file_uid
 from dynamo.storage.file_identity import mount_id
 
 MARKER_DIR = Path("/dev/shm")
@@ -95,7 +96,7 @@ def _marker_path(run: dict[str, Any]) -> Path:
 
 def _id_path() -> Path:
     """An empty file that lasts as long as this user's markers, which systemd removes by owner."""
-    return MARKER_DIR / f"dynamo-markers-{os.geteuid()}"
+    return MARKER_DIR / f"dynamo-markers-{file_uid()}"
 
 
 def _directory_id() -> str:

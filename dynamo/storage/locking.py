@@ -9,11 +9,13 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import stat
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from dynamo.fsync import make_directory
+from dynamo.ownership import inherit_access
 from dynamo.storage.contract import StoreError, StoreLocked, StoreUnusable
 
 LOCK_FILE = "LOCK"
@@ -80,3 +82,28 @@ def prepare_directory(path: Path) -> None:
         )
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
         raise StoreError(f"the data directory {path} cannot be read and written by this user")
+
+
+def copy_permissions(original: Path, replacement: Path) -> None:
+    """Give a new data directory the group, modes and ACLs of another one of the same user."""
+    if not original.is_dir() or original.stat().st_uid != replacement.stat().st_uid:
+        return
+    model = original / LOCK_FILE
+    has_model = model.exists() and model.stat().st_uid == original.stat().st_uid
+    for file in filter(Path.is_file, replacement.iterdir()):
+        if has_model:
+            _copy_access(model, file)
+        else:
+            file.chmod(0o600)  # the directory may be about to admit other users
+    _copy_access(original.resolve(), replacement)
+
+
+def _copy_access(original: Path, path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+    try:
+        with suppress(PermissionError):
+            inherit_access(descriptor, original)
+            if not (mode := os.fstat(descriptor).st_mode) & stat.S_IWUSR:
+                os.fchmod(descriptor, stat.S_IMODE(mode) | stat.S_IWUSR)  # a node has to write
+    finally:
+        os.close(descriptor)

@@ -21,6 +21,7 @@ from dynamo.client.errors import (
     ValueTooLarge,
     WrongType,
 )
+from dynamo.ownership import OwnershipError
 
 OK = 0
 FAILED = 1
@@ -47,6 +48,7 @@ _KINDS: tuple[tuple[type[BaseException], int], ...] = (
     (KeyMissing, ABSENT),
     (ConflictError, CONFLICT),
     (ConfigurationError, USAGE),
+    (OwnershipError, USAGE),
     (KeyInvalid, USAGE),
     (ValueTooLarge, USAGE),
     (WrongType, USAGE),

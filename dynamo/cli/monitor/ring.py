@@ -58,8 +58,9 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
     membership = fetch_membership(shell.connection, survey)
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
+        from dynamo.fsync import write_user_file
 
-        svg.write_text(drawn(*ringpicture.build_diagrams(survey, membership)), "utf-8")
+        write_user_file(svg, drawn(*ringpicture.build_diagrams(survey, membership)))
     if shell.json:
         shell.emit(_as_json(survey, membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:
