@@ -97,7 +97,7 @@ def take_snapshots(
     """Back up one node or all, to `into` on their machines. With "", they hold the backups."""
     addresses = survey.ring.nodes
     names = list(addresses) if node is None else [node]
-    errors = {name: NO_RESPONSE for name in names if name not in survey.replies}
+    errors = {x: connection.explained(x, NO_RESPONSE) for x in names if x not in survey.replies}
     run = os.urandom(8).hex() if node is None else ""
     if run:
         silent, conflicts = _prepare(connection, [*survey.replies], addresses, run, into, timeout)

@@ -96,7 +96,8 @@ def choose_contact(connection: AdminConnection) -> ContactNode:
         raise Unhealthy(
             "no node returned membership details; the nodes may be running an older version"
         )
-    raise Unhealthy(f"{join_words(nodes)} did not respond within {duration_text(longest)}")
+    silent = f"{join_words(nodes)} did not respond within {duration_text(longest)}"
+    raise Unhealthy(connection.explained(next(iter(nodes), ""), silent))
 
 
 def await_discovery(

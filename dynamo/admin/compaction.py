@@ -26,7 +26,7 @@ def compact_node(
                 return replies[name]
             if replies:
                 raise DynamoError("the node runs a version before 0.4.0")
-        raise DynamoError("the node is not responding")
+        raise DynamoError(connection.explained(name, "the node is not responding"))
 
     first = state = request(reports.COMPACT)
     while state["running"]:

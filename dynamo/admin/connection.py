@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
+HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
 
 
 class Topology(NamedTuple):
@@ -91,6 +92,7 @@ class AdminConnection:
         self._known: dict[str, Address] = {}  # members, as the ring was last seen
         self._transport: AdminTransport | None = None
         self._pin: Pin | None = None
+        self._ignored_by: set[Address] = set()  # shared with the transport
         self._ring_id: RingId | None = None  # the first ring that responded
 
     def close(self) -> None:
@@ -135,6 +137,7 @@ class AdminConnection:
             self._key_file = key_path(self.options().key)
             self._transport = AdminTransport(read_key(self.options().key))
             self._transport.pin = self._pin = Pin(_wrong_ring)
+            self._transport.ignored_by = self._ignored_by
         elif self._key_file:  # a rotation of the ring's secret changes it
             with suppress(ConfigurationError):
                 self._transport.key = read_key(self._key_file)
@@ -220,38 +223,37 @@ class AdminConnection:
         )
 
     def _rejection(self, names: list[str]) -> ConnectionFailed | None:
-        """Return the error for nodes that are running, if they all fail the key's handshake."""
-        from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY
-
-        if self.transport.key is None:
-            return None
+        """Return the error for nodes that are running, if some fail the key's handshake."""
         known = self.seeds() | self._known | {str(x): x for x in self._known.values()}
-        nodes = {name: known[name] for name in names if name in known}
-        outcomes = self.transport.handshakes(nodes, self.query_timeout / 2)
-        if not outcomes or ACCEPTED in outcomes.values():
+        failures = self._failed_handshakes({name: known[name] for name in names if name in known})
+        if not failures:
             return None
-        key = self._key_file or "the key file"
-        if failed := [name for name, outcome in outcomes.items() if outcome == UNKNOWN_KEY]:
-            reason = f"the ring does not know the access key in {key}"
-            hint = (
-                "It was revoked or replaced, or issued after the backup from which the ring was "
-                "restored. With an admin key that the ring knows, issue another: `dynamo keys new`"
-            )
-        else:
-            failed = list(outcomes)
-            reason = f"the server key in {key} does not match the ring's secret"
-            hint = (
-                "After a rotation of the secret, use the updated key file. If the ring was "
-                "restored from a backup that predates a rotation, stop the nodes and give each the "
-                "current secret file; if that is lost, run `dynamo keys renew SECRET KEY...`. "
-                "Otherwise, check that the key is for this ring, and that the ring uses "
-                "authentication"
-            )
+        reason, hint = next(iter(failures.values()))
+        failed = [name for name, failure in failures.items() if failure[0] == reason]
         return ConnectionFailed(
-            f"the handshake with {', '.join(failed)} failed: {reason}",
-            dict.fromkeys(names, "no response") | dict.fromkeys(failed, reason),
+            f"{HANDSHAKE_WITH} {', '.join(failed)} failed: {reason}",
+            dict.fromkeys(names, "no response") | {name: x[0] for name, x in failures.items()},
             hint=hint,
         )
+
+    def rejection(self, names: Iterable[str] | None = None) -> ConnectionFailed | None:
+        """Return the error for members that did not respond because their handshake fails."""
+        names = self._known if names is None else names
+        suspects = [name for name in names if self._known.get(name) in self._ignored_by]
+        return self._rejection(suspects) if suspects else None
+
+    def explained(self, name: str, text: str) -> str:
+        """Add the cause to a text about a member's silence, if that is a failed handshake."""
+        error = self.rejection([name])
+        return text if error is None else f"{text}: the handshake failed, as {error.seeds[name]}"
+
+    def _failed_handshakes(self, nodes: Mapping[str, Address]) -> dict[str, tuple[str, str]]:
+        """Return a reason and a hint for each node that fails the handshake."""
+        from dynamo.admin.transport import ACCEPTED
+
+        outcomes = self.transport.handshakes(nodes, self.query_timeout / 2)
+        key = self._key_file or ("the key file" if self.transport.key else "")
+        return {name: _diagnosis(x, key) for name, x in outcomes.items() if x != ACCEPTED}
 
     def nodes(self) -> dict[str, Address]:
         """All members, as any node of the URL knows them."""
@@ -286,6 +288,36 @@ class AdminConnection:
         `silent` means that the default port is open but did not respond.
         """
         return False
+
+
+def _diagnosis(outcome: str, key_file: str) -> tuple[str, str]:
+    """Return the reason for a failed handshake, and a hint."""
+    from dynamo.admin.transport import UNKNOWN_KEY
+
+    if not key_file:
+        return (
+            "the ring requires an access key, or this is not a node's client port",
+            "Set DYNAMO_KEY to your access key file",
+        )
+    if outcome == UNKNOWN_KEY:
+        return (
+            f"the ring does not know the access key in {key_file}",
+            "It was revoked or replaced, or issued after the backup from which the ring was "
+            "restored. With an admin key that the ring knows, issue another: `dynamo keys new`",
+        )
+    return (
+        f"the server key in {key_file} does not match the ring's secret",
+        "Check that the key is for this ring, and that the ring uses authentication. If the key "
+        "file missed a rotation, update it from the current secret file: "
+        f"{suggest.command('keys update', 'SECRET', key_file)}. If the ring was restored from a "
+        "backup that predates a rotation, stop the nodes and give each the current secret file; if "
+        "that is lost, run `dynamo keys renew SECRET KEY...`",
+    )
+
+
+def is_rejection(error: BaseException) -> bool:
+    """Whether an error of `AdminConnection.unreachable` reports a failed handshake."""
+    return str(error).startswith(HANDSHAKE_WITH)
 
 
 def _wrong_ring(addresses: str) -> Exception:

@@ -28,7 +28,7 @@ def drain_target(
     check_member(survey.ring.nodes, name)
     if name not in survey.replies:
         raise Refused(
-            f"{name} is not responding, so it cannot be drained",
+            connection.explained(name, f"{name} is not responding, so it cannot be drained"),
             then=suggest.command("status"),
             code="node_down",
         )

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 # Commands that do not use --url.
 OFFLINE = (
     *("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim"),
-    "verify",
+    *("keys init", "keys renew", "keys update", "verify"),
 )
 # Commands that inherit --group, and those that inherit --bucket.
 IN_GROUP = frozenset({

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin import suggest
@@ -22,6 +22,7 @@ from dynamo.core.base.messages import RETIRING, SERVING
 from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.version import FIRST_VERSION
 from dynamo.net.launch import Launch, latest_launch
+from dynamo.net.tcp_probe import REFUSED
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -89,15 +90,28 @@ class Survey(NamedTuple):
     omitted: tuple[str, ...] = ()
     # In the survey of one site: the replies of all sites.
     all_replies: StatusReplies = {}  # noqa: RUF012
+    # Silent members that count toward quorums.
+    presumed_up: tuple[str, ...] = ()
 
     @property
     def unavailable(self) -> list[str]:
-        """Members that are down or did not respond."""
+        """Members that are down or did not respond, unless they are `presumed_up`."""
         return [
             name
             for name, state in self.states().items()
-            if state == "down" or name not in self.replies
+            if (state == "down" or name not in self.replies) and name not in self.presumed_up
         ]
+
+    @property
+    def unreachable_from_here(self) -> tuple[str, ...]:
+        """Members that did not respond, although their peers reach them and they may be running."""
+        return tuple(
+            name
+            for name in self.silent
+            if self.probes.get(name, REFUSED) != REFUSED
+            and self.is_up_for_peers(name)
+            and name not in self.locked_out
+        )
 
     @property
     def silent(self) -> list[str]:
@@ -423,8 +437,8 @@ class Survey(NamedTuple):
         return {name: (first[name] / total, any_[name] / total) for name in self.ring.nodes}
 
 
-def collect_survey(connection: AdminConnection) -> Survey:
-    """Ask all members for their status."""
+def collect_survey(connection: AdminConnection, awaited: Collection[str] = ()) -> Survey:
+    """Ask all members for their status. `awaited` get the full timeout even if reported down."""
     ring = connection.ring()
     ring = ring._replace(
         nodes={name: ring.nodes[name] for name in sorted(ring.nodes, key=natural_order)}
@@ -434,7 +448,7 @@ def collect_survey(connection: AdminConnection) -> Survey:
     late = {
         name: ring.nodes[name]
         for name in survey.silent
-        if not survey.replies or survey.state(name) != "down"
+        if not survey.replies or survey.state(name) != "down" or name in awaited
     }
     if late and connection.query_timeout > first:
         survey = _with_replies(connection, survey, late, connection.query_timeout - first)

@@ -11,7 +11,7 @@ from itertools import chain
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, choose_contact
-from dynamo.admin.connection import AdminConnection
+from dynamo.admin.connection import AdminConnection, is_rejection
 from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressReport, wait_until
 from dynamo.client.formatting import duration_text
@@ -79,8 +79,8 @@ def await_contact(connection: AdminConnection) -> ContactNode:
     while True:
         try:
             return choose_contact(connection)
-        except (ConnectionError, Unhealthy):
-            if time.monotonic() >= deadline:
+        except (ConnectionError, Unhealthy) as error:
+            if time.monotonic() >= deadline or is_rejection(error):
                 raise
         time.sleep(POLL_S)
 

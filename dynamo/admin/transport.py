@@ -2,6 +2,7 @@
 
 Requests from `local` and the operator commands are rare and small, so each call opens and closes
 its own sockets. A late response can therefore never be mistaken for the response to the next call.
+Timeouts are extended by the time that connecting to a distant node takes (see `net/distances`).
 
 An `AdminTransport` can be pinned to one ring, so that a command that waits or asks for confirmation
 does not continue on a ring that has been recreated at the same addresses.
@@ -27,9 +28,10 @@ from dynamo.core.base import reports
 from dynamo.core.base.frames import NO_TAG, decode_frame, encode_frame, frame_tag
 from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
+from dynamo.net.distances import POLL_MS, Distances, GreetingProbes
 from dynamo.net.key_files import ClientKey
 from dynamo.net.resolver import is_name, shared_resolver
-from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports
+from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports, security_mechanism
 
 REQ = 1
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
@@ -45,7 +47,8 @@ HANDSHAKE_ENDS = (
 # The outcomes of a handshake. In a mismatch, the node has another server key, or only one side uses
 # authentication.
 ACCEPTED, UNKNOWN_KEY, MISMATCH = "accepted", "unknown key", "mismatch"
-_BEST = (ACCEPTED, UNKNOWN_KEY, "", MISMATCH)
+_CLOSED = "closed"  # without a reason, as by a node in a mismatch or by a proxy without a node
+_BEST = (ACCEPTED, UNKNOWN_KEY, "", MISMATCH, _CLOSED)
 
 
 # By process id, so that each fork has its own.
@@ -91,6 +94,9 @@ class AdminTransport:
         """`key` is the access key, for nodes that require authentication."""
         self.key = key
         self.pin: Pin | None = None
+        self._distances = Distances()
+        # The nodes that were running but did not respond to their latest request.
+        self.ignored_by: set[Address] = set()
 
     @property
     def _tag(self) -> bytes:
@@ -201,7 +207,8 @@ class AdminTransport:
 
     def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
-        outcomes = probe_ports({name: str(address) for name, address in nodes.items()}, timeout)
+        addresses = {name: str(address) for name, address in nodes.items()}
+        outcomes = probe_ports(addresses, timeout + self._distances.longest_s())
         opened = {name: nodes[name] for name, outcome in outcomes.items() if outcome == OPEN}
         handshakes = self.handshakes(opened, timeout)
         return outcomes | {name: REJECTED for name, x in handshakes.items() if x != ACCEPTED}
@@ -219,6 +226,7 @@ class AdminTransport:
         while left and time.monotonic() < deadline - timeout / 2:
             time.sleep(LOOKUP_POLL_MS / 1000)
             places |= _resolve(left)
+        deadline += self._distances.extra_s(places.values())
         servers = self.key.servers if self.key else [""]
         with ExitStack() as opened:
             attempts = {
@@ -231,6 +239,11 @@ class AdminTransport:
                 name: min((self._end_handshake(x, deadline) for x in monitors), key=_BEST.index)
                 for name, monitors in attempts.items()
             }
+        for name in [name for name, outcome in outcomes.items() if outcome == _CLOSED]:
+            left_s = deadline - time.monotonic()
+            mechanism = security_mechanism(places[name], left_s) if left_s > 0 else None
+            is_mismatch = mechanism != "" if self.key else mechanism == "CURVE"
+            outcomes[name] = MISMATCH if is_mismatch else ""
         return {name: outcome for name, outcome in outcomes.items() if outcome}
 
     def _begin_handshake(
@@ -255,9 +268,9 @@ class AdminTransport:
             return ACCEPTED
         if event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
             return UNKNOWN_KEY
-        # Without a key, a connection that is merely closed says nothing about authentication.
-        failures = HANDSHAKE_ERRORS | (zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL if self.key else 0)
-        return MISMATCH if event & failures else ""
+        if event == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
+            return _CLOSED
+        return MISMATCH if event & HANDSHAKE_ERRORS else ""
 
     def request(
         self, nodes: Mapping[str, Address], message: Message, timeout: float, enough: int = 0
@@ -288,29 +301,39 @@ class AdminTransport:
         sockets: dict[zmq.Socket[bytes], str] = {}
         left = {name: str(address) for name, address in nodes.items()}  # not connected yet
         responses: dict[str, _Response] = {}
+        places: dict[str, str] = {}  # the IP address and port of the others
         poller, deadline = zmq.Poller(), time.monotonic() + timeout
+        greetings = GreetingProbes(self._distances)
         try:
             while True:
                 for name, place in _resolve(left).items():
                     if place:
                         socket = self._socket(place)
-                        sockets[socket] = name
+                        sockets[socket], places[name] = name, place
                         self._connect(socket, place)
                         poller.register(socket, zmq.POLLOUT)
                 may_come = len(sockets) + len(left)
-                left_ms = int((deadline - time.monotonic()) * 1000)
+                extra_s = greetings.poll([x for name, x in places.items() if name not in responses])
+                left_ms = int((deadline + extra_s - time.monotonic()) * 1000)
+                if left_ms <= 0:
+                    greetings.give_up()
+                    running = [name for name, x in places.items() if x in greetings.greeted]
+                    self.ignored_by.update(nodes[name] for name in running)
                 own = sum(self._tag in (b"", response.tag) for response in responses.values())
                 if own >= (enough or may_come) or len(responses) >= may_come or left_ms <= 0:
                     if responses and not own and self.pin is not None:
                         raise self.pin.error(", ".join(sorted(str(nodes[x]) for x in responses)))
                     return responses
-                ready = poller.poll(min(left_ms, LOOKUP_POLL_MS) if left else left_ms)
+                is_polling = left or greetings.needs_polling
+                ready = poller.poll(min(left_ms, POLL_MS) if is_polling else left_ms)
                 for socket in [socket for socket, event in ready if event == zmq.POLLOUT]:
                     with suppress(zmq.Again):
                         socket.send(_frame(messages[sockets[socket]], self._tag), zmq.DONTWAIT)
                         poller.modify(socket, zmq.POLLIN)
                 responses |= _read([x for x, event in ready if event == zmq.POLLIN], sockets)
         finally:
+            self.ignored_by.difference_update(nodes[name] for name in responses)
+            greetings.close()
             for socket in sockets:
                 socket.close(linger=0)
 

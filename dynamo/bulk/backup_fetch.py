@@ -164,7 +164,10 @@ class RunFetch:
         own = self._resume(existing)
         if own is None:
             if existing and self._survey.silent:  # this run would be incomplete too
-                return FetchResult([], dict.fromkeys(self._survey.silent, NO_RESPONSE))
+                errors = {
+                    x: self._connection.explained(x, NO_RESPONSE) for x in self._survey.silent
+                }
+                return FetchResult([], errors)
             self._take(timeout)
         self._backups += [fetched(directory / name) for name in own or ()]
         earlier = [name for name in existing if name not in (own or ())]

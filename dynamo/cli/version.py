@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import platform
 
-from dynamo.admin.connection import FIRST_ROUND_S
+from dynamo.admin.connection import FIRST_ROUND_S, is_rejection
 from dynamo.admin.survey import Survey, describe_versions
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words
@@ -57,12 +57,14 @@ def _ring(shell: Shell) -> Survey | None:
     from dynamo.admin.transport import Denied
     from dynamo.client.errors import ConnectionFailed
 
-    if shell.timeout is None:
+    if shell.timeout is None and not (shell.url or os.environ.get("DYNAMO_URL")):  # a local ring
         shell.timeout = FIRST_ROUND_S
     try:
         ring = shell.connection.ring()
         replies = shell.connection.query(reports.STATUS, ring.nodes)
-    except ConnectionFailed:
+    except ConnectionFailed as error:
+        if is_rejection(error):
+            shell.notify(f"Could not read the node versions: {error}")
         return None
     except Denied as error:
         shell.notify(f"Could not read the node versions: {error}")

@@ -21,6 +21,7 @@ REJECTED = "rejected"  # the port is open, but a ZeroMQ handshake fails (see `ad
 
 PROBES_MAX = 64  # further addresses are not tried
 LOOKUP_AGE_MS = 10_000
+ZMTP_3 = b"\xff" + bytes(8) + b"\x7f\x03"  # begins a greeting; the server then completes its own
 # Unlike the default, these need no descriptor of their own. Windows has only the second.
 _Selector = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
@@ -43,14 +44,11 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
                     outcomes[name] = UNRESOLVED
             if not resolved:
                 continue
-            host, _, port = resolved.rpartition(":")
-            family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
             try:
-                connection = opened.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                connection.setblocking(False)
-                number = connection.connect_ex((host.strip("[]"), int(port)))
+                connection, number = begin_connection(resolved)
             except (OSError, ValueError):  # no IPv6 here, or no descriptor left
                 continue
+            opened.enter_context(connection)
             if number in (errno.EINPROGRESS, errno.EWOULDBLOCK):
                 trying[connection.fileno()] = name, connection
                 selector.register(connection, selectors.EVENT_WRITE)
@@ -63,6 +61,33 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
                 selector.unregister(connection)
                 outcomes[name] = _outcome(connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))
     return outcomes | {name: NO_RESPONSE for name, _ in trying.values()}
+
+
+def begin_connection(place: str) -> tuple[socket.socket, int]:
+    """Connect to an IP address and port without waiting. Return the socket and error number."""
+    host, _, port = place.rpartition(":")
+    family = socket.AF_INET6 if host.startswith("[") else socket.AF_INET
+    with ExitStack() as opened:
+        connection = opened.enter_context(socket.socket(family, socket.SOCK_STREAM))
+        connection.setblocking(False)
+        number = connection.connect_ex((host.strip("[]"), int(port)))
+        opened.pop_all()
+    return connection, number
+
+
+def security_mechanism(place: str, wait_s: float) -> str | None:
+    """Return the mechanism in a ZeroMQ server's greeting, such as CURVE.
+
+    Returns "" if the connection ends before that, and None after a timeout.
+    """
+    host, _, port = place.rpartition(":")
+    try:
+        with socket.create_connection((host.strip("[]"), int(port)), wait_s) as connection:
+            connection.sendall(ZMTP_3)
+            with connection.makefile("rb") as received:
+                return received.read(32)[12:].rstrip(b"\0").decode(errors="replace")
+    except OSError as error:
+        return None if isinstance(error, TimeoutError) else ""
 
 
 def _outcome(number: int) -> str:

@@ -505,7 +505,7 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         ),
         (NO_RESPONSE, "its machine is unreachable", "ping 127.0.0.1"),
         (OPEN, "its port is open, but the process", "check its log"),
-        (REJECTED, "its port is open, but authentication fails", "copy the secret file"),
+        (REJECTED, "its port is open, but the handshake failed", "copy the secret file"),
         (UNRESOLVED, "its host name does not resolve from here", "name resolution"),
     ],
 )

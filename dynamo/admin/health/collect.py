@@ -12,6 +12,7 @@ from dynamo.admin.membership import fetch_membership
 from dynamo.admin.survey import Survey, collect_survey, query_responding
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import reports
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN
 
 PROBE_TIMEOUT_S = 0.5  # TCP probe timeout for a node that did not respond
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
@@ -19,13 +20,13 @@ SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 def collect_basic(connection: AdminConnection) -> CheckInput:
     """Collect the replies that `status` and `health` need."""
-    survey = collect_survey(connection)
-    if silent := {name: survey.ring.nodes[name] for name in survey.silent}:
-        survey = survey._replace(
-            probes=connection.transport.probe(
-                silent, min(PROBE_TIMEOUT_S, connection.query_timeout)
-            )
-        )
+    survey = _with_probes(connection, collect_survey(connection))
+    if distant := _possibly_distant(survey):
+        survey = _with_probes(connection, collect_survey(connection, distant))
+    if survey.unreachable_from_here:  # they may have failed just before the others responded
+        for name, reply in query_responding(connection, survey, reports.STATUS).items():
+            if name not in survey.locked_out:
+                survey.replies[name]["peers"] = reply["peers"]
     inputs = CheckInput(survey, fetch_membership(connection, survey))
     if survey.unavailable or survey.unsynced() or survey.disk_full:
         # A bucket may need more nodes than the default levels do.
@@ -35,6 +36,24 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
         # Find out whether the corrupt keys can still be repaired.
         return inputs._replace(repair=query_supported(connection, survey, reports.REPAIR))
     return inputs
+
+
+def _with_probes(connection: AdminConnection, survey: Survey) -> Survey:
+    """Add the TCP probes of the members that did not respond."""
+    silent = {name: survey.ring.nodes[name] for name in survey.silent}
+    timeout = min(PROBE_TIMEOUT_S, connection.query_timeout)
+    return survey._replace(probes=connection.transport.probe(silent, timeout)) if silent else survey
+
+
+def _possibly_distant(survey: Survey) -> list[str]:
+    """Return the nodes that had only the short timeout, on the word of a minority.
+
+    The nearest nodes respond first, and may be the ones that are cut off.
+    """
+    if not survey.replies or 2 * len(survey.replies) > len(survey.ring.nodes):
+        return []
+    reported_down = [name for name in survey.silent if survey.state(name) == "down"]
+    return [name for name in reported_down if survey.probes.get(name) in (OPEN, NO_RESPONSE)]
 
 
 def collect_all(connection: AdminConnection) -> CheckInput:

@@ -41,7 +41,7 @@ PROBE_CAUSES = {
     REFUSED: "its machine is reachable, but the process is not running",
     NO_RESPONSE: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
-    REJECTED: "its port is open, but authentication fails: it may have an outdated secret",
+    REJECTED: "its port is open, but the handshake failed: it may have an outdated secret",
     UNRESOLVED: "its host name does not resolve from here",
 }
 # Nodes reject each other's gossip unless these settings match.
@@ -67,9 +67,10 @@ def _silent_site(survey: Survey, name: str, site: Survey) -> Finding:
     """Report a site in which no node responds. It may be down, or only unreachable."""
     names = tuple(site.ring.nodes)
     if any(map(survey.is_up_for_peers, names)):
+        is_rejected = all(survey.probes.get(node) == REJECTED for node in names)
         return Finding(
             f"site {name} does not respond to requests from here, although other sites reach it",
-            f"check its health from a machine in {name}",
+            _key_fix() if is_rejected else f"check its health from a machine in {name}",
             "its health is unknown",
             DEGRADED,
             nodes=names,
@@ -86,7 +87,8 @@ def _silent_site(survey: Survey, name: str, site: Survey) -> Finding:
 
 def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     """Like `availability`, for the input of one site."""
-    survey = inputs.survey
+    survey = inputs.survey._replace(presumed_up=inputs.survey.unreachable_from_here)
+    inputs = inputs._replace(survey=survey)
     if not survey.serves_clients or (survey.ring.sites and not survey.replies):
         return
     away, live = survey.unavailable, len(survey.ring.nodes) - len(survey.unavailable)
@@ -277,6 +279,8 @@ def absence_cause(survey: Survey, name: str) -> str:
     if survey.is_up_for_peers(name):  # so it runs, unless that has just changed
         if probe in (NO_RESPONSE, UNRESOLVED):
             return "it is unreachable from here, but other nodes can reach it"
+        if probe == REJECTED:
+            return "other nodes can reach it, but the handshake with this access key failed"
         if probe == OPEN:
             return "other nodes can reach it, but a request from here timed out"
     return PROBE_CAUSES.get(probe, "")
@@ -307,6 +311,13 @@ def _secret_fix(names: list[str]) -> str:
     return (
         f"copy the secret file of a working node to {join_words(names)}, and restart with it. If "
         "the files are equal, check the [cluster] settings, and that no other program has the port"
+    )
+
+
+def _key_fix() -> str:
+    return (
+        "retry if the access key is new; if the ring's secret is being rotated, update the key "
+        f"file: {suggest.command('keys update', 'SECRET', 'KEY')}"
     )
 
 
@@ -350,7 +361,7 @@ def _quorum_fix(survey: Survey) -> str:
     if running := [name for name in away if name in survey.replies]:
         steps.append(f"restore the network between {join_words(running)} and the other nodes")
     if hang := [name for name in away if survey.probes.get(name) == OPEN]:
-        steps.append(f"for hung processes, {survey.advice(RESTART, hang)}")
+        steps.append(survey.advice(RESTART, hang))
     if stopped := [name for name in away if name not in (*running, *hang)]:
         steps.append(survey.advice(START, stopped))
     return f"{'; '.join(steps)}, then {suggest.from_node(WAIT_COMMAND)}"
@@ -402,6 +413,10 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
                 "or connect from a member's machine"
             )
+        elif survey.probes.get(name) == OPEN and survey.is_up_for_peers(name):
+            fix = f"retry with a longer --timeout; check the load of {name} and the route to it"
+        elif survey.probes.get(name) == REJECTED and not responds:
+            fix = _key_fix()
         elif state == "down":
             fix = (
                 f"{suggest.command('links', name)} shows which nodes can reach it; check its "

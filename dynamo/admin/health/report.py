@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
-from dynamo.admin.connection import AdminConnection
+from dynamo.admin.connection import AdminConnection, is_rejection
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
@@ -73,10 +73,10 @@ def await_health(
         is_last = time.monotonic() + POLL_S >= deadline
         try:
             inputs = collect_basic(connection)
-        except ConnectionError:
+        except ConnectionError as error:
             if is_last:
                 raise
-            reason = "no node can be reached yet"
+            reason = str(error) if is_rejection(error) else "no node can be reached yet"
         else:
             health = verdict(inputs)
             if health.level == HEALTHY or is_last:

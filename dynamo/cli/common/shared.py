@@ -74,7 +74,12 @@ class Shell:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        self.connection.close()
+        try:
+            is_explained = self.json or (error is not None and not isinstance(error, AdminError))
+            if not is_explained and (rejection := self.connection.rejection()):
+                self.notify(f"Warning: {suggest.error_message(rejection)}")
+        finally:
+            self.connection.close()
 
     # --- output -------------------------------------------------------------------------------
 
@@ -368,9 +373,9 @@ def command(
 
                     rename_option(error, option)
                     raise
-                # After an error, it stays set for the message that `dispatch` prints.
-                suggest.running.reset(token)
-                return code
+            # After an error, it stays set for the message that `dispatch` prints.
+            suggest.running.reset(token)
+            return code
 
         # As click's decorators leave them, last one first: the command's own options stand above
         # the common ones in its help.

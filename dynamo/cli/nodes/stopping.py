@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from dynamo.admin.connection import is_rejection
 from dynamo.admin.drain import check_safe_to_stop
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.node_advice import START, STOP, node_advice
@@ -99,8 +100,12 @@ def _check(shell: Shell, settings: Settings) -> None:
         shell.connection.url = f"dynamo://{','.join(seeds)}"
     try:
         survey = collect_survey(shell.connection)
-    except ConnectionError:
+    except ConnectionError as error:
+        if is_rejection(error):
+            shell.notify(f"Warning: cannot check whether stopping is safe, because {error}")
         return
+    if rejection := shell.connection.rejection([settings.name]):
+        shell.notify(f"Warning: cannot check whether stopping is safe, because {rejection}")
     if len(survey.ring.nodes) > 1 and settings.name in survey.replies:
         check_safe_to_stop(survey, settings.name)
 
