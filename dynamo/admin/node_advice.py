@@ -25,11 +25,8 @@ def node_advice(action: str, name: str, launch: Launch, host: str = "") -> str:
     is_local = host in ("", "localhost", "[::1]") or host.startswith("127.")
     where, verb = "" if is_local else f"on {suggest.shell_word(host)}, ", _VERBS[action]
     if command := node_command(action, launch):
-        kill = (
-            f"kill the process of {name} and "
-            if action == RESTART and launch.manager == MANUAL
-            else ""
-        )
+        must_kill = action == RESTART and launch.manager == MANUAL
+        kill = f"kill the process of {name} and " if must_kill else ""
         user = f" as {suggest.shell_word(launch.user)}" if launch.user else ""
         return f"{where}{kill}run {command}{user}"
     hostname = suggest.shell_word(launch.hostname or name)

@@ -18,7 +18,6 @@ from dynamo.client.formatting import duration_text, plural
 
 if TYPE_CHECKING:
     from dynamo.bulk.restore_job import RestoreJob
-    from dynamo.net.launch import Launch
     from dynamo.server.config import Settings
 
 OWN_RING = (
@@ -66,8 +65,8 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool
 
     try:
         job = RestoreJob(backup, load_settings(config, backup), config)
-        launch = usual_launch(job.settings, config, os.environ)
-        _check_stopped(job.settings, launch)
+        _check_stopped(job.settings, config)
+        launch = usual_launch(job.settings, config, os.environ)  # before its record is replaced
         with shell.progress_callback() as progress:
             job.prepare(force, progress)
             kept = None if dry_run else job.run(progress)
@@ -111,14 +110,15 @@ def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
             shell.print(f"{label}: {text}.")
 
 
-def _check_stopped(settings: Settings, launch: Launch) -> None:
+def _check_stopped(settings: Settings, config: Path) -> None:
     from dynamo.cli.nodes.stopping import process_of
+    from dynamo.server.launch_detection import usual_launch
 
     # Check for the process, because a secured node ignores unauthenticated queries.
     pid = process_of(settings)
     if pid is not None:
         raise Refused(
             f"{settings.name} is running (process {pid}): stop it before restoring its data",
-            then=next_step(STOP, settings.name, launch),
+            then=next_step(STOP, settings.name, usual_launch(settings, config, os.environ)),
             code="node_up",
         )
