@@ -55,7 +55,7 @@ ADDED = {
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None],
     "ROOTS_ARE": [None], "KEYS_ARE": [None],
-    "GOSSIP": [0], "BUCKETS": [0], "ITEMS": [0, 0, 0],
+    "GOSSIP": [0, ""], "BUCKETS": [0, ""], "ITEMS": [0, 0, 0],
     "PING": [{}, [], False], "PONG": [0, {}, [0, 0, 0]],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.
