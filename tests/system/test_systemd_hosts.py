@@ -39,7 +39,7 @@ UPGRADE, SECURITY, CHANGES, BACKUPS, RECOVERY, OPERATE = (
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
 import json, sys, dynamo
-with dynamo.connect(key="shop.key", timeout=30, wait=60) as kv:
+with dynamo.connect(timeout=30, wait=60) as kv:
     carts = kv.bucket("carts")
     if sys.argv[1:]:
         for key, value in json.load(open(sys.argv[1])).items():
@@ -121,7 +121,8 @@ class Operator(Terminal):
     def verify(self, members: tuple[int, ...] = MEMBERS) -> None:
         """Check every key on all of its replicas, the units, and the owner of every file."""
         self.run("dynamo health --wait 120s")
-        self.run(f"python -c {shlex.quote(APPLICATION)} > {self.folder}/keys.json")
+        program = f"python -c {shlex.quote(APPLICATION)}"
+        self.run(f"DYNAMO_KEY=shop.key {program} > {self.folder}/keys.json")
         stored = json.loads((self.folder / "keys.json").read_text())
         assert stored == {key: [value] for key, value in self.expected.items()}
         for number in members:
@@ -168,7 +169,7 @@ def rotate_the_secret(operator: Operator) -> None:
     operator.run("dynamo keys new second --allow admin && cp prod/cluster.secret retired.secret")
     rotation = text_of(SECURITY, "Rotate the ring's secret")
     operator.type_in(rotation.replace(" shop.key", " shop.key backup.key"))
-    operator.run("! cmp prod/cluster.secret retired.secret")
+    operator.run("cmp prod/cluster.secret retired.secret", code=1)
     for number in MEMBERS:
         operator.type_in(for_host(number, text_of(OPERATE, "Restart a node"), shown=2))
     operator.follow(steps(RECOVERY, "The admin key is lost"))  # the spare missed the rotation
