@@ -24,9 +24,9 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
     if distant := _possibly_distant(survey):
         survey = _with_probes(connection, collect_survey(connection, distant))
     if survey.unreachable_from_here:  # they may have failed just before the others responded
-        for name, reply in query_responding(connection, survey, reports.STATUS).items():
+        for name, status in query_responding(connection, survey, reports.STATUS).items():
             if name not in survey.locked_out:
-                survey.replies[name]["peers"] = reply["peers"]
+                survey.replies[name]["peers"] = status["peers"]
     inputs = CheckInput(survey, fetch_membership(connection, survey))
     if survey.unavailable or survey.unsynced() or survey.disk_full:
         # A bucket may need more nodes than the default levels do.
