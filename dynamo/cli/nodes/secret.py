@@ -36,8 +36,8 @@ DOWN, UNKNOWN, WRONG_FILE = "not responding", "another secret", "wrong file"
 # A field of the operator's file while nodes before 0.7.0 may have the old secret: its server key.
 RETIRING = "retiring"
 GET_CURRENT_FILE = (
-    "Replace it with the current secret file: that of whoever ran the last `dynamo secret` "
-    "command, a node's cluster.secret, or the one in a new `dynamo backup DIR --fetch`"
+    "Replace it with the current secret file: the copy of whoever ran the last step, a node's "
+    "cluster.secret, or the one in a new backup"
 )
 
 SECRET = click.argument("file", type=click.Path(path_type=Path), metavar="SECRET")
@@ -160,10 +160,9 @@ class _Rotation:
         used = keyring.server_keys(self.secret.keys())[0]
         agreeing = {name for name, x in self._states.items() if x["server_keys"][0] == used}
         if not self.secret.previous and agreeing == {*self._states, *unknown}:
-            replace = suggest.command("secret install", self._file, replace_pending=True)
             return (
-                f"{GET_CURRENT_FILE}. To discard the installed secret instead, run `{replace}`, "
-                "and deploy all key files again"
+                f"{GET_CURRENT_FILE}. To discard the installed secret instead, run `install` with "
+                "--replace-pending, and deploy all key files again"
             )
         if agreeing.isdisjoint(unknown) and len(unknown) < len(agreeing):
             return f"Copy it to {join_words(unknown)}, which missed a rotation, and restart there"
@@ -171,7 +170,13 @@ class _Rotation:
 
     def check(self, force: bool, at_least: str, remedy: str) -> None:
         """Raise Refused unless every member has reached a phase, which `remedy` brings about."""
-        if (down := self._members_in(DOWN, UNKNOWN)) and not force:
+        if (unknown := self._members_in(UNKNOWN)) and not force:
+            raise Refused(
+                f"{self._file} lacks the secret of {join_words(unknown)}",
+                hint=f"{self._remedy(unknown)}. Or add --force",
+                code="node_down",
+            )
+        if (down := self._members_in(DOWN)) and not force:
             raise Refused(
                 f"{join_words(down)} would miss the rotation, and could then not connect",
                 hint="Start or remove such nodes. Or add --force, and copy the secret file to them "
@@ -219,6 +224,10 @@ class _Rotation:
     def is_finished(self) -> bool:
         """Return whether all members that respond have only the newest secret."""
         return not self._members_in(OLD, INSTALLED, IN_USE)
+
+    def where(self) -> str:
+        """Return the words that limit a result to the members that respond, if others do not."""
+        return f" on {join_words([*self._states])}" if self._members_in(DOWN, UNKNOWN) else ""
 
     def distribute(self, secret: keyring.RingSecret, phase: str) -> None:
         """Write the secret file and the key files, and bring each node to `phase`."""
@@ -343,10 +352,7 @@ class _Rotation:
                 return
             text += f" Updated {join_words(clients)}."
             if down := self._members_in(DOWN, UNKNOWN):
-                text += (
-                    f" This has not reached {join_words(down)}: copy {self._file} there before "
-                    "the next start."
-                )
+                text += f" Copy {self._file} to {join_words(down)} before the next start."
         self._shell.print_result({"nodes": phases, "clients": clients}, text, then)
 
 
@@ -442,8 +448,8 @@ def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> 
     rotation.check(force, IN_USE, "use")
     is_over = rotation.is_finished() and not rotation.secret.previous
     rotation.distribute(rotation.secret._replace(previous=""), CURRENT)
-    outcome = "No rotation is in progress." if is_over else "The old secret is retired."
-    rotation.print(f"{outcome} Deploy updated key files to all clients.")
+    outcome = "No rotation is in progress" if is_over else "The old secret is retired"
+    rotation.print(f"{outcome}{rotation.where()}. Deploy updated key files to all clients.")
 
 
 @command(examples="dynamo secret status ring/cluster.secret")
