@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.access import Access
+from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.node import Node
 from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
@@ -104,8 +105,8 @@ class StartCheck:
             return "the ring does not accept the access key in node.key_file"
         config = running.config
         r, w = min(loaded.config.r, config.n), min(loaded.config.w, config.n)
-        if (r, w) == (config.r, config.w) or not cluster.peers():
-            return ""
+        if (r, w) == (config.r, config.w) or UP not in self._node.detector.states().values():
+            return ""  # without a peer, the change may be a correction
         if fixed_settings.shared(replace(config, r=r, w=w)) == fixed_settings.shared(config):
             return ""
         return "cluster.r or cluster.w has changed, so the running nodes would reject this one"
@@ -117,8 +118,8 @@ def problems(running: Settings, engine: str, loaded: Settings) -> Iterator[str]:
         yield f"there is no secret file {loaded.secret_file}"
     elif not can_restart_with(loaded.ring_secret, running.ring_secret):
         yield (
-            f"{loaded.secret_file} is not the secret file that the node uses. Replace it with the "
-            "ring's current one, which a new backup also contains"
+            f"{loaded.secret_file} is not the secret file that the node uses. Unless the node "
+            "has missed a rotation, put back the ring's current file, which a new backup contains"
         )
     fixed: list[tuple[str, object, object]] = [
         ("node.name", running.name, loaded.name),

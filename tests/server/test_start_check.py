@@ -14,6 +14,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from dynamo.admin.progress import wait_until
+from dynamo.core.cluster.failure_detector import UP
 from dynamo.server import start_check
 from dynamo.server.config import load
 from dynamo.server.keyring import new_pair, read_ring_file, write_key
@@ -35,6 +36,7 @@ def problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Ite
     settings.data_dir.mkdir()
     node = MagicMock(configured={})
     node.cluster.keys = settings.ring_keys
+    node.detector.states.return_value = {"n2": UP}
     reload = Mock(side_effect=partial(load, tmp_path / FILE, {}, False))
 
     def await_result() -> str:
