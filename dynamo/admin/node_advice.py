@@ -39,7 +39,7 @@ def node_advice(action: str, name: str, launch: Launch, host: str = "") -> str:
         }.get(action, f"run kubectl delete {pod}, which Kubernetes then starts again")
     if launch.manager == CONTAINER:
         verb = "stop and remove" if action == RETIRE else verb
-        return f"{verb} the container with the host name {hostname}"
+        return f"{verb} the container of {name} (host name {hostname})"
     if launch.manager == PROGRAM:
         return f"{verb} {name} from the program that runs it"
     manual = "start" if action in (START, RESTART) else "stop"

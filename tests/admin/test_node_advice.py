@@ -11,6 +11,7 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.node_advice import RESTART, RETIRE, START, STOP, node_advice
 from dynamo.cli.common import exits
 from dynamo.net.launch import CONTAINER, KUBERNETES, MANUAL, PROGRAM, SYSTEMD, Launch, decode_launch
+from dynamo.net.tcp_probe import REFUSED
 from dynamo.server import launch_detection
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_json, run_text
@@ -53,6 +54,15 @@ def test_findings_use_the_latest_launch_that_any_node_knows() -> None:
     assert "kubectl describe pod dynamo-4 --namespace shop" in finding.fix
     assert "start n5 with the service manager" in finding.fix
     assert "run systemctl start dynamo@n3, then" in next(nodes(inputs)).fix
+
+
+def test_a_node_that_has_just_stopped_is_to_be_started() -> None:
+    replies = healthy_replies(3)
+    survey = survey_of(replies)._replace(probes={"n3": REFUSED})
+    del replies["n3"]
+    replies["n1"]["launches"] = {"n3": Launch(SYSTEMD, unit="dynamo@n3").encode()}
+    (finding,) = nodes(CheckInput(survey._replace(replies=replies), Membership({}, {}, [])))
+    assert "systemctl start dynamo@n3" in finding.fix
 
 
 @pytest.mark.thorough

@@ -404,7 +404,7 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             fix = _upgrade_fix([name])
         elif refused := _refused_settings(survey, name):
             fix = f"set {refused[1]} for {name}, and restart it"
-        elif state == "down" and not responds:
+        elif not responds and (state == "down" or survey.probes.get(name) == REFUSED):
             fix = _down_node_fix(survey, name)
         elif (
             not responds and survey.probes.get(name) == NO_RESPONSE and survey.is_up_for_peers(name)
