@@ -56,6 +56,7 @@ class DebianHosts:
         self._connect(number)
         layers = f"lowerdir={self.image},upperdir={disk}/upper,workdir={disk}/work"
         script = [f"mkdir {x} && echo $$ > {x}/cgroup.procs" for x in self._cgroups(number)]
+        script.append("mkdir -p /run/systemd/nspawn; mount -t tmpfs tmpfs /run/systemd/nspawn")
         script.append(f"mount -t overlay overlay -o {layers} {disk}/root")
         script.append(
             "exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=passive "
@@ -63,7 +64,10 @@ class DebianHosts:
             f"--network-namespace-path=/run/netns/{name} --bind={self.shared}"
         )
         command = ["unshare", "--mount", "sh", "-ec", "\n".join(script)]
-        self._containers[number] = subprocess.Popen(command, stdin=subprocess.DEVNULL)
+        with open(disk / "console.log", "ab") as log:
+            self._containers[number] = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
         until(lambda: self._has_booted(number), WAIT_S)
         self.run(number, SETUP.format(shared=self.shared))
 
@@ -120,7 +124,7 @@ class DebianHosts:
         return int(found) if found else None
 
     def _has_booted(self, number: int) -> bool:
-        assert self._containers[number].poll() is None, "the container has exited"
+        assert self._containers[number].poll() is None, f"host {number} has exited: see console.log"
         if not self._init(number):
             return False
         command = [*self.login(number), "-c", "systemctl is-system-running --wait"]

@@ -175,6 +175,23 @@ def rotate_the_secret(operator: Operator) -> None:
     operator.follow(steps(RECOVERY, "The admin key is lost"))  # the spare missed the rotation
 
 
+def revert_a_secret_file(operator: Operator) -> None:
+    operator.run("scp retired.secret root@10.0.0.2:/var/lib/dynamo/cluster.secret")
+    operator.run("until dynamo doctor | grep cluster.secret; do sleep 1; done")
+    operator.type_in(for_host(2, text_of(RECOVERY, "The secret is lost")))
+
+
+def start_a_node_by_hand(operator: Operator) -> None:
+    """Root runs the service's node, and kills it. The unit must still start afterwards."""
+    start = "/opt/dynamo/bin/dynamo node start -c /var/lib/dynamo/n4.toml"
+    operator.hosts.run(4, f"systemctl stop dynamo@n4; {start} &> by-hand.log & echo $! > pid")
+    operator.run("dynamo health --wait 120s")
+    operator.write()
+    assert "dynamo@n4" in operator.hosts.run(4, "cat by-hand.log"), "a warning names the unit"
+    operator.hosts.run(4, "kill -9 $(cat pid); tail --pid=$(cat pid) -f /dev/null")
+    operator.hosts.run(4, "systemctl start dynamo@n4")
+
+
 def run_the_nightly_job(operator: Operator) -> str:
     job = "/etc/cron.daily/dynamo-backup"
     operator.run(f"printf %s {shlex.quote(text_of(BACKUPS, 'A nightly job'))} > {job}")
@@ -222,7 +239,8 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
         operator.verify()
 
     rotate_the_secret(operator)
-    operator.write()
+    revert_a_secret_file(operator)
+    start_a_node_by_hand(operator)
     operator.type_in(text_of(BACKUPS, "Backup and restore"))
     operator.hosts.cut_power(1)
     operator.hosts.boot(1)
