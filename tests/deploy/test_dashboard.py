@@ -160,6 +160,6 @@ def test_every_query_returns_data(
             return not missing
 
         assert wait_until(has_all_data, 120, 0.5), missing[0]
-        assert "dynamo top --by conflicts" in run_text(capsys, "status", "--url", ring.url)[0]
+        assert "dynamo top --by conflicts" in run_text(capsys, "status", "--url", ring.url)[1]
         nodes = run_json(capsys, "status", "--url", ring.url)["nodes"]
         assert max(node["conflicts"] for node in nodes) == 1

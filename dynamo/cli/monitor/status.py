@@ -209,9 +209,9 @@ def _print_conflicts(shell: Shell, survey: Survey) -> None:
         is_counting = any(reply.get("conflicts_uncounted") for reply in replies)
         is_exact = survey.ring.n == len(survey.ring.nodes) and not is_counting
         keys = f"{'' if is_exact else 'at least '}{plural(most, 'key')}"
-        effect = "Without a merge function, a read raises ConflictError."
-        shell.print(show.text(("Unresolved siblings", "bold yellow"), f" in {keys}. {effect}"))
-        shell.print(f"List the keys: {suggest.command('top', by='conflicts')}\n")
+        shell.print(show.text(("Unresolved siblings", "bold yellow"), f" in {keys}."))
+        shell.print("Without a merge function, a read raises ConflictError.")
+        shell.notify(f"List the keys: {suggest.command('top', by='conflicts')}\n")
 
 
 def _agreement(survey: Survey, membership: Membership) -> str:
