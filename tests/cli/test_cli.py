@@ -62,6 +62,7 @@ NOBODY = "dynamo://127.0.0.1:9"
 # The commands that do not connect to a ring.
 WITHOUT_URL = (
     *("cluster init", "completion", "config", "demo", "docs", "keys init", "keys renew"),
+    "keys update",
     *("keys update", "node start", "restore", "salvage", "sim", "verify"),
 )
 

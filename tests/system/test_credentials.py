@@ -38,6 +38,7 @@ MISTAKES = (
     *(
         "keys admit {}",
         "keys renew {}",
+        "keys update {} ring/admin.key",
         "secret install {}",
         "secret retire ring/cluster.secret {}",
     ),
