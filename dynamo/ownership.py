@@ -18,6 +18,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 ROOT = 0
+# A directory with one of these is in use by a node or a ring.
+_SIGNS_OF_USE = ("LOCK", "ENGINE", "cluster.secret", "ring.json", "ring.run")
 _ACL = "system.posix_acl_access"
 _CAPABILITY_VERSION = 0x20080522  # of capget(2)
 _CAP_DAC_OVERRIDE = 1 << 1
@@ -175,7 +177,7 @@ def check_may_write(directory: Path) -> None:
     """Raise OwnershipError if another user has data in `directory`, and this thread's files would
     not be that user's.
 
-    A directory that is empty, or has files of this user already, may be a container's volume.
+    A directory that is unused, or has data of this user already, may be a container's volume.
     """
     owner, own = owner_of(directory), file_uid()
     if owner is None or owner.uid == own or not os.path.isdir(directory):
@@ -183,7 +185,7 @@ def check_may_write(directory: Path) -> None:
     from tempfile import TemporaryFile
 
     try:
-        users = {entry.lstat().st_uid for entry in directory.iterdir()}
+        users = {x.lstat().st_uid for x in directory.iterdir() if x.name in _SIGNS_OF_USE}
         if own in users or owner.uid not in users:
             return
         with TemporaryFile(dir=directory) as probe:

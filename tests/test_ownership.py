@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import dynamo
+from dynamo import ownership
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
 from dynamo.ownership import Owner, acting_as, file_uid
@@ -176,6 +177,16 @@ def test_commands_of_root_leave_only_files_of_the_service(engine: str, home: Pat
     data.symlink_to(home.parent / "elsewhere")
     assert run("restore", saved / "n1", "-c", config) == 0
     assert foreign(home.parent / "elsewhere") == []
+
+
+def test_another_user_may_use_a_shared_directory_without_data(home: Path, monkeypatch) -> None:
+    monkeypatch.setattr(ownership, "file_uid", lambda: OTHER)
+    for name in (".gitkeep", "LOCK"):
+        ownership.check_may_write(home)
+        (home / name).touch()
+        os.chown(home / name, SERVICE, SERVICE)
+    with pytest.raises(ownership.OwnershipError):
+        ownership.check_may_write(home)
 
 
 @pytest.mark.net
