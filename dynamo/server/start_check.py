@@ -25,6 +25,7 @@ from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
 from dynamo.server import ports
 from dynamo.server.config import ANY, AUTO, ConfigError, Settings
+from dynamo.server.exposition import missing_dependency
 from dynamo.server.keyring import RingSecret
 from dynamo.server.secret_rotation import SecretRotation, can_restart_with
 from dynamo.storage import engines
@@ -35,8 +36,8 @@ INTERVAL_S = 2.0
 CPU_SHARE_MAX = 0.005  # a long member list or a large store lengthens the interval
 PROBLEM_CHARS_MAX = 600
 # The files in a data directory that a start reads, and those that it writes in place.
-_READ = re.compile(r"\d+\.(sst|log)|MANIFEST-\d+|CURRENT|ENGINE")
-_WRITTEN = re.compile(r"LOCK|store\.sqlite(-wal)?|audit\.log")
+_READ = re.compile(r"\d+\.(sst|log)|MANIFEST-\d+|CURRENT|IDENTITY|ENGINE")
+_WRITTEN = re.compile(r"LOCK|store\.sqlite(-wal)?|audit\.log|rocksdict-config\.json")
 
 
 class _Result(NamedTuple):
@@ -137,6 +138,8 @@ def problems(running: Settings, engine: str, loaded: Settings) -> Iterator[str]:
             yield f"{name} is now {configured}, but the node's data needs {used}"
     if bool(loaded.key) != bool(running.key):
         yield f"node.key_file was {'added' if loaded.key else 'removed'}, so peers cannot connect"
+    if loaded.metrics and not running.metrics and (reason := missing_dependency()):
+        yield reason
     yield from _unavailable_addresses(running, loaded)
     if running.durability != "memory":
         yield from _inaccessible_files(running.data_dir)

@@ -120,12 +120,22 @@ def test_a_new_address_is_reported_only_if_it_is_unavailable(problem: Problem) -
     assert problem() == ""
 
 
-def test_only_the_store_s_own_files_must_be_accessible(
+def test_metrics_without_their_package_are_reported(
     problem: Problem, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
+    assert problem() == ""
+    edit("# metrics =", "metrics =")
+    assert "prometheus-client" in problem()
+
+
+@pytest.mark.parametrize("name", ["store.sqlite", "IDENTITY", "rocksdict-config.json"])
+def test_only_the_store_s_own_files_must_be_accessible(
+    problem: Problem, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     data_dir = load(FILE, {}).data_dir
     monkeypatch.setattr(os, "access", lambda path, mode: os.path.isdir(path))  # root has all access
     (data_dir / "notes.txt").touch()
     assert problem() == ""
-    (data_dir / "store.sqlite").touch()
-    assert "store.sqlite" in problem()
+    (data_dir / name).touch()
+    assert name in problem()
