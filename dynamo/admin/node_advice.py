@@ -28,6 +28,9 @@ def node_advice(action: str, name: str, launch: Launch, host: str = "") -> str:
         must_kill = action == RESTART and launch.manager == MANUAL
         kill = f"kill the process of {name} and " if must_kill else ""
         user = f" as {suggest.shell_word(launch.user)}" if launch.user else ""
+        if launch.variables and action in (START, RESTART) and not launch.unit:
+            names = join_words(map(suggest.shell_word, launch.variables))
+            where += f"with {names} set as before, "
         return f"{where}{kill}run {command}{user}"
     hostname = suggest.shell_word(launch.hostname or name)
     if launch.manager == KUBERNETES:

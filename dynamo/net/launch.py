@@ -30,6 +30,7 @@ class Launch(msgspec.Struct, frozen=True, omit_defaults=True):
     join: tuple[str, ...] = ()
     insecure: bool = False
     open_metrics: bool = False
+    variables: tuple[str, ...] = ()  # with MANUAL, those that override the file's settings
     started_s: int = 0  # Unix time
 
     def encode(self) -> str:
@@ -48,7 +49,9 @@ def decode_launch(description: str | bytes) -> Launch:
     except (msgspec.MsgspecError, UnicodeError, TypeError):
         return Launch()
     names = launch.unit, launch.user, launch.hostname, launch.namespace, launch.config, *launch.join
-    is_plain = all(name.isprintable() and not name.startswith("-") for name in names)
+    is_plain = all(
+        name.isprintable() and not name.startswith("-") for name in (*names, *launch.variables)
+    )
     return launch if is_plain else Launch()
 
 

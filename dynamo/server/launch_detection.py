@@ -44,6 +44,7 @@ TRANSIENT_UNITS = "run/systemd/transient"  # these cannot be started again
 NAMESPACE_FILE = "var/run/secrets/kubernetes.io/serviceaccount/namespace"
 SHELLS = ("sh", "ash", "bash", "dash")
 CONTAINER_INITS = ("tini", "docker-init", "dumb-init", "catatonit", "podman-init")
+OVERRIDE = re.compile("DYNAMO_(NODE|CLUSTER|TUNING)_")
 WRAPPERS_MAX = 3
 FILE_BYTES_MAX = 64 << 10
 
@@ -60,6 +61,7 @@ def detect(settings: Settings, config: Path, environ: Mapping[str, str], given: 
         unit = _managing_unit(settings, config) or Launch()
         path = os.path.abspath(config)
         launch = replace(given, manager=MANUAL, config=path, unit=unit.unit, user=unit.user)
+        launch = replace(launch, variables=tuple(sorted(filter(OVERRIDE.match, environ))))
     return replace(launch, started_s=int(time.time()))
 
 

@@ -89,6 +89,13 @@ def test_a_job_that_inherited_a_unit_runs_by_hand(machine: Machine, parents) -> 
     assert machine.detect(INVOCATION_ID="a").manager == MANUAL
 
 
+def test_advice_names_the_variables_that_overrode_the_file(machine: Machine) -> None:
+    launch = machine.detect(DYNAMO_NODE_DATA_DIR="/disk", DYNAMO_URL="dynamo://a")
+    advice = node_advice(START, "n2", launch)
+    assert advice.startswith("with DYNAMO_NODE_DATA_DIR set as before, run dynamo node start")
+    assert node_advice(STOP, "n2", launch).startswith("run dynamo node stop")
+
+
 def test_a_transient_unit_cannot_be_started_again(machine: Machine) -> None:
     machine.run("/sbin/init", NODE, cgroup=UNIT)
     machine.write("run/systemd/transient/dynamo@n2.service", "")
