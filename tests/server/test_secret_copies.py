@@ -155,6 +155,12 @@ def test_outdated_copies_change_nothing_and_a_reverted_file_is_reported(
     shutil.copy2("late.secret", SECRET)  # the file with the installed secret is lost
     assert phases(capsys, "status") == ["another secret"] * 3
     assert phases(capsys, "install", "--replace-pending") == ["installed"] * 3
+    with monkeypatch.context() as patch:
+        patch.setenv("DYNAMO_KEY", "spare.key")  # of an operator who knows of no rotation
+        run_json(capsys, "keys", "new", "late", "--allow", "read")
+    assert read_client_key(Path("late.key")).servers == server_keys(
+        read_ring_file(Path(SECRET)).keys()
+    )
     shutil.copy2(SECRET, "installed.secret")
     phases(capsys, "use")
     assert_refused(capsys, "installed.secret", "install", "retire")
@@ -218,4 +224,10 @@ def test_rotations_with_the_command_and_the_nodes_of_0_6_0(
         assert main(["secret", "retire", SECRET]) == exits.INTERRUPTED
     read_ring_file(Path(SECRET)).write(Path(SECRET), replace=True)  # as 0.6.0 would leave it
     assert phases(capsys, "retire") == ["current"] * 3
+
+    assert run_0_6_0("install", SECRET) == run_0_6_0("use", SECRET, "--yes") == 0
+    read_ring_file(Path(SECRET))._replace(previous="").write(Path(SECRET), replace=True)
+    if old_nodes == 3:  # nothing shows that the old `retire` stopped before the first node
+        assert "--force" in refusal(capsys, "retire")
+    assert phases(capsys, "retire", *["--force"] * (old_nodes == 3)) == ["current"] * 3
     ring.await_health()

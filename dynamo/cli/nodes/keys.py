@@ -111,7 +111,12 @@ def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str
     own = require_key(shell.connection)
     contact = choose_contact(shell.connection)
     pair = new_pair()
-    write_key(path, name, pair, own.server, own.other_server, own.ring)
+    # During a rotation, the operator's own key file may lack the server key of the new secret.
+    node, timeout = {contact.name: contact.address}, shell.connection.query_timeout
+    state = shell.connection.transport.status(node, reports.SECRET, timeout).get(contact.name)
+    servers = state["server_keys"] if state else []
+    server, other = servers if len(servers) == 2 else (own.server, own.other_server)
+    write_key(path, name, pair, server, other, own.ring)
     try:
         access_key = register_key(shell.connection, contact, name, pair.public, grants)
     except Refused:
@@ -250,6 +255,7 @@ def update(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
         return
     for file in clients:
         shell.print(f"Updated {file}." if file in updated else f"{file} already matches {secret}.")
+    shell.notify(f"{secret} was not compared with the nodes. If it is outdated, so are these keys.")
 
 
 @command(

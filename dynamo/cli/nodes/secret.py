@@ -111,6 +111,17 @@ class _Rotation:
                 retired_on.add(first)
         return previous - pending - {""}
 
+    def assume_retiring(self) -> None:
+        """Take the second secrets that nodes before 0.7.0 do not identify for replaced ones."""
+        if self._may_be_retiring() and not self._members_in(DOWN):
+            self._previous.update(*(x["server_keys"][1:] for x in self._states.values()))
+
+    def _may_be_retiring(self) -> bool:
+        """Return whether the file may be from a `retire` of 0.6.0 that changed no node."""
+        secret, states = self.secret, self._states.values()
+        is_settled = bool(secret.tag) and not secret.next and not secret.previous
+        return is_settled and not any("has_next" in state for state in states)
+
     def phase(self, name: str) -> str:
         """Return a member's phase, relative to the secret file."""
         if name not in self._states:
@@ -160,6 +171,12 @@ class _Rotation:
         used = keyring.server_keys(self.secret.keys())[0]
         agreeing = {name for name, x in self._states.items() if x["server_keys"][0] == used}
         if not self.secret.previous and agreeing == {*self._states, *unknown}:
+            if self._may_be_retiring():
+                return (
+                    f"{GET_CURRENT_FILE}. Only if `retire` of an earlier release has just written "
+                    "it, start all nodes and run `retire` with --force. To discard an installed "
+                    "secret, run `install` with --replace-pending"
+                )
             return (
                 f"{GET_CURRENT_FILE}. To discard the installed secret instead, run `install` with "
                 "--replace-pending, and deploy all key files again"
@@ -441,6 +458,8 @@ def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> 
     Deploy the updated key files: until then, clients still trust a server that has the old secret.
     """
     rotation = _Rotation(shell, file, clients)
+    if force:
+        rotation.assume_retiring()
     rotation.check_file(INSTALLED if rotation.secret.next else CURRENT)
     if rotation.secret.next:
         then = rotation.command("use")
