@@ -204,7 +204,7 @@ def test_the_page_has_no_procedure_without_a_test() -> None:
     headings = re.findall(r"(?m)^## (.*)", text)
     headings.remove("Reset a ring")  # it has no commands; see `tests.system.test_rebuilt_site`
     assert headings == tested
-    assert len(commands(text)) == len(tested) + 1  # the admin key has two
+    assert len(commands(text)) == len(tested) + 2  # MACHINES and ADMIN_KEY have two
 
 
 def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
@@ -320,7 +320,7 @@ def test_every_machine_is_restored_at_new_addresses(ring: Deployment) -> None:
     ring.run("cp saved/n1/cluster.secret prod")
     ring.run(r"sed -Ei 's/:7([01]01)/:8\1/' prod/*.toml")
     ring.use(FIRST_URL.replace(":7", ":8"))
-    ring.follow(steps(PAGE, MACHINES))
+    ring.follow(steps(PAGE, MACHINES) + steps(PAGE, MACHINES, 1))
     ring.verify(*FIRST)
 
 

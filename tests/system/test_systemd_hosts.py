@@ -216,8 +216,9 @@ def restore_every_machine(operator: Operator, backup: str) -> None:
         operator.hosts.destroy(number)
     for number in MEMBERS:
         operator.new_host(number, CURRENT)
-    procedure = text_of(RECOVERY, "Every machine is lost").replace("saved", backup)
-    operator.type_in(procedure.replace("in 1 2 3;", "in 1 2 3 4;"))
+    for number in (0, 1):
+        text = text_of(RECOVERY, "Every machine is lost", number=number)
+        operator.type_in(text.replace("saved", backup).replace("in 1 2 3;", "in 1 2 3 4;"))
 
 
 @pytest.mark.parametrize("release", [PREVIOUS, CURRENT])
