@@ -21,7 +21,6 @@ from dynamo.client.errors import (
     ValueTooLarge,
     WrongType,
 )
-from dynamo.ownership import OwnershipError
 
 OK = 0
 FAILED = 1
@@ -48,7 +47,6 @@ _KINDS: tuple[tuple[type[BaseException], int], ...] = (
     (KeyMissing, ABSENT),
     (ConflictError, CONFLICT),
     (ConfigurationError, USAGE),
-    (OwnershipError, USAGE),
     (KeyInvalid, USAGE),
     (ValueTooLarge, USAGE),
     (WrongType, USAGE),
@@ -69,9 +67,10 @@ def of_error(error: BaseException) -> int:
             return code
     # Imported here: a command that succeeds needs nothing of the server.
     from dynamo.net.key_files import SecretFileError
+    from dynamo.ownership import OwnershipError
     from dynamo.server.config import ConfigError
 
-    if isinstance(error, ConfigError | SecretFileError):
+    if isinstance(error, ConfigError | SecretFileError | OwnershipError):
         return USAGE
     code = getattr(error, "exit_code", FAILED)  # errors of click bring their own
     return code if isinstance(code, int) else FAILED
