@@ -78,7 +78,7 @@ class StartCheck:
             problem = ""
         problem = problem[:PROBLEM_CHARS_MAX]
         if problem and problem != self._node.configured.get("start_problem"):
-            log.warning(f"this node would not come back from a restart: {problem}")
+            log.warning(f"this node would fail after a restart: {problem}")
         self._node.configured["start_problem"] = problem
 
     def _repeat(self) -> None:

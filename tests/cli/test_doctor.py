@@ -213,7 +213,7 @@ def transfer(why: str) -> dict[str, Any]:
          lambda replies: set_metric(replies, "dynamo_disk_free_bytes", 5 << 30)),
         ("disks", "n2 is rejecting writes: its disk is full", "free disk space on n2",
          lambda replies: replies["status"]["n2"].update(writable=False)),
-        ("files", "n2 would not come back from a restart: n2.toml is not TOML", "machine of n2",
+        ("files", "n2 would fail after a restart: n2.toml is not TOML", "machine of n2",
          lambda replies: replies["status"]["n2"].update(start_problem="n2.toml is not TOML")),
         ("descriptors", "n2 has a limit of 1,024", "LimitNOFILE",
          lambda replies: set_metric(replies, "process_max_fds", 1_024)),

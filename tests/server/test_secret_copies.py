@@ -174,12 +174,12 @@ def test_outdated_copies_change_nothing_and_a_reverted_file_is_reported(
     shutil.copy2("late.secret", "n2/cluster.secret")
     assert phases(capsys, "status") == ["current", "wrong file", "current"]
     run_json(capsys, "keys", "update", SECRET, "spare.key")
-    assert wait_until(lambda: "n2 would not come back" in diagnosis(capsys), 60, 0.5)
+    assert wait_until(lambda: "n2 would fail after a restart" in diagnosis(capsys), 60, 0.5)
     run_json(capsys, "backup", "saved", "--fetch", "--node", "n2")
     assert read_ring_file(Path("saved/n2/cluster.secret")) == read_ring_file(Path(SECRET))
     monkeypatch.setenv("DYNAMO_KEY", "shop.key")  # also outdated
     assert phases(capsys, "retire") == ["current"] * 3
-    assert wait_until(lambda: "would not come back" not in diagnosis(capsys), 60, 0.5)
+    assert wait_until(lambda: "would fail after a restart" not in diagnosis(capsys), 60, 0.5)
 
 
 def run_0_6_0(*words: str) -> int:

@@ -108,7 +108,7 @@ def start_files(inputs: CheckInput) -> Iterator[Finding]:
         # A missing secret file is a finding of `authentication`, for older nodes too.
         if reply.get("start_problem") and reply.get("secret") != "missing":
             yield Finding(
-                f"{name} would not come back from a restart: {reply['start_problem']}",
+                f"{name} would fail after a restart: {reply['start_problem']}",
                 f"correct this on the machine of {name} before it restarts, and in any "
                 "configuration management that wrote the file",
                 nodes=(name,),
