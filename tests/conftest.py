@@ -76,15 +76,12 @@ if "dynamo" not in sys.modules:  # `tests.support.compiled` imports it first, wi
     sys.meta_path.insert(0, _WithoutAssertionRewriting)
 
 import dynamo  # noqa: E402
-from dynamo.embedded import processes  # noqa: E402
-from tests.support import ports  # noqa: E402
-
-processes.free_ports = ports.free_ports
 
 # Blocked by its installed name in setup.cfg: a copy of `dynamo` would be imported before this file
 # has put the checkout first.
 pytest_plugins = (
     "dynamo.testing.plugin",
+    "tests.support.ports",  # before the modules that import `free_ports`
     "tests.support.cpu_times",
     "tests.support.engines",
     "tests.support.forked_nodes",

@@ -1,12 +1,13 @@
 """Free ports that stay free while a test has stopped the node that uses them.
 
 The port of a stopped node looks unused. So each test process takes ports only from its own blocks,
-and does not take one again soon. `conftest.py` makes `dynamo.local` do the same.
+and does not take one again soon. Importing this module makes `dynamo.local` do the same.
 """
 
 import os
 from collections import deque
 
+from dynamo.embedded import processes
 from dynamo.embedded.processes import are_free
 from dynamo.embedded.processes import free_ports as any_free_ports
 
@@ -39,3 +40,6 @@ def _take_consecutive(count: int) -> int:
 def _may_take(port: int) -> bool:
     is_ours = port // BLOCK % WORKERS == WORKER % WORKERS  # a replaced worker has a new number
     return is_ours and port < 65_536 and port not in _recent
+
+
+processes.free_ports = free_ports
