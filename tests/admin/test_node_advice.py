@@ -63,6 +63,7 @@ def test_a_node_that_has_just_stopped_is_to_be_started() -> None:
     replies["n1"]["launches"] = {"n3": Launch(SYSTEMD, unit="dynamo@n3").encode()}
     (finding,) = nodes(CheckInput(survey._replace(replies=replies), Membership({}, {}, [])))
     assert "systemctl start dynamo@n3" in finding.fix
+    assert "cluster remove" not in finding.fix, "the advice changes once the node is down"
 
 
 @pytest.mark.thorough

@@ -404,8 +404,10 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             fix = _upgrade_fix([name])
         elif refused := _refused_settings(survey, name):
             fix = f"set {refused[1]} for {name}, and restart it"
-        elif not responds and (state == "down" or survey.probes.get(name) == REFUSED):
+        elif state == "down" and not responds:
             fix = _down_node_fix(survey, name)
+        elif not responds and survey.probes.get(name) == REFUSED:  # too early to advise a removal
+            fix = f"unless it is restarting, check its log; {survey.advice(START, [name])}"
         elif (
             not responds and survey.probes.get(name) == NO_RESPONSE and survey.is_up_for_peers(name)
         ):
