@@ -27,6 +27,7 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self):
         gateway = self.server
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        gateway.connection_headers.add(self.headers["Connection"])
         behavior = gateway.behavior
         if self.path == "/livez":
             if behavior == "stop after a probe":
@@ -58,6 +59,7 @@ class MockGateway(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler, bind_and_activate=False)
         self.server_bind()
         self.requests, self.released, self.is_running = [], threading.Event(), False
+        self.connection_headers = set()
         if behavior != "refuse":
             self.start(behavior)
 
@@ -139,6 +141,8 @@ def test_requests_reach_the_only_running_gateway_unchanged(stopped):
     host = api.url.removeprefix("http://")
     expected = [(method, api.root + path, host, body) for method, path, body in sent]
     assert sorted(gateways[-1].requests) == sorted(expected)
+    # After "close", nginx could reuse a connection that the gateway is about to close.
+    assert gateways[-1].connection_headers == {None}
 
 
 def test_a_write_is_rerouted_again_if_the_probed_gateway_stops():
