@@ -17,7 +17,7 @@ from bench.micro import client_overhead, components
 from bench.peers import slow_disk, slow_member
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
-from bench.scale import scatter
+from bench.scale import growth, scatter
 from bench.scale import suite as scale
 from bench.sites import drain
 from bench.sites import suite as sites
@@ -36,6 +36,7 @@ from dynamo.demo.signals import StopSignals
 OK, FAILED, USAGE, NOT_VALID = 0, 1, 2, 5
 # Each suite has a `Config` dataclass, `run(config, progress)` and `report(result)`.
 SUITES = {
+    "growth": growth,  # `scale --cap`
     "compare": compare, "peers": peers, "scale": scale, "micro": components,
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
@@ -105,7 +106,7 @@ def _exit_code(result: Json) -> int:
 
 
 def _run(options: Namespace, progress: Progress) -> Json:
-    if suite := SUITES.get(options.command):
+    if suite := SUITES.get("growth" if getattr(options, "cap", None) else options.command):
         return suite.run(arguments.config(suite.Config, options), progress)
     if options.workload is None:
         by_count = {"seconds": None} if options.ops else {}

@@ -164,6 +164,10 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add("--keys", listed(KEYS), "key counts, each measured with the first ring size")
     engine = pattern(f"({'|'.join(ENGINES)})", "sqlite", str)
     add("--engines", listed(engine), f"storage engines, measured in turn: {', '.join(ENGINES)}")
+    about = "measure growth with each node limited to this share of a core, such as 0.1 (Linux)"
+    add("--cap", number(0.01, 1), f"{about}; --in-flight is then per node, and 32 by default")
+    add("--period-ms", number(1, 1_000), "with --cap: the period of the CPU quota (default: 100)")
+    add("--base", str, "with --cap: another checkout to measure in the same rounds")
 
     about = "measure CPU time, rebuild time and the risk of data loss by scatter width"
     add = command("scatter", about, scatter.Config, f"--durability --size --in-flight {OUTPUT}")
@@ -295,6 +299,8 @@ def _conflict(options: Namespace) -> str:
     for pair in ("rate in_flight", "ops seconds", "levels r", "levels w", "save only"):
         if given.issuperset(pair.split()):
             return "--{} cannot be used with --{}".format(*pair.replace("_", "-").split())
+    if options.command == "scale" and "cap" not in given and given & {"base", "period_ms"}:
+        return "--base and --period-ms need --cap"
     if "plant" in given and options.what == "micro":
         return "--plant cannot be used with --what micro, which takes the best of short timings"
     return "--png needs --out" if "png" in given and "out" not in given else ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import chain
+from statistics import median
 from typing import Any
 
 from bench.peers.suite import EMBEDDED, RATIOS
@@ -15,7 +16,7 @@ from dynamo.bench.results.summary import Json, failed_of
 @plots.styled()
 def of_results(results: list[Json]) -> list[list[Plot]]:
     """Return each result's plots. The staleness of all runs is plotted with the first of them."""
-    single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage)}
+    single = {draw.__name__: draw for draw in (sweep, compare, reunion, overload, outage, growth)}
     single["slow-member"] = slow_member
     pictures, runs = [], []
     for result in results:
@@ -155,6 +156,35 @@ def _panel(axis: Any, stores: list[Json], values: dict[str, float]) -> None:
     axis.set_xticks([])
     axis.spines["bottom"].set_visible(False)
     axis.grid(visible=False)
+
+
+def growth(result: Json) -> Plot:
+    """Throughput and CPU time per operation by ring size, with the range of the rounds."""
+    figure, axes = canvas(2, 6.0, 2, sharex=True, height_ratios=(3, 2))
+    own = [ring for ring in result["rings"] if ring["checkout"] == "this"]
+    base = [ring for ring in result["rings"] if ring["checkout"] == "base"]
+    sizes = [ring["nodes"] for ring in own]
+    for kind, top, bottom in zip(("put", "get"), axes[:2], axes[2:], strict=True):
+        for rings, label, number in ((own, "this checkout", 0), (base, "base", 1)):
+            for axis, name in ((top, "ops_s"), (bottom, "cpu_us")) if rings else ():
+                values = [[each[name] for each in ring[kind]] for ring in rings]
+                middle, low, high = ([f(each) for each in values] for f in (median, min, max))
+                axis.plot(sizes, middle, marker="o", color=colour(number), label=label)
+                axis.fill_between(sizes, low, high, color=colour(number), alpha=0.15, linewidth=0)
+        per_node = median(each["ops_s"] for each in own[0][kind]) / sizes[0]
+        linear = [per_node * size for size in sizes]
+        top.plot(sizes, linear, color="#999999", linestyle="--", label="linear", zorder=1)
+        top.set_title(f"{kind.capitalize()}s: {own[-1]['growth'][kind]['ratio']:.2f} times")
+        bottom.set_xticks(sizes)
+        bottom.set_xlabel("nodes")
+    for axis in axes:
+        axis.set_ylim(0, 1.05 * axis.get_ylim()[1])
+        axis.yaxis.set_major_formatter(plain)
+    axes[0].set_ylabel("throughput [ops/s]")
+    axes[2].set_ylabel("CPU of all nodes [µs/op]")
+    axes[0].legend(loc="upper left")
+    figure.suptitle("Growth" if result["valid"] else "Growth (invalid result)", x=0.01, ha="left")
+    return Plot("growth", f"{result['about']}. Medians, and the range of the rounds.", figure)
 
 
 def reunion(result: Json) -> Plot:
