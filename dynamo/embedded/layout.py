@@ -38,7 +38,7 @@ LOCAL = {
 }
 IN_CLUSTER = ("n", "r", "w", "partitions", "first_site")
 AUTH = "auth"  # in the options only if it is set
-IN_NODE = ("engine", "interval_ms", "requests_per_s", "log", "log_level")
+IN_NODE = ("engine", "interval_ms", "cache_bytes", "requests_per_s", "log", "log_level")
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
 HOST = "127.0.0.1"

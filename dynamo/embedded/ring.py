@@ -77,7 +77,7 @@ def local(
 
     `durability` is "fsync", "interval" or "memory". `zones` are assigned to the nodes in rotation.
     `node_options` accepts the core settings (n, r, w, partitions, value_bytes_max, ...) and
-    engine ("rocksdb" or "sqlite"), interval_ms, requests_per_s, log and log_level.
+    engine ("rocksdb" or "sqlite"), interval_ms, cache_bytes, requests_per_s, log and log_level.
 
     Raises ConfigurationError for invalid options, and NodeFailed if a node does not start.
     """

@@ -1,7 +1,7 @@
 """Node settings: a TOML file with environment overrides, validated before use.
 
     [node]      name data_dir client peer metrics key_file zone engine durability interval_ms
-                requests_per_s faults log log_level listen drain_ms
+                cache_bytes requests_per_s faults log log_level listen drain_ms
     [cluster]   name secret_file admin_key seeds founders bootstrap_expect n r w partitions
                 first_site
     [tuning]    any other field of `dynamo.core.base.config.Config`
@@ -61,12 +61,14 @@ from dynamo.server.initial_keys import (
 )
 from dynamo.server.keyring import RingSecret, make_ring_secret, read_ring_file
 from dynamo.storage import DURABILITIES, ENGINES
+from dynamo.storage.disk_store import CACHE_BYTES
 from dynamo.storage.engines import engine_of
 from dynamo.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")
 MEMBERS_MAX = 1_000
+CACHE_BYTES_MIN, CACHE_BYTES_MAX = 64 << 10, 1 << 40
 DEFAULT_FILE = Path("dynamo.toml")
 AUTO = "auto"  # as a host: the node detects its IP address
 ANY = "0.0.0.0"
@@ -118,6 +120,8 @@ class NodeSection(msgspec.Struct, forbid_unknown_fields=True):
     listen: str = ""
     # The longest time for finishing requests and delivering hints after a stop signal.
     drain_ms: int = 0
+    # The size of the storage engine's cache.
+    cache_bytes: int = CACHE_BYTES
 
 
 class ClusterSection(msgspec.Struct, forbid_unknown_fields=True):
@@ -201,6 +205,7 @@ class Settings:
     secret_file: Path = Path("cluster.secret")
     ring_secret: RingSecret = NO_SECRET  # the contents of that file
     launch: Launch = field(default_factory=Launch, compare=False)  # set in a node's own process
+    cache_bytes: int = CACHE_BYTES
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
         """Return the settings of a node that joins through further seeds and creates no ring."""
@@ -253,10 +258,7 @@ def load(
         key = read_node_key(node.name, base / node.key_file) if node.key_file else None
         if key is None and not insecure:
             _check_unauthenticated(node, cluster, me, ring)
-        publics = {member.name: member.key for member in listed}
-        may_be_shared = key is not None and not any(publics.values())
-        ring_keys = shared_keys(base / node.key_file) if may_be_shared else {}
-        ring_keys = ring_keys or initial_ring_keys(publics, cluster.admin_key, node.name, key)
+        ring_keys = _ring_keys(listed, cluster.admin_key, node.name, key, base / node.key_file)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     # With authentication, the secret must be copied. Otherwise each machine would create its own.
@@ -289,6 +291,7 @@ def load(
         listen=node.listen,
         drain_ms=node.drain_ms,
         engine=node.engine,
+        cache_bytes=node.cache_bytes,
         secret_file=base / cluster.secret_file,
         ring_secret=secret,
         initial_names=initial_names,
@@ -454,6 +457,11 @@ def _check_node(node: NodeSection, client: Address, peer: Address, ring: list[Me
             raise ConfigError(f"node.{key} must be one of {', '.join(allowed)}, not {value!r}")
     if node.interval_ms < 1:
         raise ConfigError(f"node.interval_ms must be at least 1, not {node.interval_ms}")
+    if not CACHE_BYTES_MIN <= node.cache_bytes <= CACHE_BYTES_MAX:
+        raise ConfigError(
+            f"node.cache_bytes must be from {CACHE_BYTES_MIN} (64 KiB) to {CACHE_BYTES_MAX} "
+            f"(1 TiB), not {node.cache_bytes}"
+        )
     if node.drain_ms < 0:
         raise ConfigError(f"node.drain_ms must be 0 or more, not {node.drain_ms}")
     if node.listen and not _is_ipv4(node.listen):
@@ -680,6 +688,16 @@ def _core_config(cluster: ClusterSection, tuning: Any, members: int) -> Config:
 
 
 # --- Secrets and keys ----------------------------------------------------------------------------
+
+
+def _ring_keys(
+    listed: list[MemberSection], admin_key: str, name: str, key: KeyPair | None, key_file: Path
+) -> dict[str, AccessKeyRecord]:
+    """Return the access keys of a new ring. Raises ValueError."""
+    publics = {member.name: member.key for member in listed}
+    may_be_shared = key is not None and not any(publics.values())
+    shared = shared_keys(key_file) if may_be_shared else {}
+    return shared or initial_ring_keys(publics, admin_key, name, key)
 
 
 def _identity(

@@ -84,6 +84,7 @@ from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError
 from dynamo.server.memory_pid import record_pid
 from dynamo.server.metrics import NodeMetrics
+from dynamo.server.prefetch import Prefetcher
 from dynamo.server.reclaim import Reclaimer
 from dynamo.server.secret_rotation import SecretRotation, with_current_secret
 from dynamo.server.start_check import StartCheck
@@ -300,7 +301,7 @@ def _run(
     node.inspection.handlers["metrics"] = metrics.report
     if http is not None:
         watch[http.descriptor] = lambda: http.send_report(metrics.report())
-    watch |= _watch_syncs(store, lambda: server.finish_sync())
+    watch |= _watch_threads(store, lambda: server.finish_sync())
 
     def close(linger_ms: int) -> None:
         if table is not None:
@@ -317,6 +318,7 @@ def _run(
         return _begin_backup(store, settings, files.path, node, order, rotation.secret)
 
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage, store=store)
+    server.prefetcher = Prefetcher(node, store) if isinstance(store, DiskStore) else None
     resources.callback(server.close)
     rotation = SecretRotation(settings, node, server)
     try:
@@ -340,9 +342,17 @@ def _run(
     return FAILED if was_duplicate else STOPPED
 
 
-def _watch_syncs(store: Store, finish: Callable[[], None]) -> dict[int, Callable[[], None]]:
+def _watch_threads(store: Store, finish_sync: Callable[[], None]) -> dict[int, Callable[[], None]]:
+    """Return the descriptors that signal the end of background reads and syncs, with handlers."""
+    if not isinstance(store, DiskStore):
+        return {}
+    reads = {store.readers.open_signal(): store.readers.clear_signal}
+    return reads | _watch_syncs(store, finish_sync)
+
+
+def _watch_syncs(store: DiskStore, finish: Callable[[], None]) -> dict[int, Callable[[], None]]:
     """Allow background syncs, and return the descriptor that signals their end with its handler."""
-    if not isinstance(store, DiskStore) or store.durability != "fsync":
+    if store.durability != "fsync":
         return {}
     syncer = store.allow_background_syncs()
 
@@ -438,6 +448,7 @@ def _open_store(settings: Settings, resources: ExitStack) -> Store:
         interval_ms=settings.interval_ms,
         monotonic=time.monotonic,
         engine=settings.engine,
+        cache_bytes=settings.cache_bytes,
     )
     resources.callback(store.close, clean=False)
     for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED, backup_download.DIRECTORY):

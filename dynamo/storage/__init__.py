@@ -51,6 +51,7 @@ def open_store(
     monotonic: Callable[[], float] | None = None,
     reserve_bytes: int | None = None,
     engine: str = AUTO,
+    cache_bytes: int | None = None,
 ) -> Store:
     """Open the store of `node` in `cluster`: a database at `path`, or a MemoryStore for "memory".
 
@@ -59,8 +60,8 @@ def open_store(
 
     `interval_ms` and `monotonic` (a clock in seconds) are needed only for "interval" durability.
     `reserve_bytes` is the free disk space below which `has_free_space` returns False. It defaults
-    to 1 GiB, or 5 % of the disk if that is less. Raises StoreError or a subclass, and ValueError
-    for invalid arguments.
+    to 1 GiB, or 5 % of the disk if that is less. `cache_bytes` is the size of the engine's cache.
+    Raises StoreError or a subclass, and ValueError for invalid arguments.
     """
     if durability not in DURABILITIES:
         raise ValueError(f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}")
@@ -73,7 +74,7 @@ def open_store(
     if durability == "interval" and (monotonic is None or interval_ms < 1):
         raise ValueError('durability "interval" needs a clock and interval_ms >= 1')
     # Imported here, so that clients and in-memory stores load neither native library.
-    arguments = path, durability, cluster, node, interval_ms, monotonic, reserve_bytes
+    arguments = path, durability, cluster, node, interval_ms, monotonic, reserve_bytes, cache_bytes
     if choose_engine(path, engine) == SQLITE:
         from dynamo.storage.sqlite.store import SqliteStore
 

@@ -25,7 +25,7 @@ from rocksdict import (
     Rdict,
 )
 
-from dynamo.storage.disk_store import RESERVE_BYTES, default_reserve
+from dynamo.storage.disk_store import CACHE_BYTES, RESERVE_BYTES, default_reserve
 from dynamo.storage.repair.bit_flips import repair_log
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
@@ -34,7 +34,7 @@ from dynamo.storage.repair.bit_flips import repair_log
 # gave 30-93 / 21-72 / 4-50 commits above 2 ms, a p99 of 2.0-4.0 / 0.6-4.0 / 0.5-3.6 ms, and similar
 # means.
 MEMTABLE_BYTES = 32 << 20
-BLOCK_CACHE_BYTES = 32 << 20
+BLOCK_CACHE_BYTES = CACHE_BYTES
 # The share of the descriptor limit for open tables. Connections that were accepted while the store
 # was small can hold half of that limit (see `connection_limit`).
 OPEN_FILES_SHARE = 0.45
@@ -80,10 +80,15 @@ POINT_IN_TIME = DBRecoveryMode.point_in_time()
 SKIP_CORRUPT = DBRecoveryMode.skip_any_corrupted_record()
 
 
-def open_rocksdb(path: Path, log: DBRecoveryMode, access: AccessType | None = None) -> Rdict:
+def open_rocksdb(
+    path: Path,
+    log: DBRecoveryMode,
+    access: AccessType | None = None,
+    cache_bytes: int | None = None,
+) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
     total, free = disk_space(path)
-    options, family = map(_tune, _base_options(preallocate=total >= SMALL_DISK_BYTES))
+    options, family = (_tune(x, cache_bytes) for x in _base_options(total >= SMALL_DISK_BYTES))
     options.set_wal_recovery_mode(log)
     table_bytes = _scaled(TABLE_BYTES_MAX, total)
     options.set_max_manifest_file_size(max(MANIFEST_BYTES_MIN, table_bytes))
@@ -216,7 +221,7 @@ def database_options(preallocate: bool = True) -> Options:
     return _tune(_base_options(preallocate)[0])
 
 
-def _tune(options: Options) -> Options:
+def _tune(options: Options, cache_bytes: int | None = None) -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
     options.set_max_write_buffer_number(3)
@@ -233,7 +238,7 @@ def _tune(options: Options) -> Options:
     options.set_max_log_file_size(INFO_LOG_BYTES_MAX)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)
-    options.set_block_based_table_factory(_table_options())
+    options.set_block_based_table_factory(_table_options(cache_bytes or BLOCK_CACHE_BYTES))
     return options
 
 
@@ -252,9 +257,9 @@ def _base_options(preallocate: bool) -> tuple[Options, Options]:
     return options, families["default"]
 
 
-def _table_options() -> BlockBasedOptions:
+def _table_options(cache_bytes: int) -> BlockBasedOptions:
     table = BlockBasedOptions()
-    table.set_block_cache(Cache(BLOCK_CACHE_BYTES))
+    table.set_block_cache(Cache(cache_bytes))
     table.set_checksum_type(ChecksumType.crc32c())  # `bit_flips` needs CRC-32C
     # A put of a new key reads first, and the filter shows in 0.5 us that no table has it. Indexes
     # and filters (under 10 bytes per key) stay outside the cache. Inside so small a cache, they

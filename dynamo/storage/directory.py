@@ -70,42 +70,42 @@ class Opened(NamedTuple):
     repaired: bool  # deleted rows may also have reappeared
 
 
-def open_database(path: Path, log_may_be_torn: bool) -> Opened:
+def open_database(path: Path, log_may_be_torn: bool, cache_bytes: int | None = None) -> Opened:
     """Open or create the database in `path` and lock it. Raises StoreError.
 
     `log_may_be_torn` says that unsynced pages of the write-ahead log may be missing.
     """
     prepare_directory(path)
     try:
-        return _recover(path, log_may_be_torn)
+        return _recover(path, log_may_be_torn, cache_bytes)
     except OSError as error:
         raise StoreError(f"cannot open the data directory {path}: {error}") from error
 
 
-def _recover(path: Path, log_may_be_torn: bool) -> Opened:
+def _recover(path: Path, log_may_be_torn: bool, cache_bytes: int | None) -> Opened:
     why = manifest.repair_reason(path)
     database = None
     if not why:
         for log_file in sorted(path.glob("*.log"))[-1:]:
             if log_file.stat().st_size and is_unlocked(path):
                 repair_log(log_file, last_only=True)
-        database, why = _open_normally(path)
+        database, why = _open_normally(path, cache_bytes)
         if database is None:
             mode = POINT_IN_TIME if log_may_be_torn else SKIP_CORRUPT
-            database = _open_skipping_corruption(path, mode, why)
+            database = _open_skipping_corruption(path, mode, why, cache_bytes)
     if database is None:
-        database = _repair(path, why)
+        database = _repair(path, why, cache_bytes)
     losses = manifest.recorded_losses(path)
     return Opened(database, bool(losses), "tables" in losses)
 
 
-def _open_normally(path: Path) -> tuple[Rdict | None, str]:
+def _open_normally(path: Path, cache_bytes: int | None) -> tuple[Rdict | None, str]:
     """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
         lacks_log = manifest.lacks_log(path)
         with manifest.tables_held(path) as held:
             try:
-                database = open_rocksdb(path, TOLERATE_TORN_TAIL)
+                database = open_rocksdb(path, TOLERATE_TORN_TAIL, cache_bytes=cache_bytes)
             except Exception as error:
                 why = str(error)
                 if not manifest.is_corruption(why):
@@ -119,7 +119,8 @@ def _open_normally(path: Path) -> tuple[Rdict | None, str]:
                     return database, ""
                 database.close()
                 manifest.restore_tables(path, unlisted)
-                return _repair(path, "the manifest does not list the latest tables"), ""
+                why = "the manifest does not list the latest tables"
+                return _repair(path, why, cache_bytes), ""
         try:
             if not fix_bit_flips(path, why):
                 break
@@ -128,9 +129,9 @@ def _open_normally(path: Path) -> tuple[Rdict | None, str]:
     return None, why
 
 
-def reopen_database(path: Path) -> Rdict:
+def reopen_database(path: Path, cache_bytes: int | None = None) -> Rdict:
     """Reopen a database that was just closed. Raises StoreError if recovery lost data."""
-    database, why = _open_normally(path)
+    database, why = _open_normally(path, cache_bytes)
     if database is not None and not manifest.recorded_losses(path):
         return database
     if database is not None:
@@ -138,17 +139,19 @@ def reopen_database(path: Path) -> Rdict:
     raise StoreError(why or "tables are missing")
 
 
-def _repair(path: Path, why: str) -> Rdict:
+def _repair(path: Path, why: str, cache_bytes: int | None) -> Rdict:
     try:
         behind = manifest.repair(path, why)
         if behind is not None:
             Losses(path).add(Gap(behind, b"\xff", []))
-        return open_rocksdb(path, SKIP_CORRUPT)
+        return open_rocksdb(path, SKIP_CORRUPT, cache_bytes=cache_bytes)
     except Exception as error:
         raise opening_error(path, f"{why}; {error}") from error
 
 
-def _open_skipping_corruption(path: Path, mode: DBRecoveryMode, why: str) -> Rdict | None:
+def _open_skipping_corruption(
+    path: Path, mode: DBRecoveryMode, why: str, cache_bytes: int | None
+) -> Rdict | None:
     """Open the database without the log's unreadable records, and keep the log for inspection."""
     kept = []
     try:
@@ -165,7 +168,7 @@ def _open_skipping_corruption(path: Path, mode: DBRecoveryMode, why: str) -> Rdi
             f"cannot save a copy of the corrupt write-ahead log in {path}: {error.strerror}"
         ) from error
     try:
-        database = open_rocksdb(path, mode)
+        database = open_rocksdb(path, mode, cache_bytes=cache_bytes)
     except Exception:
         for log_file in kept:
             log_file.replace(path / log_file.name)  # the log is not the cause

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import compress
 from pathlib import Path
+from time import perf_counter
 from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
@@ -40,6 +41,9 @@ from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.log_sync import LogSyncer
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
+from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
+from dynamo.storage.read_speed import SLOW_S, ReadSpeed
+from dynamo.storage.reader_pool import ReaderPool
 from dynamo.storage.runs import StoreRun
 
 Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
@@ -55,6 +59,10 @@ PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
 RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
 RESERVE_LOW_SHARE = 0.75
+
+# The default size of the engine's cache. It is small because several nodes can share a machine.
+CACHE_BYTES = 32 << 20
+PREFETCHED_SHARE = 0.25  # of that size, used in addition while reads are slow
 
 _PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
@@ -89,6 +97,7 @@ class DiskStore(ABC):
         interval_ms: int = 1000,
         monotonic: Callable[[], float] | None = None,
         reserve_bytes: int | None = None,
+        cache_bytes: int | None = None,
     ) -> None:
         if (stopped := _stopped.get(os.path.realpath(path))) is not None:
             raise StoreFailed(stopped)
@@ -104,6 +113,11 @@ class DiskStore(ABC):
         self._sync_us = 0  # the duration of the last background sync
         self._deferred_keys: list[bytes] | None = []  # of this step; None if it needs a commit
         self._reserve_bytes = reserve_bytes
+        self._cache_bytes = cache_bytes
+        self.read_speed = ReadSpeed()
+        self.readers = ReaderPool()
+        prefetched_bytes = int((cache_bytes or CACHE_BYTES) * PREFETCHED_SHARE)
+        self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._free: bool | None = None
         self._directory_error = ""
         self._failure = ""
@@ -145,8 +159,16 @@ class DiskStore(ABC):
         """Whether the database has no rows."""
 
     @abstractmethod
-    def get(self, space: int, key: bytes) -> bytes | None:
-        """Return a value from the open batch or the database."""
+    def _read(self, key: bytes) -> bytes | None:
+        """Return the value of an on-disk key from the database, and handle any error."""
+
+    @abstractmethod
+    def _read_in_thread(self, key: bytes) -> bytes | None:
+        """Like `_read`, but it lets other threads run, and raises the engine's errors."""
+
+    def _read_cached(self, key: bytes) -> bytes | Uncached | None:
+        """Look into the engine's cache, if that is possible. None can also mean an error."""
+        return UNCACHED
 
     @abstractmethod
     def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
@@ -232,6 +254,24 @@ class DiskStore(ABC):
         return True
 
     # --- Rows ------------------------------------------------------------------------------------
+
+    def get(self, space: int, key: bytes) -> bytes | None:
+        if not self._open:
+            self._raise_closed()
+        dirty = self._dirty[space]
+        if key in dirty:
+            return dirty[key]
+        if self._deleted_ranges and self._is_range_deleted(space, key):
+            return None
+        key = _PREFIX[space] + key
+        if self.read_speed.is_timing:
+            kept = self.prefetched.get(key)
+            return self.read_speed.timed(self._read, key) if kept is UNCACHED else kept
+        began_s = perf_counter()
+        value = self._read(key)
+        if perf_counter() - began_s >= SLOW_S:
+            self.read_speed.is_timing = True
+        return value
 
     def put(self, space: int, key: bytes, value: bytes) -> None:
         if not self._open:
@@ -338,6 +378,39 @@ class DiskStore(ABC):
         keys.sort(reverse=True)
         return [(key, dirty[key]) for key in keys]
 
+    # --- Slow reads ------------------------------------------------------------------------------
+
+    @property
+    def slow_reads(self) -> bool:
+        return self.read_speed.is_slow
+
+    def peek(self, space: int, key: bytes) -> bytes | Uncached | None:
+        """Predict the result of `get` without reading the disk. Only `get` is reliable."""
+        if not self._open:
+            self._raise_closed()
+        key = _PREFIX[space] + key
+        kept = self.prefetched.get(key)
+        return self._read_cached(key) if kept is UNCACHED else kept
+
+    def prefetch(self, space: int, key: bytes, done: Callable[[], None]) -> bool:
+        """Read a row for a later `get`. Return whether a thread does, and `done` will be called."""
+        if not self._open:
+            self._raise_closed()
+        key = _PREFIX[space] + key
+        if self.read_speed.is_test_due():
+            self.prefetched.keep(key, self.read_speed.test(self._read, key))
+            return False
+        self.prefetched.load(key, done)
+        return True
+
+    def evict_prefetched(self) -> None:
+        """Shrink the prefetched rows to their limit, or drop them all once reads are fast."""
+        self.read_speed.expire()
+        if self.read_speed.is_slow:
+            self.prefetched.trim()
+        else:
+            self.prefetched.clear()
+
     # --- Batches ---------------------------------------------------------------------------------
 
     def write(self) -> bool:
@@ -372,7 +445,10 @@ class DiskStore(ABC):
 
     def _write(self, sync: bool) -> None:
         if self._is_dirty():
-            self._apply(*self._batch(), sync)
+            deleted, changes = self._batch()
+            self._apply(deleted, changes, sync)
+            if self.prefetched.is_used:
+                self.prefetched.on_write(deleted, changes)
             self._flags_pending = False
             for dirty in filter(None, self._dirty):
                 dirty.clear()
@@ -588,6 +664,7 @@ class DiskStore(ABC):
         if self._syncer is not None:
             syncer, self._syncer = self._syncer, None
             syncer.close()
+        self.readers.close()
         if self not in _displaced:
             self._detach()
 

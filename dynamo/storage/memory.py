@@ -52,6 +52,7 @@ class MemoryStore:
     durability = "memory"
     engine = "memory"
     slow_syncs = False
+    slow_reads = False
 
     def __init__(self) -> None:
         self.unclean = False

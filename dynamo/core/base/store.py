@@ -34,6 +34,11 @@ class Store(Protocol):
     # not change during a step.
     slow_syncs: bool
 
+    @property
+    def slow_reads(self) -> bool:
+        """Whether a read of an uncached row is likely to wait for the disk."""
+        ...
+
     def get(self, space: int, key: bytes) -> bytes | None: ...
 
     def put(self, space: int, key: bytes, value: bytes) -> None: ...

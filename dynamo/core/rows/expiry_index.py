@@ -170,6 +170,15 @@ class ExpiryIndex:
         if key := _sibling_key(storage_key, new):
             self._add_once(key, now_ms)
 
+    def counted_entries(self, storage_key: bytes, record: bytes) -> list[bytes]:
+        """The entries that `update` reads before it removes them, when it replaces this record."""
+        if self.is_empty or not intact(storage_key, record):
+            return []
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
+        keys = _possible_row_key(storage_key, clock), _sibling_key(storage_key, clock)
+        queues = self.queues
+        return [x for x in keys if (queue := queues.get(x[:_PREFIX_BYTES])) and x < queue.counted]
+
     def update_hint(self, storage_key: bytes, old: bytes, new: bytes) -> None:
         """Update the index for a hint whose object changes. Either may be empty."""
         if old and not self.is_empty and (key := _hint_key(storage_key, old)):

@@ -28,14 +28,13 @@ from typing import Any
 from zlib import crc32
 
 from dynamo.storage.contract import Row
-from dynamo.storage.disk_store import Changes, KeyRange
+from dynamo.storage.disk_store import CACHE_BYTES, Changes, KeyRange
 from dynamo.storage.engines import SQLITE_FILE
 
 LOG_FILE = f"{SQLITE_FILE}-wal"
 COUNTER_FILE = "commits"
 COUNTER_KEY = b"\xffcommits"  # outside all spaces
 PAGE_BYTES = 4096
-CACHE_BYTES = 32 << 20
 
 SCHEMA = (
     "CREATE TABLE rows (id INTEGER PRIMARY KEY, key BLOB, key_sum INTEGER, value_sum INTEGER, "
@@ -122,7 +121,7 @@ def open_read_only(path: Path) -> sqlite3.Connection:
     return connect(path, "mode=ro" if (path / LOG_FILE).exists() else "immutable=1")
 
 
-def open_read_write(path: Path) -> sqlite3.Connection:
+def open_read_write(path: Path, cache_bytes: int | None = None) -> sqlite3.Connection:
     """Open or create a database. A commit is atomic, but it is durable only after a log sync."""
     connection = connect(path)
     try:
@@ -136,7 +135,7 @@ def open_read_write(path: Path) -> sqlite3.Connection:
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = NORMAL;
             PRAGMA secure_delete = OFF;
-            PRAGMA cache_size = -{CACHE_BYTES >> 10};
+            PRAGMA cache_size = -{(cache_bytes or CACHE_BYTES) >> 10};
             """
         )
         if not has_table(connection):

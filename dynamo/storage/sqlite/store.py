@@ -37,6 +37,7 @@ from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked, prepare_directory
 from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
+from dynamo.storage.sqlite.connections import ReadConnections
 from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
 from dynamo.storage.sqlite.snapshot import Snapshot
 
@@ -72,7 +73,9 @@ class SqliteStore(DiskStore):
                 resources.enter_context(locked(self._path, exclusive=True))
                 corruption.check_directory(self._path)
                 record_engine(self._path, SQLITE)
-                self._db = resources.enter_context(closing(database.open_read_write(self._path)))
+                self._db = database.open_read_write(self._path, self._cache_bytes)
+                resources.callback(self._db.close)
+                self._connections = resources.enter_context(closing(ReadConnections(self._path)))
                 self._start_log()
                 drop_padding(self._db)
                 self._db.execute("BEGIN")
@@ -120,18 +123,15 @@ class SqliteStore(DiskStore):
 
     # --- Rows ------------------------------------------------------------------------------------
 
-    def get(self, space: int, key: bytes) -> bytes | None:
-        if not self._open:
-            self._raise_closed()
-        dirty = self._dirty[space]
-        if key in dirty:
-            return dirty[key]
-        if self._deleted_ranges and self._is_range_deleted(space, key):
-            return None
+    def _read(self, key: bytes) -> bytes | None:
         try:
-            return database.read_value(self._db, _PREFIX[space] + key)
+            return database.read_value(self._db, key)
         except _ERRORS as error:
             raise self._stop("a read", error) from error
+
+    def _read_in_thread(self, key: bytes) -> bytes | None:
+        with self._connections.borrow() as connection:
+            return database.read_value(connection, key)
 
     def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
         return self._page(space, end, start, rows_max, reverse=True)
@@ -171,6 +171,7 @@ class SqliteStore(DiskStore):
 
     def _copy_log(self) -> None:
         """Copy the log into the database. SQLite's automatic checkpoints would hide a failure."""
+        self.readers.wait()  # with overlapping reads, SQLite could never reuse the log
         try:
             self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
         except sqlite3.Error as error:
@@ -300,6 +301,7 @@ class SqliteStore(DiskStore):
         """Run `step` outside a transaction. Returns an error text if the disk is full."""
         if not self._open:
             self._raise_closed()
+        self.readers.wait()  # they would keep it from truncating the files
         try:
             try:
                 self._db.rollback()
