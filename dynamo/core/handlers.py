@@ -13,6 +13,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.bootstrap import Bootstrap
+from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.gossip import Gossip
@@ -56,6 +57,7 @@ _REQUESTS = {
     m.Forwarded,
     m.Ping,
     m.Pong,
+    m.Busy,
 }
 
 # For a message kind: its handler, whether it has a timeout, and whether it wakes the background
@@ -68,6 +70,7 @@ class Components(Protocol):
     """The components of a node that handle messages."""
 
     bootstrap: Bootstrap
+    busy_nodes: BusyNodes
     changes: ChangeHandler
     detector: FailureDetector
     dispatch: Dispatch
@@ -145,6 +148,7 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.RangeListed: node.ranges.on_listed,
             m.Ping: node.outliers.on_ping,
             m.Pong: node.outliers.on_pong,
+            m.Busy: node.busy_nodes.on_busy,
             m.PingFor: node.detector.on_ping_for,
             m.PongFor: node.detector.on_pong_for,
             m.State: node.exchange_replies.on_state,

@@ -124,6 +124,12 @@ class Pong(Message, tag=42):
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
 
 
+class Busy(Message, tag=94):
+    """Accompanies a PONG while the sender's steps are long (see `busy_nodes`)."""
+
+    step_ms: int
+
+
 class PingFor(Message, tag=58):
     """Request an indirect probe of another node."""
 

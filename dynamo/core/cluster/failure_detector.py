@@ -212,6 +212,11 @@ class FailureDetector:
     def states(self) -> dict[str, str]:
         return {name: peer.state for name, peer in self._peers.items()}
 
+    def heard_ms(self, name: str) -> int:
+        """Return when a peer's latest message arrived, or -1 for an unknown name."""
+        peer = self._peers.get(name)
+        return -1 if peer is None else peer.heard_ms
+
     def silent_ms(self, now_ms: int) -> dict[str, int]:
         """Return how long each peer that is not UP has been silent (at most since startup)."""
         return {

@@ -34,6 +34,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import peer_history
+from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, SUSPECT, UP, FailureDetector
 from dynamo.core.cluster.peer_history import SILENT, STALL_MS, PeerHistory, Reason
@@ -71,6 +72,7 @@ class Outliers:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._times = context.component(StepTimes)
+        self._busy = context.component(BusyNodes)
         self._peers: dict[str, PeerHistory] = {}  # the other members of this site
         self._opinions: dict[str, dict[str, Reason]] = {}  # peer -> the nodes it considers slow
         self._rounds: deque[_Round] = deque()  # those not yet evaluated
@@ -125,6 +127,7 @@ class Outliers:
     def on_ping(self, sender: str, message: m.Ping, sent_at_ms: int) -> None:
         if sender in self._peers:
             self._hear(sender, message.slow)
+            self._busy.report_to(sender)
             for name in [sender, *message.suspects] if message.suspects else ():
                 if name in self._peers:
                     self._watch(name, name == sender and message.has_stalled)

@@ -13,6 +13,8 @@ SAMPLES = 16
 SAMPLES_MIN = 4
 STEP_COST = 2  # the fixed cost of a step, in messages
 SYNC_KEPT_MS = 5_000  # after this long without a write, the disk's speed is unknown
+LONG_STEP_MS = 30  # see `busy_nodes`
+LONG_STEPS_MIN, LONG_STEPS_KEPT_MS = 3, 5_000
 
 
 class Speed(NamedTuple):
@@ -31,6 +33,7 @@ class StepTimes:
         self._messages: deque[int] = deque(maxlen=SAMPLES)
         self._syncs: deque[int] = deque(maxlen=SAMPLES)
         self._synced_ms = 0
+        self._long_steps: deque[tuple[int, int]] = deque(maxlen=SAMPLES)  # when, and the ms
         # Set during a step.
         self.messages = 0  # 0 if it also did background work
         self.wrote = False  # it wrote rows, and did not defer their sync
@@ -46,6 +49,19 @@ class StepTimes:
     def record_sync(self, sync_us: int, now_ms: int) -> None:
         self._syncs.append(sync_us)
         self._synced_ms = now_ms
+
+    def record_long_step(self, took_ms: int, now_ms: int) -> None:
+        """Record a step that took at least `LONG_STEP_MS`, including its input and output."""
+        self._long_steps.append((now_ms, took_ms))
+
+    def long_step_ms(self, now_ms: int) -> int:
+        """The median of the recent long steps, or 0 if there were only a few."""
+        steps = self._long_steps
+        while steps and now_ms - steps[0][0] > LONG_STEPS_KEPT_MS:
+            steps.popleft()
+        if len(steps) < LONG_STEPS_MIN:
+            return 0
+        return sorted([took_ms for _, took_ms in steps])[len(steps) // 2]
 
     def speed(self, now_ms: int) -> Speed:
         if now_ms - self._synced_ms > SYNC_KEPT_MS:

@@ -10,6 +10,7 @@
       d -> a       REPLICATE_OK   the operation is complete
 
 The wait for a distant node is extended by its round trip, so that a slow link creates no hints.
+So is the wait for a busy one (see `busy_nodes`).
 
 The replicas of other sites get the same message, but count only for a put with `sites`. Their hints
 stay on the coordinator, which leaves the fallback nodes to the local replicas. While the link to
@@ -256,6 +257,7 @@ class Fanout:
         """Use fallback nodes for replicas that have not responded."""
         state = op.replication
         self.requeue_refused_hints(op)
+        self._extend_timeouts(op, now_ms)
         overdue = [
             hint_target
             for hint_target in state.outstanding
@@ -273,6 +275,17 @@ class Fanout:
             [op.retry_at_ms.get(hint_target, 0) for hint_target in state.outstanding],
             default=op.deadline_ms,
         )
+
+    def _extend_timeouts(self, op: PutOperation, now_ms: int) -> None:
+        """Keep waiting for the nodes that are known to need more time."""
+        state, timeout_ms = op.replication, self._config.replica_timeout_ms
+        for name, hint_target in op.waiting.items():
+            replica = hint_target or name
+            if op.retry_at_ms.get(replica, 0) > now_ms:
+                continue
+            if busy_ms := self._routing.busy_nodes.allowance_ms(name):
+                busy_ms += self._detector.round_trip_ms([name])
+                op.retry_at_ms[replica] = op.due_ms(state.stored_ms, timeout_ms, busy_ms)
 
     def on_deadline(self, op: PutOperation) -> None:
         """Store hints for the other sites, whose round trip may exceed the client's timeout."""

@@ -164,6 +164,7 @@ class ForwardOperation(Operation):
             local = self._table.local(self.partition)
             awaited = local.targets if request.sites not in (0, 1) else self.owners
             both_ms = round_trip_ms([owner]) + round_trip_ms(awaited)
+            both_ms += 2 * self._routing.busy_nodes.allowance_ms(owner)
             due_ms = self.due_ms(now_ms, wait_ms, both_ms if self._is_up(owner) else 0)
             if not self.open:
                 self._operations.add(self, due_ms)

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.local_replicas import LocalReplicas
 from dynamo.core.cluster.ring import OwnershipTable
@@ -35,6 +36,7 @@ class Routing:
         self._stats = context.stats
         self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
+        self.busy_nodes = context.component(BusyNodes)
 
     def local(self, partition: int) -> LocalReplicas:
         """The replicas that a request counts. Raises `Rejected` if it cannot be served yet."""

@@ -28,6 +28,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Message
+from dynamo.core.cluster.speed import LONG_STEP_MS
 from dynamo.core.coordinator.admission import Admission
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.node import Node
@@ -117,6 +118,7 @@ class World:
         self.buries = False  # at rest no tombstone may be left
         self.faultless = False  # no fault, network problem or ring change is injected
         self.tracing = True
+        self.reports_long_steps = False  # as the server does; see `busy_nodes`
         self.changed_ms = 0  # when a host or link last failed or recovered
         self.acks = AckChecker(self)
         self.watch_put = self.acks.watch
@@ -499,6 +501,8 @@ class World:
         if capacity is not None:
             has_synced = disk.wrote and not node.syncs.is_syncing
             self._step_ms = capacity.finish_step(node, has_synced, now_ms)
+            if self.reports_long_steps and self._step_ms >= LONG_STEP_MS:
+                node.step_times.record_long_step(self._step_ms, clock_ms)
         if outbox or host.doom:
             self._send(host, node, outbox, clock_ms)
         self._step_ms = 0

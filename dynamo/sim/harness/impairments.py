@@ -43,6 +43,7 @@ class ImpairableCluster(ChangeableCluster):
         world.network.lose(name, loss)
         if cpu_us or disk_us or world.hosts[name].capacity is not None:
             world.hosts[name].limit(cpu_us, disk_us // 1_000)
+            world.reports_long_steps = True
         self._impaired = (*(x for x in self._impaired if x != name), name)
         self._stalls = (self._stalls or {}) | {name: token}
         if stall_us >= 1_000:

@@ -1,0 +1,58 @@
+"""The replica timeout allows for nodes with long steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.cluster.speed import LONG_STEPS_KEPT_MS, LONG_STEPS_MIN
+from tests.support.manual_ring import ManualRing
+
+
+def ring_with_long_steps(who: int, count: int = LONG_STEPS_MIN) -> tuple[ManualRing, str, str]:
+    """Return a ring in which a replica had steps of 90 ms, its coordinator and the last replica."""
+    hand = ManualRing(4, suspicion_ms=8_000)
+    first, _, last = owners = hand.owners()
+    for _ in range(count):
+        hand.nodes[owners[who]].step_times.record_long_step(90, hand.now)
+    hand.run(110)
+    hand.hold = lambda src, dst, message: src == last and type(message) is m.ReplicateOk
+    return hand, first, last
+
+
+def hints_sent(hand: ManualRing) -> int:
+    return sum(type(x) is m.Replicate and bool(x.home) for _, _, x in hand.sent)
+
+
+@pytest.mark.parametrize("who", [0, 2], ids=["coordinator", "replica"])
+def test_a_busy_node_delays_the_hint_by_three_steps(who):
+    hand, first, _ = ring_with_long_steps(who)
+    assert type(hand.put(first, ms=410)) is m.PutOk
+    assert not hints_sent(hand)
+    hand.run(20)
+    assert hints_sent(hand) == 1
+
+
+def test_a_few_long_steps_do_not_delay_the_hint():
+    hand, first, _ = ring_with_long_steps(2, LONG_STEPS_MIN - 1)
+    hand.put(first, ms=160)
+    assert hints_sent(hand) == 1
+
+
+def test_a_busy_node_leaves_time_for_the_fallback_node():
+    hand, first, _ = ring_with_long_steps(2)
+    assert type(hand.put(first, w=3, timeout_ms=300, ms=220)) is m.PutOk
+
+
+def test_a_busy_node_that_has_fallen_silent_gets_the_usual_timeout():
+    hand, first, last = ring_with_long_steps(2)
+    hand.isolate(last)
+    hand.run(300)
+    hand.put(first, ms=160)
+    assert hints_sent(hand) == 1
+
+
+def test_the_allowance_ends_after_the_steps_have_become_short():
+    hand, first, last = ring_with_long_steps(2)
+    hand.run(2 * LONG_STEPS_KEPT_MS)
+    assert not hand.nodes[first].busy_nodes.allowance_ms(last)
