@@ -1,4 +1,4 @@
-"""The latency of single blocking calls, as a web worker makes them, for `compare --what calls`."""
+"""The latency and node CPU time of single blocking calls, for `compare --what calls`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Callable
 from itertools import count, cycle
 
 import dynamo
+from bench.common.machine import cpu_seconds
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.workloads.values import CorruptValue
 
@@ -19,8 +20,8 @@ SETTLE_S = 2.1
 class SingleCalls:
     """Times gets of stored keys, and puts of new keys."""
 
-    def __init__(self, kv: dynamo.Client, size: int) -> None:
-        self._kv, self._value = kv, b"v" * size
+    def __init__(self, kv: dynamo.Client, size: int, node_pids: list[int]) -> None:
+        self._kv, self._value, self._node_pids = kv, b"v" * size, node_pids
         self._stored, self._new = cycle(range(KEYS)), count(KEYS)
         kv.put_many({f"key-{number}": self._value for number in range(KEYS)})
         time.sleep(SETTLE_S)
@@ -29,9 +30,15 @@ class SingleCalls:
         metrics = {}
         for name, call in (("get", self._get), ("put", self._put)):
             _durations(call, seconds / 2 * WARM_UP_SHARE)
-            latencies = Latencies.of(_durations(call, seconds / 2)).percentiles()
+            began_s = self._node_cpu_s()
+            durations = _durations(call, seconds / 2)
+            metrics[f"{name} cpu_us_nodes"] = (self._node_cpu_s() - began_s) / len(durations) * 1e6
+            latencies = Latencies.of(durations).percentiles()
             metrics |= {f"{name} {each}": latencies[each] for each in ("p50_ms", "p99_ms")}
         return metrics
+
+    def _node_cpu_s(self) -> float:
+        return sum(map(cpu_seconds, self._node_pids))
 
     def _get(self) -> None:
         if (value := self._kv.get(key := f"key-{next(self._stored)}")) != self._value:

@@ -16,7 +16,7 @@ from time import thread_time
 
 import dynamo
 
-METRICS = ("ops_s", "p50_ms", "p99_ms", "cpu_us")
+METRICS = ("ops_s", "p50_ms", "p99_ms", "cpu_us", "cpu_us_nodes")
 
 
 def use_this_harness() -> None:
@@ -58,7 +58,7 @@ def measure_calls(nodes: int, durability: str, size: int, seconds: float) -> Non
         for prefix, secure in (("", False), ("authenticated ", True)):
             ring = stack.enter_context(deployed(nodes, durability, secure))
             kv = stack.enter_context(dynamo.connect(ring.url, key=ring.key, timeout=10))
-            callers[prefix] = SingleCalls(kv, size)
+            callers[prefix] = SingleCalls(kv, size, ring.pids)
         send(dynamo.__file__)
         for _ in sys.stdin:
             metrics = {prefix: calls.measure(seconds / 2) for prefix, calls in callers.items()}
