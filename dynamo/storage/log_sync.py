@@ -38,7 +38,12 @@ class LogSyncer:
 
     def run(self, sync: Callable[[], None]) -> None:
         """Sync in the calling thread."""
-        self._record(_waited_s(sync))
+        if self._slow_in_a_row:
+            self._record(_waited_s(sync))
+        else:  # reading the CPU time takes two system calls, and matters only if this is slow
+            began = perf_counter()
+            sync()
+            self._record(perf_counter() - began)
 
     def begin(self, sync: Callable[[], None]) -> None:
         """Sync in the background."""
