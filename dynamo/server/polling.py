@@ -12,9 +12,16 @@ from collections.abc import Iterable
 from typing import Any
 
 import zmq
+import zmq.backend
 
 IN = int(zmq.POLLIN)
 EVENTS = int(zmq.EVENTS)
+
+
+class LeanSocket(zmq.Socket[bytes]):
+    """A socket whose `send` skips pyzmq's wrapper, which only adds options for draft sockets."""
+
+    send = zmq.backend.Socket.send  # type: ignore[assignment]
 
 
 class Poller:
@@ -53,17 +60,24 @@ class Poller:
         unchecked = self._unchecked
         if unchecked:
             for socket in tuple(unchecked):
-                self.has_input(socket)
-        signalled = self._poll.poll(0 if unchecked else timeout_ms)
+                if not socket.get(EVENTS) & IN:
+                    unchecked.remove(socket)
         self.was_idle = not unchecked
-        if len(signalled) == 1 and not unchecked:
-            ready = [self._sources[signalled[0][0]]]
-        else:
-            descriptors = dict(signalled)
-            ready = [x for fd, x in self._sources.items() if fd in descriptors or x in unchecked]
-        for source in ready:
-            if type(source) is not int:
-                unchecked.add(source)
+        signalled = self._poll.poll(0 if unchecked else timeout_ms)
+        if unchecked or len(signalled) != 1:
+            return self._ready_sources(dict(signalled))
+        source = self._sources[signalled[0][0]]
+        if type(source) is not int:
+            unchecked.add(source)
+        return [source]
+
+    def _ready_sources(self, signalled: dict[int, int]) -> list[Any]:
+        ready = []
+        for descriptor, source in self._sources.items():
+            if descriptor in signalled or source in self._unchecked:
+                ready.append(source)
+                if type(source) is not int:
+                    self._unchecked.add(source)
         return ready
 
     def _wait_for_all(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
