@@ -14,6 +14,7 @@ import threading
 import time
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -21,6 +22,7 @@ import zmq
 from msgspec.structs import replace
 
 import dynamo
+from dynamo.client.drivers import thread_driver
 from dynamo.client.drivers.sockets import shared_context
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -377,6 +379,37 @@ def test_follower_thread_takes_over_polling_when_the_leader_returns() -> None:
         assert outcome == ["ended"]
         release.set()
         assert kv["slow"] == 1
+
+
+def test_the_leader_sends_the_requests_of_a_crowd(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(thread_driver, "AWAKE_CALLS_MIN", 1)
+    monkeypatch.setattr(thread_driver, "POLL_S", 60)
+    monkeypatch.setattr("dynamo.client.drivers.sockets.LOOK_MS", 60_000)
+    senders, real_send = set(), zmq.Socket.send
+
+    def send(self: Any, frame: bytes, *flags: int, **options: Any) -> None:
+        if self.type == zmq.DEALER and b"crowd" in frame:
+            senders.add(threading.current_thread())
+        real_send(self, frame, *flags, **options)
+
+    def lead() -> None:
+        with contextlib.suppress(dynamo.ClientClosed):
+            kv.get("unanswered")
+
+    def answer(name: str, message: Message) -> Any:
+        return None if getattr(message, "key", b"").endswith(b"unanswered") else NotImplemented
+
+    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, wait=30, timeout=120) as kv:
+        leader = threading.Thread(target=lead)
+        leader.start()
+        assert until(lambda: kv._driver._leader is not None, 30)
+        monkeypatch.setattr(zmq.Socket, "send", send)
+        kv.put("crowd", 0)
+        assert senders == {leader}
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(lambda number: kv.put(f"crowd{number}", number), range(100)))
+            assert list(pool.map(lambda number: kv[f"crowd{number}"], range(100))) == [*range(100)]
+    leader.join()
 
 
 def _ignore_timeout(kv: dynamo.Client) -> None:
