@@ -9,9 +9,9 @@ from __future__ import annotations
 import multiprocessing
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from importlib.util import find_spec
@@ -124,6 +124,8 @@ def _caller(
 
 
 def _measure(pools: list[Executor], url: str, write: str, side: str, config: Config) -> Json:
+    for warm_up in [pool.submit(_prepare, url, write, 1) for pool in pools]:
+        warm_up.result()
     count = config.in_flight if side == "separate" else 1
     distinct = pools[0].submit(_prepare, url, write, count).result()
     keys, start = distinct * (config.in_flight // count), time.monotonic() + LEAD_S
@@ -157,29 +159,35 @@ def summary(write: str, pairs: list[dict[str, Json]]) -> Json:
     return result | {"ratio": round(ratio, 3), "good": ratio >= GOAL and is_correct}
 
 
-def run(config: Config, progress: Progress) -> Json:
-    """Measure each kind of write on both sides."""
-    if not (writes := [write for write in WRITES if config.only in write]):
-        raise ValueError(f"--only {config.only!r} matches none of {', '.join(WRITES)}")
+@contextmanager
+def ring_and_callers(config: Config) -> Iterator[Callable[[str, str], Json]]:
+    """Yield a function that measures one kind of write on one side."""
     if config.in_flight < config.processes:
         raise ValueError("--in-flight must be at least --processes")
     if find_spec("django") is None:
         raise ValueError("this suite needs Django: pip install django")
-    results, spawn = [], multiprocessing.get_context("spawn")
+    spawn = multiprocessing.get_context("spawn")
     with ExitStack() as stack:
         ring = stack.enter_context(dynamo.local(nodes=config.nodes, durability=config.durability))
         url = f"{ring.url}?timeout={round(config.timeout_s * 1000)}ms"
         pools: list[Executor] = [
             stack.enter_context(ProcessPoolExecutor(1, spawn)) for _ in range(config.processes)
         ]
+        yield partial(_measure, pools, url, config=config)
+
+
+def run(config: Config, progress: Progress) -> Json:
+    """Measure each kind of write on both sides."""
+    if not (writes := [write for write in WRITES if config.only in write]):
+        raise ValueError(f"--only {config.only!r} matches none of {', '.join(WRITES)}")
+    results = []
+    with ring_and_callers(config) as measure:
         for write in writes:
-            for warm_up in [pool.submit(_prepare, url, write, 1) for pool in pools]:
-                warm_up.result()
             pairs = []
             for repeat in range(config.repeats):
                 progress(f"Measuring {write}", repeat / config.repeats)
                 order = SIDES[::-1] if repeat % 2 else SIDES
-                pairs.append({side: _measure(pools, url, write, side, config) for side in order})
+                pairs.append({side: measure(write, side) for side in order})
             results.append(summary(write, pairs))
     about = (
         f"{config.nodes} nodes, durability {config.durability}, {config.size} B; "
