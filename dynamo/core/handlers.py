@@ -18,6 +18,7 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.outliers import Outliers
+from dynamo.core.cluster.streams import Streams
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.epoch_check import EpochCheck
 from dynamo.core.coordinator.forwarding import Forwarding
@@ -52,9 +53,12 @@ _REQUESTS = {
     m.Fetch,
     m.Fetched,
     m.AskId,
+    m.AskIdUnlessSame,
     m.IdIs,
     m.Forward,
     m.Forwarded,
+    m.Chunk,
+    m.ChunkOk,
     m.Ping,
     m.Pong,
     m.Busy,
@@ -95,12 +99,16 @@ class Components(Protocol):
     sender: BackgroundSender
     serving: Serving
     site_lag: SiteLag
+    streams: Streams
     tombstone_gc: TombstoneGC
     watching: Watching
     writes: Writes
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, sent_at_ms: int) -> None:
         """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
+
+    def on_chunk(self, sender: str, chunk: m.Chunk, sent_at_ms: int) -> None:
+        """Handle a large message once its last chunk has arrived."""
 
     def on_offered(self, sender: str, message: m.Offered, sent_at_ms: int) -> None:
         """Route a confirmation to the handover of a member or the restore of a removed node."""
@@ -138,10 +146,13 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
             m.Fetch: node.serving.on_fetch,
             m.Fetched: node.reads.on_fetched,
             m.AskId: node.serving.on_ask_id,
+            m.AskIdUnlessSame: node.serving.on_ask_id,
             m.IdIs: node.writes.lookup.on_id_is,
             m.Refused: node.epoch_check.on_refused,
             m.Forward: node.dispatch.on_forward,
             m.Forwarded: node.forwarding.on_forwarded,
+            m.Chunk: node.on_chunk,
+            m.ChunkOk: node.streams.on_chunk_ok,
             m.RelayScan: node.relay.on_relay,
             m.RelayedScan: node.relay.on_relayed,
             m.ListRange: node.ranges.on_list,

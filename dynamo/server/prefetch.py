@@ -43,11 +43,12 @@ BEHIND_MS = 150
 CLIENT_RESERVE = 4  # requests that a client may have held even then, so that none is starved
 READS_PER_MESSAGE = 8  # at a time, so that a page of a repair leaves threads for requests
 
-KEYED: m.Kinds = frozenset((m.Put, m.Get, m.Replicate, m.Fetch, m.AskId))
+KEYED: m.Kinds = frozenset((m.Put, m.Get, m.Replicate, m.Fetch, m.AskId, m.AskIdUnlessSame))
 UNORDERED: m.Kinds = frozenset(
     (
         *(m.Ping, m.Pong, m.PingFor, m.PongFor, m.Claim, m.Ring, m.Status, m.Change),
         *(m.ReplicateOk, m.Fetched, m.IdIs, m.Forwarded, m.ListRange, m.RangeListed),
+        *(m.Chunk, m.ChunkOk, m.Busy),
         *(m.RelayScan, m.RelayedScan, m.Refused, m.Goal, m.Register),
     )
 )

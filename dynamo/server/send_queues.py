@@ -48,6 +48,7 @@ _PAYLOAD_SIZE: dict[type[Message], Callable[[Any], int]] = {
     m.RingIs: lambda message: len(message.owners),
     m.StatusIs: lambda message: len(message.body),
     m.Fetched: lambda message: len(message.obj),
+    m.Chunk: lambda message: BATCH_BYTES,  # alone, so that each is acknowledged on its arrival
     m.Forward: lambda message: memoryview(message.request).nbytes,
     m.Forwarded: lambda message: memoryview(message.answer).nbytes,
     m.Keys: lambda message: sum([len(row[0]) + 12 for row in message.rows]),

@@ -131,6 +131,8 @@ class RequestStats:
                 if kinds is None:
                     kinds = self._current.kinds.get(client, {})
                 kinds.pop(message.req, None)
+            elif type(message) is m.InProgress:
+                continue
             else:
                 self._count(client, message)
             if not message.req & SAMPLE_MASK:

@@ -801,6 +801,7 @@ def test_read_ahead_is_bounded_by_bytes():
     try:
         for i in range(60):
             hand.put("n1", "x" * 1_000_000, key=f"k{i}", put_id=f"p{i}", ms=3)
+        hand.run(50)
         walker = Walker(hand)
         sizes = []
         while not walker.walk.complete:

@@ -59,6 +59,7 @@ class ManualRing:
         self.lose: Rule = never
         self.hold: Rule = never
         self.replies: list[m.Message] = []
+        self.progress: list[m.InProgress] = []
         self._req = 0
         for name in self.names:
             self.start(name)
@@ -130,11 +131,14 @@ class ManualRing:
 
     def _send(self, src: str, dst, message: m.Message) -> None:
         if isinstance(dst, bytes):
-            self.replies.append(checked(message, m.TO_CLIENT))
+            received = self.progress if type(message) is m.InProgress else self.replies
+            received.append(checked(message, m.TO_CLIENT))
             return
         message = checked(message, m.FROM_PEER)
         entry = (src, dst, message)
         self.sent.append(entry)
+        if type(message) is m.Chunk and 0 < message.size == message.offset + len(message.data):
+            self.sent.append((src, dst, self.nodes[src].streams.queued(dst, message.number)))
         if self.lose(*entry):
             return
         (self.held if self.hold(*entry) else self.flying).append(entry)

@@ -3,6 +3,9 @@
 The remaining time is divided among the remaining attempts, so the next replica is tried early, but
 a distant node gets a larger share. Each request carries the full remaining time, less a margin for
 the coordinator's timeout report to arrive. The timer of a read is due earlier (see `hedging`).
+
+A large value gets time to reach the node. After that, the node extends the attempt with IN_PROGRESS
+for as long as the value is in transit, because a retry would compete with it for the same links.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from dynamo.client.protocol.op import CLIENT, NodeState, Op
 from dynamo.client.protocol.outbox import Outbox
 from dynamo.client.protocol.wheel import TimerQueue
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import LARGE_BYTES, SLOW_LINK_BYTES_PER_MS
 
 
 class Attempts:
@@ -45,6 +49,8 @@ class Attempts:
             due_ms = now_ms + node.attempt_timeout_ms(
                 due_ms - now_ms, op.tries - asked + 1, self._has_via
             )
+        if op.size > LARGE_BYTES:
+            due_ms = max(due_ms, _leaving_a_retry(now_ms, op, op.size // SLOW_LINK_BYTES_PER_MS))
         op.retry_at_ms = due_ms
         if op.may_degrade:
             due_ms = max(probe_due_ms(op), now_ms + 1)
@@ -56,6 +62,12 @@ class Attempts:
             if slow_ms < due_ms:
                 due_ms = slow_ms
         self._timers.add(op, due_ms)
+
+    def extend(self, now_ms: int, op: Op, wait_ms: int) -> None:
+        """Neither hedge nor retry an operation while a node reports progress."""
+        due_ms = now_ms + wait_ms if op.kind is m.Put else _leaving_a_retry(now_ms, op, wait_ms)
+        op.retry_at_ms = max(op.retry_at_ms, due_ms)
+        self._timers.add(op, op.retry_at_ms)
 
     def wait_for_node(self, now_ms: int, op: Op, node: NodeState) -> None:
         """Hold an operation until a node is reachable, or another send may be tried."""
@@ -73,3 +85,8 @@ class Attempts:
             if op is not None and not op.pin and op.kind is not m.Wait and due_ms < op.retry_at_ms:
                 op.retry_at_ms = due_ms
                 self._timers.add(op, due_ms)
+
+
+def _leaving_a_retry(now_ms: int, op: Op, wait_ms: int) -> int:
+    """Return the end of a wait that is limited to two thirds of the remaining time."""
+    return now_ms + min(wait_ms, (op.deadline_ms - now_ms) * 2 // 3)

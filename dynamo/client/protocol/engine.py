@@ -160,6 +160,7 @@ class Engine:
             others=self._others,
             written=self._written,
             router=router,
+            attempts=self._attempts,
             direct=self._direct,
             waits=self._waits,
             retries=self._retries,

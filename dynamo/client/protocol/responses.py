@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import RESPONSES, EarlyRead, NodeState, Op, Relayable
@@ -23,6 +24,7 @@ from dynamo.client.protocol.waits import Waits
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
+from dynamo.core.base.large_messages import LARGE_BYTES, value_bytes
 from dynamo.core.base.messages import Malformed
 
 
@@ -38,6 +40,7 @@ class ResponseHandler:
         others: OtherRings,
         written: RecentWrites,
         router: RequestRouter,
+        attempts: Attempts,
         direct: DirectReads,
         waits: Waits,
         retries: Retries,
@@ -49,6 +52,7 @@ class ResponseHandler:
         self._others = others
         self._written = written
         self._router = router
+        self._attempts = attempts
         self._direct = direct
         self._waits = waits
         self._retries = retries
@@ -59,6 +63,9 @@ class ResponseHandler:
         node.on_response(now_ms)
         self._outage.end()
         for message in messages:
+            if type(message) is m.InProgress:
+                self._on_progress(now_ms, node, message)
+                continue
             item = node.waiting.pop(message.req, None)
             if item is None:
                 self._operations.stats["late"] += 1  # CL3
@@ -93,6 +100,8 @@ class ResponseHandler:
                 if item.flags:
                     if self._direct.on_response(now_ms, item, message):  # type: ignore[arg-type]
                         self._router.route(now_ms, op, direct=False)
+                    elif op.due_ms == op.retry_at_ms and not op.done:
+                        self._resume_hedging(now_ms, op, message)
                 else:
                     op.coordinator = node.name
                     if op.has_token:
@@ -104,6 +113,16 @@ class ResponseHandler:
                 self._operations.stats["malformed"] += 1
                 op.uncertain = op.uncertain or op.kind is m.Put
                 self._retries.back_off(now_ms, op, 0)
+
+    def _on_progress(self, now_ms: int, node: NodeState, message: m.InProgress) -> None:
+        item = node.waiting.get(message.req)
+        if item is not None and item.op is not None and item.op.kind in (m.Put, m.Get):
+            self._attempts.extend(now_ms, item.op, message.wait_ms)
+
+    def _resume_hedging(self, now_ms: int, op: Op, response: m.Message) -> None:
+        """After the large part of a direct read, time the other parts as usual."""
+        if op.open and value_bytes(response) > LARGE_BYTES:
+            self._attempts.start_timer(now_ms, op, op.open[-1].node)
 
     def _is_newer(self, op: Op) -> bool:
         """Whether a finished RING operation has returned a later version of the client's ring."""

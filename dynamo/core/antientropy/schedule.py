@@ -203,7 +203,11 @@ class WalkSchedule:
 
     def _time_out(self, now_ms: int) -> None:
         for req in [req for req, walk in self._in_flight.items() if now_ms >= walk.due_ms]:
-            walk = self._in_flight.pop(req)
+            walk = self._in_flight[req]
+            if (due_ms := self._sender.streams.due_ms(walk.peer, req)) > now_ms:
+                walk.due_ms = due_ms
+                continue
+            del self._in_flight[req]
             self.stats["pages_lost"] += 1
             self._silent[walk.peer] = self._silent.get(walk.peer, 0) + 1
             if not self._is_needed(walk):

@@ -417,9 +417,18 @@ class OtherRing(Answer, tag=26):
     tag: bytes
 
 
+class InProgress(Answer, tag=27):
+    """A large value is being transferred, so the response may take this much longer."""
+
+    wait_ms: int
+
+
 Kinds = frozenset[type[Message]]
 
 FROM_CLIENT: Kinds = frozenset((Put, Get, Ring, Status, Faults, Scan, Range, Change, Wait, Backup))
 TO_CLIENT: Kinds = frozenset(
-    (PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, WaitOk, Changed, OtherRing)
+    (
+        *(PutOk, GetOk, Conflict, Failed, RingIs, StatusIs, ScanIs, RangeIs, WaitOk, Changed),
+        *(OtherRing, InProgress),
+    )
 )

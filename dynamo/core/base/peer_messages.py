@@ -57,6 +57,12 @@ class AskId(Request, tag=36):
     failback_ms: int = 0  # the rest of the sender's failback (see `failback`); ignored before 0.6.0
 
 
+class AskIdUnlessSame(AskId, tag=97):
+    """Like ASK_ID, for a large put. The response omits a row with this checksum."""
+
+    check: bytes = b""
+
+
 # IdIs.status; see `failback`
 ACCEPTS_FAILBACK = 1  # the sender has restarted and is serving, so overwrites may be forwarded
 NOT_A_SUBSTITUTE = 2  # the sender has coordinated no put in place of another replica
@@ -103,6 +109,23 @@ class Forward(Message, tag=39):
 class Forwarded(Message, tag=40):
     req: int
     answer: msgspec.Raw
+
+
+class Chunk(Request, tag=95):
+    """A part of a large message, whose request number it repeats (see `streams`)."""
+
+    number: int  # identifies the message
+    age_ms: int  # since the message was queued
+    is_write: bool
+    size: int  # of the encoded message; 0 in an announcement
+    offset: int
+    data: bytes
+
+
+class ChunkOk(Message, tag=96):
+    number: int
+    offset: int
+    received_bytes: int  # of the whole message so far
 
 
 # --- peer -> peer: failure detection --------------------------------------------------------------
@@ -480,6 +503,7 @@ ROW_MESSAGES: Kinds = frozenset(
         Replicate,
         Fetch,
         AskId,
+        AskIdUnlessSame,
         State,
         StateIs,
         Roots,

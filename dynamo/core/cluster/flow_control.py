@@ -36,6 +36,7 @@ from dynamo.core.base.background_requests import RESEND_MS
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle, TokenBucket
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.streams import Streams
 
 HINTS, REPAIR, MOVE, HANDOVER, PURGE = "hints", "repair", "move", "handover", "purge"
 
@@ -128,6 +129,7 @@ class BackgroundSender:
         self._outbox = context.outbox
         self._detector = context.component(FailureDetector)
         self._throttle = context.component(RepairThrottle)
+        self.streams = context.component(Streams)
         self.windows: dict[str, Window] = {}
         # `transfer_bytes_per_s`. The limit of anti-entropy can change at runtime (see `throttle`).
         rate, now_ms = context.config.transfer_bytes_per_s, context.started_ms
@@ -220,6 +222,7 @@ class BackgroundSender:
 
     def cancel(self, peer: str, kind: str, req: int) -> None:
         """Stop waiting for a response."""
+        self.streams.cancel(peer, req)
         window = self._window(peer)
         if (kind, req) in window.requests:
             self._release(window, (kind, req))
@@ -259,6 +262,6 @@ class BackgroundSender:
         self._deferred_ms[peer] = self._turn.now_ms + min(wait_ms, TIMEOUT_MS_MAX)
 
     def repair_wait_ms(self, peer: str) -> int:
-        """How much longer anti-entropy with a peer must wait for hints, or 0."""
+        """How much longer anti-entropy with a peer must wait for hints or large writes, or 0."""
         until_ms = max(self._receiving_ms, self._deferred_ms.get(peer, 0))
-        return max(0, until_ms - self._turn.now_ms)
+        return max(self.streams.repair_wait_ms(), until_ms - self._turn.now_ms)

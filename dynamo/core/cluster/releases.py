@@ -43,6 +43,7 @@ SCATTER_WIDTH = 5  # a site can limit the peers of each node
 RELEASED_VALUES = 6  # a merge prefers the tombstone that has replaced an expired value
 REMOVED_QUARANTINE = 6  # a member accepts no handover from a removed node
 CONTEXT_KEY = 6  # contexts keep their sealing key when the secret is rotated
+CHUNKS = 6  # a node reassembles large messages, and knows IN_PROGRESS and ASK_ID_UNLESS_SAME
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255
@@ -71,6 +72,10 @@ class Releases:
     def level(self, name: str) -> int:
         """Return a node's last reported level, or this node's level if it never reported one."""
         return self._levels.get(name, LEVEL)
+
+    def has_reported(self, name: str, level: int) -> bool:
+        """Return whether a node is known to support `level`."""
+        return self._levels.get(name, 0) >= level
 
     def required(self) -> int:
         """Return the level below which nodes are locked out."""

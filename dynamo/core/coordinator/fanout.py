@@ -10,7 +10,9 @@
       d -> a       REPLICATE_OK   the operation is complete
 
 The wait for a distant node is extended by its round trip, so that a slow link creates no hints.
-So is the wait for a busy one (see `busy_nodes`).
+So is the wait for a busy one (see `busy_nodes`), and for one that is still receiving a large object
+(see `streams`). That transfer may outlast the client's timeout, up to `timeout_ms_max`, because
+abandoning it would mean sending the object again.
 
 The replicas of other sites get the same message, but count only for a put with `sites`. Their hints
 stay on the coordinator, which leaves the fallback nodes to the local replicas. While the link to
@@ -44,6 +46,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import LARGE_BYTES, STALL_TIMEOUTS
 from dynamo.core.base.messages import (
     DURABLE,
     EXPLAIN,
@@ -59,6 +62,7 @@ from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
+from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
 from dynamo.core.coordinator.replies import Replies
@@ -85,6 +89,8 @@ class Fanout:
         self._outliers = context.component(Outliers)
         self._sender = context.component(BackgroundSender)
         self._routing = context.component(Routing)
+        self._streams = self._routing.streams
+        self._forwarding = context.component(Forwarding)
         self._operations = context.component(Operations)
         self.replies = context.component(Replies)
         self._visibility = context.component(Visibility)
@@ -96,8 +102,15 @@ class Fanout:
         op.enter(REPLICATE, self)
         op.step = self._turn.step
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
+        if len(op.replication.obj) > LARGE_BYTES:
+            self._begin_large(op)
         self.replicate(op)
         self.progress(op)
+
+    def _begin_large(self, op: PutOperation) -> None:
+        op.replication.respond_by_ms = op.deadline_ms
+        op.deadline_ms += max(0, self._config.timeout_ms_max - op.request.timeout_ms)
+        self._forwarding.report_progress(op)
 
     def replicate(self, op: PutOperation) -> None:
         """Send the object to every other replica, or to its fallback node."""
@@ -183,13 +196,7 @@ class Fanout:
 
         `optional` means that W does not need them, so a fallback node may reject them.
         """
-        state = op.replication
-        contacted = state.contacted
-        nodes = [
-            n
-            for n in self._routing.fallbacks(op.partition)
-            if n not in contacted and n not in op.owners
-        ]
+        state, nodes = op.replication, self._unused_fallbacks(op)
         for hint_target in self.by_fallback_priority(op, hint_targets):
             if hint_target in op.local.remote:
                 self._store_remote_hint(op, hint_target)
@@ -203,6 +210,10 @@ class Fanout:
                 self.copy.store_own_hint(op, hint_target)
                 del state.outstanding[hint_target]
         self._finish(op)
+
+    def _unused_fallbacks(self, op: PutOperation) -> list[str]:
+        contacted, names = op.replication.contacted, self._routing.fallbacks(op.partition)
+        return [name for name in names if name not in contacted and name not in op.owners]
 
     def _store_remote_hint(self, op: PutOperation, hint_target: str) -> None:
         """Store a hint for a replica in another site. A put without a row already is a hint."""
@@ -231,6 +242,7 @@ class Fanout:
         """
         state = op.replication
         self._stats["puts_retargeted"] += 1
+        self._cancel_transfers(op)
         self._operations.close(op)
         op.target_replicas(self._routing)
         owners = op.owners
@@ -257,6 +269,8 @@ class Fanout:
         """Use fallback nodes for replicas that have not responded."""
         state = op.replication
         self.requeue_refused_hints(op)
+        if state.respond_by_ms:
+            self._follow_transfers(op, now_ms)
         self._extend_timeouts(op, now_ms)
         overdue = [
             hint_target
@@ -271,10 +285,37 @@ class Fanout:
         if op.can_degrade and (now_ms >= op.degrade_ms or not self._detector.any_up(op.awaited)):
             self._respond(op)
             self._finish(op)
-        return min(
+        due_ms = min(
             [op.retry_at_ms.get(hint_target, 0) for hint_target in state.outstanding],
             default=op.deadline_ms,
         )
+        if state.respond_by_ms and not op.done:
+            return min(due_ms, state.respond_by_ms, now_ms + self._config.replica_timeout_ms)
+        return due_ms
+
+    def _follow_transfers(self, op: PutOperation, now_ms: int) -> None:
+        """Keep waiting for the nodes that are receiving a large object, and tell the client.
+
+        A node that is too slow for the client's deadline is replaced, unless others are still
+        receiving too. The bottleneck may then be this node's link, which a hint would also use.
+        """
+        state, streams = op.replication, self._streams
+        if not op.done and now_ms >= state.respond_by_ms:
+            self.replies.fail(op, op.timeout_response(), keep_open=True)
+        due_times = {name: streams.due_ms(name, op.req) for name in op.waiting}
+        receiving = [name for name, due_ms in due_times.items() if due_ms > now_ms]
+        if receiving and not op.done:
+            self._forwarding.report_progress(op)
+        if not self._unused_fallbacks(op):  # a hint on this node is not urgent
+            first_ms = state.stored_ms + STALL_TIMEOUTS * self._config.replica_timeout_ms
+            due_times = {name: max(due_ms, first_ms) for name, due_ms in due_times.items()}
+        elif len(receiving) == 1 and not op.done and not op.waiting[receiving[0]]:
+            is_local = receiving[0] not in op.local.remote
+            if is_local and streams.is_too_slow(receiving[0], op.req, state.respond_by_ms):
+                del due_times[receiving[0]]
+        for name, due_ms in due_times.items():
+            replica = op.waiting[name] or name
+            op.retry_at_ms[replica] = max(op.retry_at_ms.get(replica, 0), due_ms)
 
     def _extend_timeouts(self, op: PutOperation, now_ms: int) -> None:
         """Keep waiting for the nodes that are known to need more time."""
@@ -403,6 +444,8 @@ class Fanout:
             self._respond(op)
         if not state.outstanding and op.done:
             self._operations.close(op)
+            if state.respond_by_ms:
+                self._cancel_transfers(op)
         elif not op.waiting and not op.done and not state.outstanding and not op.has_quorum:
             if state.refused_hints:
                 self.requeue_refused_hints(op)
@@ -411,6 +454,10 @@ class Fanout:
             text = "no other node can store the write"
             why = Rejected(TIMED_OUT, text, op.quorum.w, len(op.acked))
             self.replies.fail(op, why.response(op.client_req, acked=op.acked, maybe_applied=True))
+
+    def _cancel_transfers(self, op: PutOperation) -> None:
+        for name in op.waiting:
+            self._streams.cancel(name, op.req)
 
     def _edited_values(self, op: PutOperation) -> list[dvv.Value]:
         """An edit's own result, even if it has been replaced since, then what replicas returned."""

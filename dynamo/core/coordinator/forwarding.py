@@ -3,6 +3,9 @@
 The replica returns a final response and never forwards again, which could apply a put twice
 (riak_kv#1046). If it does not respond, the next replica gets the put as a retry and checks its id
 first. If no replica responds, this node coordinates as a fallback.
+
+While a large value is in transit, the coordinator sends IN_PROGRESS. This node then keeps waiting,
+and passes it on so that the client does too.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import pack, unpack
+from dynamo.core.base.large_messages import LARGE_BYTES, STALL_TIMEOUTS
 from dynamo.core.base.messages import (
     NOT_A_MEMBER,
     NOT_READY,
@@ -45,6 +49,7 @@ class ForwardOperation(Operation):
         "_me",
         "_operations",
         "_replies",
+        "_report_progress",
         "_request",
         "_responded",
         "_routing",
@@ -76,6 +81,7 @@ class ForwardOperation(Operation):
         self._detector = routing.detector
         self._operations = forwarding.operations
         self._replies = forwarding.replies
+        self._report_progress = forwarding.report_progress
         self._turn = forwarding.turn
         self._stats = forwarding.stats
         self._me = routing.me
@@ -132,8 +138,18 @@ class ForwardOperation(Operation):
 
     def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
+        if now_ms < (due_ms := self._routing.transfer_due_ms(self)):
+            self._report_progress(self)
+            return min(due_ms, now_ms + self._config.replica_timeout_ms)
         if now_ms < self._wait_until_ms:
             return self._wait_until_ms
+        return self._forward(now_ms)
+
+    def extend_wait(self, wait_ms: int) -> None:
+        """Give the replica this much more time."""
+        self._wait_until_ms = max(self._wait_until_ms, self._turn.now_ms + wait_ms)
+
+    def _forward(self, now_ms: int) -> int:
         if self._at_most_once and self.waiting:
             return self.deadline_ms
         if not self._untried and self._has_no_fallback() and any(map(self._is_up, self.waiting)):
@@ -212,9 +228,8 @@ class ForwardOperation(Operation):
             # request. A request arrives at most once, so a node that rejects it has done nothing.
             self._operations.close(self)
             self._responded.clear()
-        now_ms = self._turn.now_ms
         self._wait_until_ms = 0
-        self.on_timeout(now_ms)
+        self._forward(self._turn.now_ms)
 
     def on_deadline(self) -> None:
         why = Rejected(TIMED_OUT, "no replica responded to the forwarded request", required=1)
@@ -253,6 +268,14 @@ class Forwarding:
             fallback=fallback,
         )
         op.on_timeout(self.turn.now_ms)
+        if op.size > LARGE_BYTES and op.open:
+            self.report_progress(op)
+
+    def report_progress(self, op: Operation) -> None:
+        """Ask the client, or the node that forwarded its request, to keep waiting."""
+        if type(op.client) is bytes or self.routing.streams.supports(op.client[0]):
+            wait_ms = STALL_TIMEOUTS * self.config.replica_timeout_ms
+            self.replies.reply(op.client, m.InProgress(op.client_req, wait_ms), 0)
 
     def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
         op = self.operations.pending.get(message.req)
@@ -261,6 +284,10 @@ class Forwarding:
         response = unpack(message.answer, TO_CLIENT)
         if response.req != op.client_req:
             raise Malformed("forwarded response has the wrong request number")
+        if isinstance(response, m.InProgress):
+            op.extend_wait(response.wait_ms)
+            self.report_progress(op)
+            return
         op.record_response(sender)
         if isinstance(response, m.Failed) and response.code in (NOT_READY, NOT_A_MEMBER):
             self.stats["forwarded_to_a_closed_node"] += 1

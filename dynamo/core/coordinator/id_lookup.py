@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import asdict
+
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
@@ -22,6 +25,7 @@ from dynamo.core.coordinator.routing import Routing
 from dynamo.core.quorum import levels
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECKSUM_BYTES
 
 
 class IdLookup:
@@ -77,6 +81,9 @@ class IdLookup:
             put_id=op.value[dvv.PUT_ID],
             failback_ms=self._failback.remaining_ms(),
         )
+        if op.size > LARGE_BYTES and op.is_owner and self._routing.streams.supports(name):
+            check = self._replica.record(op.storage_key)[:CHECKSUM_BYTES]
+            lookup = m.AskIdUnlessSame(**asdict(lookup), check=check)
         self.replies.ahead.append((name, lookup))
 
     def on_id_is(self, sender: str, message: m.IdIs, sent_at_ms: int) -> None:
@@ -108,6 +115,7 @@ class IdLookup:
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for responses, and continue the put."""
         due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
+        due_ms = max(due_ms, self._routing.transfer_due_ms(op))
         if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
             return due_ms
         self._stats["questions_unanswered"] += 1

@@ -375,6 +375,11 @@ class Reads:
 
     def hedge(self, op: GetOperation, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
+        due_ms = self._routing.transfer_due_ms(op)
+        if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
+            if not op.done:
+                self._forwarding.report_progress(op)
+            return min(due_ms, now_ms + self._config.replica_timeout_ms)
         if op.repairing:
             if now_ms < op.repair_due_ms:
                 return op.repair_due_ms  # woken by the earlier hedge timer
@@ -577,6 +582,8 @@ class Reads:
         for name in names:
             known = op.responses.get(name)  # None: not asked
             if name == self._me or name not in op.owners or known == merged:
+                continue
+            if op.done and self._routing.streams.is_replicating(name, op.key, merged):
                 continue
             sent.append(name)
             wait_ms = min(self._config.background_timeout_ms, self._operations.remaining_ms(op))

@@ -11,7 +11,8 @@ from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.local_replicas import LocalReplicas
 from dynamo.core.cluster.ring import OwnershipTable
-from dynamo.core.coordinator.requests import Rejected
+from dynamo.core.cluster.streams import Streams
+from dynamo.core.coordinator.requests import Operation, Rejected
 from dynamo.core.quorum.levels import default_level, resolve_level
 from dynamo.core.quorum.sites import Names, SiteQuorum, other_sites_quorum
 
@@ -36,6 +37,7 @@ class Routing:
         self._stats = context.stats
         self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
+        self.streams = context.component(Streams)
         self.busy_nodes = context.component(BusyNodes)
 
     def local(self, partition: int) -> LocalReplicas:
@@ -50,6 +52,10 @@ class Routing:
         names = self.table.fallbacks(partition, self.detector.usable)
         local = self.table.sites.part(names, self.table.local(partition).site)
         return self.detector.in_order([name for name in local if name != self.me])
+
+    def transfer_due_ms(self, op: Operation) -> int:
+        """Until when an operation's large messages count as making progress, or 0."""
+        return max([self.streams.due_ms(name, op.req) for name in op.waiting], default=0)
 
     def write_level(self, sites: int, w: int, pw: int) -> SiteLevel:
         """The consistency level of a put with `sites`."""

@@ -41,7 +41,7 @@ from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.records import CHECKSUM_BYTES, encode_record
 
 
 class Serving:
@@ -143,6 +143,9 @@ class Serving:
         )
         status = self._failback.on_ask_id(sender, message)
         counts = int(self._replica.counts_toward_r(partition, storage_key, obj))
+        if isinstance(message, m.AskIdUnlessSame):
+            is_same = encode_record(storage_key, obj)[:CHECKSUM_BYTES] == message.check
+            obj = b"" if is_same else obj
         response = m.IdIs(req=message.req, known=int(known), obj=obj, status=status, counts=counts)
         self._replies.outbox.append((sender, response))
 

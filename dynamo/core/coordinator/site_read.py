@@ -105,7 +105,8 @@ class SiteRead(Operation):
 
     def on_timeout(self, now_ms: int) -> int:
         for name in list(self.waiting):
-            self._fetch(name)
+            if self._routing.streams.due_ms(name, self.req) <= now_ms:
+                self._fetch(name)
         self._interval_ms *= 2
         return now_ms + self._interval_ms
 

@@ -38,6 +38,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES
 from dynamo.core.base.messages import (
     AUTO,
     BAD_CONTEXT,
@@ -549,6 +550,10 @@ class Writes:
         self._stats["conflicts"] += 1
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
+        is_replaced_unread = len(values) == 1 and flags & m.PLAIN and m.is_plain_overwrite(flags)
+        if is_replaced_unread and len(values[0][m.VALUE_PAYLOAD]) > LARGE_BYTES:
+            # The client only counts the values.
+            values[0][m.VALUE_PAYLOAD] = values[0][m.VALUE_PAYLOAD][:PREVIEW_BYTES]
         # After a concurrent delete, `pop` has nothing left to write.
         returns = flags & RESERVE and (visible or not flags & IF_SAME)
         reservation = self._reservations.reserve(op) if returns else 0

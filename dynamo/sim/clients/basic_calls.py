@@ -75,7 +75,8 @@ def any_value(client: SimClient) -> list[str] | bytes:
     """Return a value with no elements, which is sometimes large."""
     if client.habit.large and client.rng.random() < client.habit.large:
         client.world.mark("large value put")
-        return client.rng.randbytes(64) * client.rng.choice((16, 256, 1_024))
+        block = client.rng.randbytes(64 * client.habit.large_scale)
+        return block * client.rng.choice((16, 256, 1_024))
     return []
 
 

@@ -80,6 +80,7 @@ class ClientProfile:
     cached_keys: int = 0  # the size of each context cache; 0 for the default
     context_bytes: int = CONTEXT_BYTES_DEFAULT  # its `max_context_bytes`
     own_ms: int = OWN_CONTEXT_MS  # how long a thread prefers its own context of a key
+    large_scale: int = 1  # multiplies the size of the `large` values
 
 
 def vary(rng: random.Random, profile: ClientProfile, has_sites: bool) -> ClientProfile:

@@ -523,7 +523,11 @@ class SimClient(Caller):
     def on_conflict(self, op: Op) -> KnownState:
         """Check the values with which a round of a put was refused."""
         self.world.mark("auto put refused")
-        return self._learn(op.key, op.response.context, op.response.values, 0, ())[0]
+        values = op.response.values
+        if len(values) == 1 and op.flags & m.PLAIN:
+            stamp_ms, payload, *_ = values[0]
+            values = [(stamp_ms, self.oracle.completed(payload))]
+        return self._learn(op.key, op.response.context, values, 0, ())[0]
 
     def on_written(self, op: Op, write: Write) -> PutResult:
         """Report a put's outcome to the oracle, and learn from its acknowledgement."""

@@ -27,6 +27,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.frames import unpack
+from dynamo.core.base.large_messages import LARGE_BYTES, announcements, value_bytes
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.speed import LONG_STEP_MS
 from dynamo.core.coordinator.admission import Admission
@@ -239,10 +240,15 @@ class World:
         again: bool,
     ) -> None:
         """Pass messages to the network, in one frame or one each. For `again`, see `network`."""
-        if self._split and len(messages) > 1:
+        is_limited = bool(self.network.bandwidths)
+        has_chunks = is_limited and any(type(message) is m.Chunk for message in messages)
+        if (self._split or has_chunks) and len(messages) > 1:
             for message in messages:
                 self._transmit(source, boot, sent_ms, target, [message], again)
             return
+        is_large = is_limited and any(value_bytes(x) > LARGE_BYTES for x in messages)
+        if is_large and (notices := announcements(messages)):
+            self._transmit(source, boot, sent_ms, target, notices, again)
         body: Any = messages
         sender = self.clones.names.get(source, source)
         now_ms, sent_ms = self.now_ms + self._step_ms, sent_ms + self._step_ms
@@ -254,7 +260,7 @@ class World:
         if delay_ms >= 0:
             self._event_queue.add(now_ms + delay_ms, self._delivery, (source, target, frame))
             return
-        self.post(self.network.send(now_ms, source, target, frame, again))
+        self.post(self.network.send(now_ms, source, target, frame, again, is_large=is_large))
 
     def post(self, deliveries: list[Delivery]) -> None:
         """Schedule the network's deliveries."""
@@ -571,9 +577,9 @@ class World:
                 target = named[target]
                 if isinstance(message, m.PutOk):
                     self._before_answer(target, message, host.name)
-            elif isinstance(message, m.Forward):
+            elif (forward := _completed_forward(node, target, message)) is not None:
                 once[target] = None
-                passed_on = unpack(message.request, FORWARDED)
+                passed_on = unpack(forward.request, FORWARDED)
                 if isinstance(passed_on, m.Put) and passed_on.put_id in self.uids:
                     # If the replica does not respond, another one gets the same put.
                     self.oracle.writes[self.uids[passed_on.put_id]].attempts += 1
@@ -714,6 +720,13 @@ class World:
     def unsettled(self) -> tuple[str, str]:
         """Return the invariant id and reason why the ring has not converged, or ("", "")."""
         return unsettled(self, self.running)
+
+
+def _completed_forward(node: Node, target: str, message: Message) -> m.Forward | None:
+    """Return the forwarded request that a message is, or of which it is the last chunk."""
+    if type(message) is m.Chunk and 0 < message.size == message.offset + len(message.data):
+        message = node.streams.queued(target, message.number)
+    return message if type(message) is m.Forward else None
 
 
 def _single_read(

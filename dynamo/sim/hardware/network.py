@@ -15,7 +15,9 @@ heals, like a full socket buffer. Held frames arrive together and possibly minut
 that acts on them would spread stale state.
 
 A node or a site may have a limited bandwidth. The frames that enter it then wait in one queue and
-those that leave it in another, each of up to `QUEUE_BYTES_MAX`.
+those that leave it in another, each of up to `QUEUE_BYTES_MAX`. A frame with a large value is many
+packets, which alternate with those of other connections. It therefore delays only the other such
+frames, and the later frames of its own connection.
 
 A client request is addressed to one process and is never delivered after that process restarts,
 because its connections close. (A new process cannot tell how old an increment is. If its id had
@@ -85,13 +87,22 @@ class Network:
         self.losses: dict[str, float] = {}  # endpoint -> the share of its frames that are lost
         self.bandwidths: dict[str, int] = {}  # node or site -> bytes per second, each way
         self._free_ms: dict[tuple[str, bool], float] = {}  # when each of their queues is empty
+        self._large_free_ms: dict[tuple[str, bool], float] = {}  # the same for large frames
+        self._large_arrival_ms: dict[tuple[str, str], int] = {}  # by source and target
         self._kept: list[tuple[str, str, Frame]] = []
         self.sites: dict[str, str] = {}  # endpoint -> site; one that is not listed is near all
         self.site_delay_ms = 0  # added to every frame between two sites
         self.counts = dict.fromkeys(COUNTED, 0)
 
     def send(
-        self, now_ms: int, source: str, target: str, frame: Frame, again: bool = True
+        self,
+        now_ms: int,
+        source: str,
+        target: str,
+        frame: Frame,
+        again: bool = True,
+        *,
+        is_large: bool = False,
     ) -> list[Delivery]:
         """Send one frame, and return the resulting deliveries, usually one.
 
@@ -120,9 +131,11 @@ class Network:
         if self.losses and draw() < self.losses.get(source, 0) + self.losses.get(target, 0):
             counts["lost"] += 1
             return deliveries
-        if self.bandwidths and (now_ms := self._transmitted_ms(now_ms, source, target, frame)) < 0:
-            counts["lost"] += 1
-            return deliveries
+        if self.bandwidths:
+            now_ms = self._transmitted_ms(now_ms, source, target, frame, is_large)
+            if now_ms < 0:
+                counts["lost"] += 1
+                return deliveries
         if weather.corrupt:
             frame = Frame(*frame)  # callers may pass a plain tuple
             if type(frame.body) is bytes and draw() < weather.corrupt:
@@ -133,20 +146,30 @@ class Network:
             deliveries.append((now_ms + self._delay_ms(source, target), source, target, frame))
         return deliveries
 
-    def _transmitted_ms(self, now_ms: int, source: str, target: str, frame: Frame) -> int:
+    def _transmitted_ms(
+        self, now_ms: int, source: str, target: str, frame: Frame, is_large: bool
+    ) -> int:
         """Queue a frame on the limited links that it crosses. Return when it leaves, or -1."""
         for place, bytes_per_s in self.bandwidths.items():
             is_leaving = place in (source, self.sites.get(source))
             if is_leaving == (place in (target, self.sites.get(target))):
                 continue
             body = frame.body if type(frame.body) is bytes else msgspec.msgpack.encode(frame.body)
-            start_ms = max(now_ms, self._free_ms.get((place, is_leaving), 0))
+            queue = place, is_leaving
+            large_free_ms = self._large_free_ms.get(queue, 0)
+            start_ms = max(now_ms, self._free_ms.get(queue, 0), large_free_ms if is_large else 0)
             if (start_ms - now_ms) * bytes_per_s > 1_000 * QUEUE_BYTES_MAX:
                 return -1
             size = len(body) + FRAME_HEAD_BYTES
             self.counts["bytes"] += size
-            self._free_ms[place, is_leaving] = start_ms + size * 1_000 / bytes_per_s
-            now_ms = int(self._free_ms[place, is_leaving])
+            takes_ms = size * 1_000 / bytes_per_s
+            (self._large_free_ms if is_large else self._free_ms)[queue] = start_ms + takes_ms
+            if large_free_ms > now_ms and not is_large:
+                self._large_free_ms[queue] += takes_ms
+            now_ms = int(start_ms + takes_ms)
+        now_ms = max(now_ms, self._large_arrival_ms.get((source, target), 0))
+        if is_large:
+            self._large_arrival_ms[source, target] = now_ms
         return now_ms
 
     def plain_delay_ms(self, source: str, target: str) -> int:
@@ -292,6 +315,8 @@ class Network:
         self.losses.clear()
         self.bandwidths.clear()
         self._free_ms.clear()
+        self._large_free_ms.clear()
+        self._large_arrival_ms.clear()
         self._kept.clear()
         held, self._held = self._held, {}
         return [

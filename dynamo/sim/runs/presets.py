@@ -7,6 +7,7 @@ space       finite disks fill with values that expire or are deleted, during out
 clones      copies of disks are started while the original nodes are up or down
 available   clients with `always_available`, in network partitions and during ring changes
 hot         concurrent writes to a few keys
+large       values that are sent in chunks, with thin links, slow nodes and ring changes
 replicas    operators change the replication factor and the members
 scatter     operators limit the scatter width of a larger ring, and change its members
 sites       two or more sites that are cut off, added, resized, retired, wiped and destroyed
@@ -14,8 +15,9 @@ sites       two or more sites that are cut off, added, resized, retired, wiped a
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.environment import lagging_replicas, option, quick_failure_detection
@@ -47,6 +49,12 @@ class Preset:
         chances = {name: FEATURES[name].chance for name in self.sometimes}
         chances |= dict.fromkeys(self.often, OFTEN) | dict.fromkeys(self.always, 1.0)
         return generate(seed, choose(seed, chances), self.name, self.nodes, self.changes)
+
+
+def _chunked_values(scenario: Draw, rng: random.Random) -> Draw:
+    """Make a third of the large values exceed `LARGE_BYTES`."""
+    habits = tuple(x and replace(x, large=0.15, large_scale=4) for x in scenario.habits)
+    return replace(scenario, habits=habits, reports_long_steps=True)
 
 
 _LOSSLESS_FAULTS = ("crashes", "pauses", "network partitions", "unreliable network")
@@ -102,6 +110,13 @@ hot = Preset(
         *[dedicated_clients(200, lanes=2, auto=3, amend=1, session=1)] * 4,
         option(load_ms=(2_000,), weather=(NetworkConditions(), NetworkConditions(jitter_ms=15))),
     ),
+)
+large = Preset(
+    "large",
+    ("large values", "plain puts"),
+    ("thin links", "slow nodes", "chosen nodes"),
+    (*_CLIENTS, *_MEMBERSHIP, *_LOSSLESS_FAULTS, "sites", "disk loss"),
+    changes=(_chunked_values,),
 )
 replicas = Preset(
     "replicas",

@@ -272,6 +272,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "space": presets.space,
     "bad-node": partial.bad_node,
     "thin-link": partial.thin_link,
+    "large": presets.large,
     "swarm": swarm,
 }
 

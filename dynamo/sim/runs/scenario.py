@@ -64,6 +64,7 @@ class Draw:
     features: tuple[str, ...] = ()  # the features that were drawn; only for reports
     sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
     disk_bytes: int = 0  # the size of each disk, or 0 for no limit; see `disk_space`
+    reports_long_steps: bool = False  # slow hosts extend the replica timeout; see `busy_nodes`
 
     @property
     def names(self) -> list[str]:

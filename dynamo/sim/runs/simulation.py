@@ -171,6 +171,7 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
         zones=scenario.zones,
     )
     world.buries, world.faultless = scenario.buries, scenario.faultless
+    world.reports_long_steps = scenario.reports_long_steps
     counts = [step.weight for step in scenario.steps if step.verb == "replicas" and step.weight]
     world.census.n_min = min([scenario.copies, *counts])
     world.census.n_max = max([scenario.config.n, *counts])

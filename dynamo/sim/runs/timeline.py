@@ -177,6 +177,8 @@ class _Timeline:
         return f", replacing {listed(other.uid for other in covered) or 'nothing'}{only}"
 
     def _response(self, response: Any) -> str:
+        if isinstance(response, m.InProgress):
+            return "reports progress"
         if isinstance(response, m.Failed):
             certain = "outcome unknown" if response.maybe_applied else "not applied"
             return f"reports failure, {certain}: {response.text}"
