@@ -12,6 +12,7 @@ from bench import arguments, listing
 from bench.common import machine
 from bench.compare import suite as compare
 from bench.faults import bad_node, outage, overload, reunion
+from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
 from bench.peers import slow_disk, slow_member
@@ -41,6 +42,7 @@ SUITES = {
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
+    "large": large,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

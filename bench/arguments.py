@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from bench.compare import suite as compare
 from bench.faults import bad_node, impairments, outage, overload, reunion
+from bench.large import suite as large
 from bench.load import hot_keys
 from bench.load.measure import Setup
 from bench.micro import client_overhead, components
@@ -236,6 +237,15 @@ def _partial_failure_commands(command: Callable[..., Command]) -> None:
     link = pattern(r"([1-9]\d{0,4})/(\d{1,3})", "10/200", lambda *each: tuple(map(int, each)))
     add("--links", listed(link), "links, each as Mbit/s and the round trip in ms, such as 10/200")
     add("--nodes", number(1, 3), "nodes in each site")
+
+    about = "measure the bytes sent per large put on limited links, and small calls beside them"
+    add = command("large", about, large.Config, f"--nodes --timeout --repeats {OUTPUT}")
+    add("--base", str, "another checkout to measure in turn")
+    add("--secure", bool, "use authentication and encryption")
+    add("--mbit", number(0, 100_000), "bandwidth of each node's link, or 0 for no limit")
+    add("--value-bytes", number(1, 4_194_000), "size of a large value")
+    add("--puts", number(1, 200), "large puts in each repeat")
+    add("--gap", number(0.0, 60), "seconds from the start of one large put to the next")
 
 
 def _soak_commands(command: Callable[..., Command]) -> None:

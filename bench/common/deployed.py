@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -26,20 +26,29 @@ class DeployedRing(NamedTuple):
 
 
 @contextmanager
-def deployed(nodes: int, durability: str, secure: bool) -> Iterator[DeployedRing]:
-    """Run a healthy, empty ring on loopback."""
+def deployed(
+    nodes: int, durability: str, secure: bool, hosts: Sequence[tuple[str, list[str]]] = ()
+) -> Iterator[DeployedRing]:
+    """Run a healthy, empty ring on loopback.
+
+    `hosts` instead gives each node an address, and the words that run a command there.
+    """
+    hosts = hosts or [(HOST, [])] * nodes
     defaults = [first + number for first in (CLIENT_PORT, PEER_PORT) for number in range(nodes)]
-    free = ports(len(defaults))
+    addresses = [f"{hosts[i % nodes][0]}:{port}" for i, port in enumerate(ports(len(defaults)))]
     with servers("dynamo") as group:
         options = ["--nodes", str(nodes), "--durability", durability, *["--secure"] * secure]
         _run("config", "init", str(group.folder), *options)
-        for file in sorted(group.folder.glob("*.toml")):
+        for number, (_, prefix) in enumerate(hosts, 1):
+            file = group.folder / f"n{number}.toml"
             text = file.read_text("utf-8")
-            for default, port in zip(defaults, free, strict=True):
-                text = text.replace(f"{HOST}:{default}", f"{HOST}:{port}")
+            for default, address in zip(defaults, addresses, strict=True):
+                text = text.replace(f"{HOST}:{default}", address)
             file.write_text(text, "utf-8")
-            group.launch(file.stem, [*DYNAMO, "node", "start", "-c", str(file)], _environment())
-        url = "dynamo://" + ",".join(f"{HOST}:{port}" for port in free[:nodes])
+            command = [*prefix, *DYNAMO, "node", "start", "-c", str(file)]
+            insecure = ["--insecure"] if prefix and not secure else []
+            group.launch(file.stem, command + insecure, _environment())
+        url = "dynamo://" + ",".join(addresses[:nodes])
         key = str(group.folder / "admin.key") if secure else ""
         _run("health", "--wait", "60s", "--url", url, key=key)
         yield DeployedRing(url, key, group.pids)
