@@ -3,16 +3,20 @@
 `zmq_poll` queries every socket before and after it blocks, at the cost of a `getpid` and a `poll`
 each. Here, a socket is queried only if it has been used since the last query. That is necessary
 because the descriptor is edge-triggered, and any operation on the socket can consume the edge.
+
+The query is a `zmq_poll` of that one socket. Reading its EVENTS option takes one system call less,
+but more time after a wake-up, because pyzmq looks the option up in an enumeration.
 """
 
 from __future__ import annotations
 
 import select
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import zmq
 import zmq.backend
+from zmq import zmq_poll
 
 IN = int(zmq.POLLIN)
 EVENTS = int(zmq.EVENTS)
@@ -27,7 +31,7 @@ class LeanSocket(zmq.Socket[bytes]):
 class Poller:
     """Polls a fixed list of sources, each a ZeroMQ socket or a file descriptor."""
 
-    __slots__ = ("_poll", "_sources", "_unchecked", "was_idle")
+    __slots__ = ("_poll", "_sources", "_unchecked", "mark_used", "was_idle")
 
     def __init__(self, sources: Iterable[Any]) -> None:
         self._sources: dict[int, Any] = {x if type(x) is int else x.fileno(): x for x in sources}
@@ -36,15 +40,13 @@ class Poller:
             self._poll.register(descriptor, select.POLLIN)
         # Sockets that may have input although their descriptor is not readable.
         self._unchecked: set[Any] = {x for x in self._sources.values() if type(x) is not int}
+        # Call this after a send on one of the sockets.
+        self.mark_used: Callable[[Any], None] = self._unchecked.add
         self.was_idle = False  # the latest `wait` began with no input known to be waiting
-
-    def mark_used(self, socket: Any) -> None:
-        """Report a send on one of the sockets."""
-        self._unchecked.add(socket)
 
     def has_input(self, socket: Any) -> bool:
         """Whether a frame can be received. Until this is False, `wait` reports the socket again."""
-        if socket.get(EVENTS) & IN:
+        if zmq_poll([(socket, IN)], 0):
             self._unchecked.add(socket)
             return True
         self._unchecked.discard(socket)
@@ -60,7 +62,7 @@ class Poller:
         unchecked = self._unchecked
         if unchecked:
             for socket in tuple(unchecked):
-                if not socket.get(EVENTS) & IN:
+                if not zmq_poll([(socket, IN)], 0):
                     unchecked.remove(socket)
         self.was_idle = not unchecked
         signalled = self._poll.poll(0 if unchecked else timeout_ms)
@@ -83,4 +85,4 @@ class Poller:
     def _wait_for_all(self, timeout_ms: int, others: list[tuple[Any, int]]) -> list[Any]:
         sources, self.was_idle = self._sources.values(), False
         self._unchecked.update([x for x in sources if type(x) is not int])
-        return [x for x, _ in zmq.zmq_poll([(x, IN) for x in sources] + others, timeout_ms)]
+        return [x for x, _ in zmq_poll([(x, IN) for x in sources] + others, timeout_ms)]

@@ -427,11 +427,12 @@ class DiskStore(ABC):
     def commit(self, sync: bool = False) -> None:
         if not self._open:
             self._raise_closed()
-        self._await_sync()
-        if not (self._losses_reported or self._has_unsynced or self._is_dirty()):
-            return  # a step of reads or acknowledgements
-        if self._is_dirty():
+        if self._syncer is not None and self._syncer.is_running:
+            self._await_sync()
+        if self._deleted_ranges or any(self._dirty):
             self._check_displacement(thoroughly=False)
+        elif not (self._losses_reported or (self._has_unsynced and (sync or self._is_sync_due()))):
+            return  # a step of reads or acknowledgements
         reported, self._losses_reported = self._losses_reported, False
         if self._syncer is None:
             self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))

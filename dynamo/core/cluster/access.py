@@ -63,13 +63,14 @@ _BACKUP_ON_NODE = ("", reports.PREPARE, reports.CANCEL)  # the actions that fetc
 class Rights:
     """The permissions of an access key. Data roles are lists of full-key prefixes."""
 
-    __slots__ = ("_prefixes", "_roles", "key", "name", "shared")
+    __slots__ = ("_prefixes", "_roles", "is_node", "key", "name", "shared")
 
     def __init__(self, name: str, key: AccessKeyRecord) -> None:
         self.name = name
         self.key = key
         self.shared = ANY_NODE in key.allow
         self._roles = frozenset(role for role, _, _ in key.allow)
+        self.is_node = self.may(NODE)
         self._prefixes = {
             role: tuple(
                 [_key_prefix(b, prefix) for r, b, prefix in key.allow if r in _includers(role)]
@@ -83,7 +84,8 @@ class Rights:
 
     def covers(self, role: str, full: bytes) -> bool:
         """Return whether a data role was granted for a full key, or for all keys with a prefix."""
-        return groups.as_plain(full).startswith(self._prefixes[role])
+        prefixes = self._prefixes[role]
+        return b"" in prefixes or groups.as_plain(full).startswith(prefixes)
 
     def covers_part(self, role: str, prefix: bytes) -> bool:
         """Return whether a data role was granted for some of the plain keys with a prefix."""
@@ -160,7 +162,7 @@ class Access:
         holder = self.holder(public)
         if holder is None:
             return not self._cluster.confirmed
-        return (holder.name == sender or holder.shared) and holder.may(NODE)
+        return (holder.name == sender or holder.shared) and holder.is_node
 
 
 def _includers(role: str) -> tuple[str, ...]:

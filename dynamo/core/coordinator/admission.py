@@ -68,6 +68,7 @@ class Admission:
         "_queue",
         "_queued_by_client",
         "_queued_bytes",
+        "is_limiting",
         "rejected",
     )
 
@@ -84,14 +85,11 @@ class Admission:
         self._admitted_per_ms = per_s / 1_000 or 10.0
         self._peer_messages = 0.0  # moving average of peer messages per turn
         self._last_turn_ms = now_ms
+        self.is_limiting = per_s > 0  # a request that arrives alone might have to wait
         self.rejected: list[Request] = []
 
     def __len__(self) -> int:
         return len(self._queue)
-
-    def is_limiting(self) -> bool:
-        """Whether a request that arrives alone might have to wait."""
-        return bool(self._per_s or self._queue)
 
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
@@ -145,6 +143,7 @@ class Admission:
         had_queue = bool(self._queue)
         self._enqueue(to_queue, slots)
         count = self._dequeue(admitted, slots, now_ms)
+        self.is_limiting = bool(self._per_s or self._queue)
         self._credit -= 1_000 * count
         if had_queue:
             self._admitted_per_ms += (count / max(1, elapsed_ms) - self._admitted_per_ms) / 8

@@ -44,7 +44,7 @@ class PutIds:
         self.stats = context.stats
         self._memory_ms = context.config.id_memory_ms
         self._read_object = read_object  # storage key -> the stored object, or b""
-        self._now = 0
+        self.now_ms = 0  # of the current step
         # put id -> expiry time << PARTITION_BITS | partition
         self.superseded_ids: dict[bytes, int] = {}
         # The same ids grouped by expiry time, oldest first. May include ids already dropped.
@@ -122,20 +122,17 @@ class PutIds:
     def _has_row(self, storage_key: bytes) -> bool:
         return any(self._store.get(space, storage_key) is not None for space in (OBJECTS, HINTS))
 
-    def begin_step(self, now_ms: int) -> None:
-        self._now = now_ms
-
     def mark_incomplete(self, partition: int = ALL_PARTITIONS) -> None:
         """Record that put ids were lost, so an unknown id may still have been applied."""
         if not self._lost:
             self._store.put(META, LOST, b"")
-        self._lost[partition] = self._now
+        self._lost[partition] = self.now_ms
 
     def mark_incomplete_in_memory(self) -> None:
         """Like `mark_incomplete`, without writing. Call `persist_incomplete` once that is
         possible.
         """
-        self._lost[ALL_PARTITIONS] = self._now
+        self._lost[ALL_PARTITIONS] = self.now_ms
 
     def persist_incomplete(self) -> None:
         """Persist the fact that put ids were lost."""
@@ -159,7 +156,7 @@ class PutIds:
         superseded = self.superseded_ids
         for put_id in put_ids:
             if put_id not in superseded:
-                self._index(put_id, partition, self._now + self._memory_ms)
+                self._index(put_id, partition, self.now_ms + self._memory_ms)
                 self._store.put(IDS, put_id, partition.to_bytes(2, "big") + storage_key)
                 if len(superseded) > self._config.ids_max:
                     self.expire_due_ms = 0
@@ -174,7 +171,7 @@ class PutIds:
         by_partition = self._by_partition
         if by_partition is None:
             by_partition = self._by_partition = {}
-            self._by_partition_ms = self._now
+            self._by_partition_ms = self.now_ms
             for put_id, due in superseded.items():
                 by_partition.setdefault(due & PARTITION_MASK, []).append(put_id)
         latest = {
@@ -239,17 +236,17 @@ class PutIds:
                 self._without_row.pop(put_id, None)
                 if put_id not in self.superseded_ids:
                     self._index(
-                        put_id, partition_of_storage_key(storage_key), self._now + self._memory_ms
+                        put_id, partition_of_storage_key(storage_key), self.now_ms + self._memory_ms
                     )
                 self._store.put(IDS, put_id, partition_prefix_of(storage_key) + storage_key)
 
     def extend_retention(self) -> None:
         """Extend retention while a node is down or behind, since it may have a superseded put."""
-        self._hold_ids_ms = self._now + self._memory_ms
+        self._hold_ids_ms = self.now_ms + self._memory_ms
 
     def expire(self) -> None:
         """Drop put ids that have expired or exceed `ids_max`. Call at `expire_due_ms`."""
-        superseded, now = self.superseded_ids, self._now
+        superseded, now = self.superseded_ids, self.now_ms
         surplus = len(superseded) - self._config.ids_max
         left = max(EXPIRE_BATCH_MIN, len(superseded) * EXPIRE_EVERY_MS // self._memory_ms, surplus)
         self.expire_due_ms = now + self._memory_ms

@@ -86,8 +86,7 @@ class Replica:
 
     def begin_step(self, now_ms: int) -> None:
         """Set the time of the current step."""
-        self._now = now_ms
-        self.ids.begin_step(now_ms)
+        self._now = self.ids.now_ms = now_ms
 
     def counts_toward_r(self, partition: int, storage_key: bytes, stored: bytes) -> bool:
         """Whether `stored` counts toward R. The absence of a quarantined row does not."""

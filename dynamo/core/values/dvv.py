@@ -319,7 +319,7 @@ def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[V
     Values whose put id is in `superseded` are hidden (D5), but only if another value can replace
     them.
     """
-    values = values_of(clock)
+    values = clock[0][VALUES][:] if len(clock) == 1 else values_of(clock)
     if len(values) == 1:  # the common case
         _, flags, _, expires_ms, _ = values[0]
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values
