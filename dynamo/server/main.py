@@ -58,6 +58,7 @@ from dynamo.ownership import (
 from dynamo.server import (
     backup,
     backup_download,
+    huge_pages,
     launch_detection,
     logs,
     ports,
@@ -571,6 +572,7 @@ def _tune_gc() -> None:
     full collection traverses every table of the ring.
     """
     gc.collect()
+    huge_pages.collapse_heap()
     gc.freeze()
     gc.set_threshold(20_000, 20, 50)
 
