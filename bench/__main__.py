@@ -15,7 +15,7 @@ from bench.faults import bad_node, outage, overload, reunion
 from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
-from bench.peers import slow_disk, slow_member
+from bench.peers import cold_reads, slow_disk, slow_member
 from bench.peers import suite as peers
 from bench.results import charts, files, recount
 from bench.scale import growth, scatter
@@ -42,7 +42,7 @@ SUITES = {
     "toll": client_overhead, "outage": outage, "overload": overload, "reunion": reunion,
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
-    "large": large,
+    "large": large, "cold-reads": cold_reads,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

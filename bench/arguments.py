@@ -16,7 +16,7 @@ from bench.large import suite as large
 from bench.load import hot_keys
 from bench.load.measure import Setup
 from bench.micro import client_overhead, components
-from bench.peers import slow_member
+from bench.peers import cold_reads, slow_member
 from bench.peers import suite as peers
 from bench.scale import scatter
 from bench.scale import suite as scale
@@ -231,6 +231,15 @@ def _partial_failure_commands(command: Callable[..., Command]) -> None:
     add = command("slow-member", about, slow_member.Config, f"--rate --seconds --timeout {OUTPUT}")
     add("--stores", listed(pattern("(dynamo|etcd|nats)", "dynamo,etcd", str)), "stores to measure")
     add("--fault", (*impairments.OF_A_PROCESS, slow_member.MAJORITY_DOWN), "what goes wrong")
+
+    about = "measure gets of uncached keys on a disk with slow reads, and a cached get beside them"
+    common = f"--nodes --keys --size --seconds --repeats {OUTPUT}"
+    add = command("cold-reads", about, cold_reads.Config, common)
+    add("--stores", listed(pattern("(dynamo|etcd|nats)", "dynamo,etcd", str)), "stores to measure")
+    add("--base", str, "another checkout to compare with")
+    add("--engine", ENGINES, "dynamo's storage engine")
+    add("--read-ms", number(0.1, 100), "the delay of each disk read")
+    add("--in-flight", IN_FLIGHT, "uncached gets in flight")
 
     about = "measure how fast hints drain over links with limited bandwidth"
     add = command("drain", about, drain.Config, f"--size --seconds {OUTPUT}")

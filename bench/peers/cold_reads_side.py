@@ -1,0 +1,126 @@
+"""One store of `cold-reads`, in a process that may import dynamo from another checkout.
+
+It prints a line when the store is ready, and measures once for each line of its input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import random
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import ExitStack, asynccontextmanager
+from statistics import median
+from typing import Any
+
+import dynamo
+
+HOT = -1  # the number of the key that stays cached
+TIMEOUT_S, PROBE_PAUSE_S, ALONE_S, WARM_UP_S = 10.0, 0.01, 0.3, 0.3
+Json = dict[str, Any]
+Read = Callable[[str], Awaitable[list[bytes]]]
+Write = Callable[[str, bytes], Awaitable[Any]]
+
+
+def value_of(number: int, size: int) -> bytes:
+    return random.Random(number).randbytes(size)
+
+
+@asynccontextmanager
+async def _connection(target: Any) -> AsyncIterator[tuple[Read, Write]]:
+    """Connect to a local ring, or to another store through the driver that `target` specifies."""
+    if isinstance(target, dict):
+        from dynamo.bench.engine.drivers import connected
+
+        async with connected(target) as driver:
+            yield driver.read, driver.update
+        return
+    async with target.async_client(timeout=TIMEOUT_S) as kv:
+
+        async def read(key: str) -> list[bytes]:
+            return [await kv.get(key)]
+
+        yield read, kv.put
+
+
+async def _load(target: Any, given: Json) -> None:
+    numbers = iter(range(HOT, given["keys"]))
+
+    async def work(write: Write) -> None:
+        for number in numbers:
+            await write(f"k{number}", value_of(number, given["size"]))
+
+    async with _connection(target) as (_, write):
+        await asyncio.gather(*(work(write) for _ in range(64)))
+
+
+class Reader:
+    """Reads all keys in a cycle, so that a cache has evicted each before its next turn."""
+
+    def __init__(self, given: Json) -> None:
+        self._given = given
+        self._values = {x: value_of(x, given["size"]) for x in range(HOT, given["keys"])}
+        self._numbers = itertools.cycle(random.sample(range(given["keys"]), given["keys"]))
+        self.counts = dict.fromkeys(("gets", "failed", "wrong"), 0)
+
+    async def _get(self, read: Read, number: int) -> None:
+        try:
+            self.counts["wrong"] += await read(f"k{number}") != [self._values[number]]
+        except Exception:
+            self.counts["failed"] += 1
+        else:
+            self.counts["gets"] += number != HOT
+
+    async def _probe(self, read: Read, seconds: float) -> float:
+        """Return the median milliseconds of a get of the cached key."""
+        until_s, durations = time.monotonic() + seconds, []
+        while (began_s := time.monotonic()) < until_s:
+            await self._get(read, HOT)
+            durations.append(time.monotonic() - began_s)
+            await asyncio.sleep(PROBE_PAUSE_S)
+        return median(durations) * 1_000
+
+    async def measure(self, target: Any) -> Json:
+        self.counts = dict.fromkeys(self.counts, 0)
+        is_over = False
+
+        async def work(read: Read) -> None:
+            while not is_over:
+                await self._get(read, next(self._numbers))
+
+        async with _connection(target) as (read, _), _connection(target) as (read_hot, _):
+            alone_ms = await self._probe(read_hot, ALONE_S)
+            workers = asyncio.gather(*(work(read) for _ in range(self._given["in_flight"])))
+            await self._probe(read_hot, WARM_UP_S)
+            before, began_s = self.counts["gets"], time.monotonic()
+            beside_ms = await self._probe(read_hot, self._given["seconds"])
+            rate = (self.counts["gets"] - before) / (time.monotonic() - began_s)
+            is_over = True
+            await workers
+        return self.counts | {"ops_s": rate, "alone_ms": alone_ms, "beside_ms": beside_ms}
+
+
+def main(given: Json) -> None:
+    with ExitStack() as stack:
+        if given["store"] == "dynamo":
+            target = stack.enter_context(dynamo.local(**given["options"]))
+        else:
+            from bench.common.stores import store
+
+            running = store(given["store"]).start(3, "interval", {"timeout_s": TIMEOUT_S})
+            target = stack.enter_context(running).spec
+        if given["loads"]:
+            asyncio.run(_load(target, given))
+            if given["store"] == "dynamo":
+                target.wait_converged(60)
+        reader = Reader(given)
+        print(json.dumps({"module": dynamo.__file__}), flush=True)
+        for _ in sys.stdin:
+            print(json.dumps(asyncio.run(reader.measure(target))), flush=True)
+
+
+if __name__ == "__main__":
+    main(json.loads(sys.argv[1]))
