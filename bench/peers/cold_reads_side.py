@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import multiprocessing
 import random
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import Future, ProcessPoolExecutor
 from contextlib import ExitStack, asynccontextmanager
 from statistics import median
 from typing import Any
@@ -31,14 +33,14 @@ def value_of(number: int, size: int) -> bytes:
 
 @asynccontextmanager
 async def _connection(target: Any) -> AsyncIterator[tuple[Read, Write]]:
-    """Connect to a local ring, or to another store through the driver that `target` specifies."""
+    """Connect to a ring by its URL, or to another store by the specification of its driver."""
     if isinstance(target, dict):
         from dynamo.bench.engine.drivers import connected
 
         async with connected(target) as driver:
             yield driver.read, driver.update
         return
-    async with target.async_client(timeout=TIMEOUT_S) as kv:
+    async with dynamo.connect_async(target, timeout=TIMEOUT_S) as kv:
 
         async def read(key: str) -> list[bytes]:
             return [await kv.get(key)]
@@ -57,12 +59,31 @@ async def _load(target: Any, given: Json) -> None:
         await asyncio.gather(*(work(write) for _ in range(64)))
 
 
+def probe(target: Any, size: int, seconds: float) -> float:
+    """Return the median ms of a cached get. In the load's process, it would also queue there."""
+
+    async def measure() -> float:
+        durations, value = [], value_of(HOT, size)
+        async with _connection(target) as (read, _):
+            await read(f"k{HOT}")
+            until_s = time.monotonic() + seconds
+            while (began_s := time.monotonic()) < until_s or not durations:
+                if await read(f"k{HOT}") != [value]:
+                    raise ValueError("the cached key has a wrong value")
+                durations.append(time.monotonic() - began_s)
+                await asyncio.sleep(PROBE_PAUSE_S)
+        return median(durations) * 1_000
+
+    return asyncio.run(measure())
+
+
 class Reader:
     """Reads all keys in a cycle, so that a cache has evicted each before its next turn."""
 
-    def __init__(self, given: Json) -> None:
+    def __init__(self, given: Json, begin_probe: Callable[[float], Future[float]]) -> None:
         self._given = given
-        self._values = {x: value_of(x, given["size"]) for x in range(HOT, given["keys"])}
+        self._probe = lambda seconds: asyncio.wrap_future(begin_probe(seconds))
+        self._values = {x: value_of(x, given["size"]) for x in range(given["keys"])}
         self._numbers = itertools.cycle(random.sample(range(given["keys"]), given["keys"]))
         self.counts = dict.fromkeys(("gets", "failed", "wrong"), 0)
 
@@ -72,16 +93,7 @@ class Reader:
         except Exception:
             self.counts["failed"] += 1
         else:
-            self.counts["gets"] += number != HOT
-
-    async def _probe(self, read: Read, seconds: float) -> float:
-        """Return the median milliseconds of a get of the cached key."""
-        until_s, durations = time.monotonic() + seconds, []
-        while (began_s := time.monotonic()) < until_s:
-            await self._get(read, HOT)
-            durations.append(time.monotonic() - began_s)
-            await asyncio.sleep(PROBE_PAUSE_S)
-        return median(durations) * 1_000
+            self.counts["gets"] += 1
 
     async def measure(self, target: Any) -> Json:
         self.counts = dict.fromkeys(self.counts, 0)
@@ -91,12 +103,12 @@ class Reader:
             while not is_over:
                 await self._get(read, next(self._numbers))
 
-        async with _connection(target) as (read, _), _connection(target) as (read_hot, _):
-            alone_ms = await self._probe(read_hot, ALONE_S)
+        async with _connection(target) as (read, _):
+            alone_ms = await self._probe(ALONE_S)
             workers = asyncio.gather(*(work(read) for _ in range(self._given["in_flight"])))
-            await self._probe(read_hot, WARM_UP_S)
+            await asyncio.sleep(WARM_UP_S)
             before, began_s = self.counts["gets"], time.monotonic()
-            beside_ms = await self._probe(read_hot, self._given["seconds"])
+            beside_ms = await self._probe(self._given["seconds"])
             rate = (self.counts["gets"] - before) / (time.monotonic() - began_s)
             is_over = True
             await workers
@@ -106,7 +118,8 @@ class Reader:
 def main(given: Json) -> None:
     with ExitStack() as stack:
         if given["store"] == "dynamo":
-            target = stack.enter_context(dynamo.local(**given["options"]))
+            ring = stack.enter_context(dynamo.local(**given["options"]))
+            target = ring.url
         else:
             from bench.common.stores import store
 
@@ -115,8 +128,10 @@ def main(given: Json) -> None:
         if given["loads"]:
             asyncio.run(_load(target, given))
             if given["store"] == "dynamo":
-                target.wait_converged(60)
-        reader = Reader(given)
+                ring.wait_converged(60)
+        spawn = multiprocessing.get_context("spawn")
+        prober = stack.enter_context(ProcessPoolExecutor(1, spawn))
+        reader = Reader(given, lambda seconds: prober.submit(probe, target, given["size"], seconds))
         print(json.dumps({"module": dynamo.__file__}), flush=True)
         for _ in sys.stdin:
             print(json.dumps(asyncio.run(reader.measure(target))), flush=True)

@@ -298,7 +298,7 @@ def _run(
     lifecycle = Lifecycle(settings, node, discovery, address)
     watch: dict[int, Callable[[], None]] = {x: partial(_stop, lifecycle, attempt, x) for x in stops}
     timing = RequestStats(settings.config.timeout_ms_max)
-    metrics = NodeMetrics(settings, node, timing)
+    metrics = NodeMetrics(settings, node, timing, store)
     node.inspection.handlers["metrics"] = metrics.report
     if http is not None:
         watch[http.descriptor] = lambda: http.send_report(metrics.report())

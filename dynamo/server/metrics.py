@@ -32,6 +32,7 @@ from dynamo.core.version import VERSION
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
 from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
+from dynamo.storage.disk_store import DiskStore
 
 Family = tuple[str, str, str, list[list[Any]]]
 
@@ -81,6 +82,7 @@ COUNTERS = {
         "ports_shut",
         "Times a port stopped accepting connections to conserve file descriptors",
     ),
+    "background_reads": ("background_reads", "Uncached rows read in threads, on a slow disk"),
     "tombstones_collected": ("rows_collected", "Tombstones and expired keys that were purged"),
     "damaged_records": ("records_corrupt", "Records that failed their checksum when read"),
     "unreadable_ranges": ("ranges_lost", "Key ranges lost because they were unreadable on disk"),
@@ -104,7 +106,10 @@ def build_fingerprint() -> str:
 class NodeMetrics:
     """Collects the metrics of one node."""
 
-    def __init__(self, settings: Settings, node: Node, timing: RequestStats) -> None:
+    def __init__(
+        self, settings: Settings, node: Node, timing: RequestStats, store: object = None
+    ) -> None:
+        self._store = store
         self._settings = settings
         self._node = node
         self._timing = timing
@@ -173,6 +178,9 @@ class NodeMetrics:
             yield _counter(name, text, stats[key])
         yield from _disk(settings.data_dir)
         yield _disk_forecast(status)
+        read_us = self._store.read_speed.read_us if isinstance(self._store, DiskStore) else 0
+        text = "Typical duration of a read that waits for the disk; 0 while reads are fast"
+        yield _gauge("slow_read_seconds", text, read_us / 1e6)
         yield from _process(self._began_s)
 
     def _requests(self, status: reports.Status) -> Iterable[Family]:

@@ -22,6 +22,7 @@ are rejected as overloaded. Peer messages are never rejected: at the bounds, the
 from __future__ import annotations
 
 from collections import deque
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -79,6 +80,7 @@ class Prefetcher:
         self._node = node
         self._store = store
         self._speed = store.read_speed
+        self._blocked_reads = 0  # as last reported
         self._held: list[Held] = []
         self._held_bytes = 0
         self._keys: set[bytes] = set()  # of the held requests
@@ -103,6 +105,7 @@ class Prefetcher:
         """
         self._store.evict_prefetched()
         self._store.readers.finish()
+        self._report_speed(now_ms)
         # A node that is about to stop holds nothing, so that each request gets its response.
         is_serving = self._node.cluster.closed is None
         ready = self._release(wait=not is_serving)
@@ -122,6 +125,14 @@ class Prefetcher:
         if len(self._held) > HELD_MAX or self._held_bytes > HELD_BYTES_MAX:
             ready += self._release(wait=True)
         return ready
+
+    def _report_speed(self, now_ms: int) -> None:
+        """Update the statistics, and let peers notice a disk that is much slower than theirs."""
+        stats, speed = self._node.stats, self._speed
+        stats["background_reads"] = self._store.prefetched.reads
+        if self._blocked_reads != speed.blocked_reads and speed.is_slow:
+            self._blocked_reads = speed.blocked_reads
+            self._node.step_times.record_slow_read(speed.read_us, now_ms)
 
     # --- order ------------------------------------------------------------------------------------
 
@@ -224,9 +235,10 @@ class Prefetcher:
     def _add_index_entries(self, held: Held, row: RowKey, record: bytes | None) -> None:
         """Add the entries of the expiry index that a write to this row would read."""
         space, storage_key = row
-        if record and held.writes and space == OBJECTS:
-            entries = self._node.replica.expiry_index.counted_entries(storage_key, record)
-            held.rows += [(DUE, key) for key in entries]
+        index = self._node.replica.expiry_index
+        if record and held.writes and space == OBJECTS and not index.is_empty:
+            with suppress(Malformed):
+                held.rows += [(DUE, key) for key in index.counted_entries(storage_key, record)]
 
 
 def _value(request: Message) -> bytes:

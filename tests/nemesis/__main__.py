@@ -13,7 +13,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.nemesis import mixes
-from tests.nemesis.run import Plan, Result, play, replay
+from tests.nemesis.run import BACKGROUND_READS, Plan, Result, play, replay
 
 VALID, INVALID, USAGE, INTERRUPTED = 0, 1, 2, 130
 SHOWN_MAX = 20
@@ -44,6 +44,7 @@ def main(argv: list[str] | None = None) -> int:
         help="storage engine of the nodes (default: SQLite on the even-numbered ones)",
     )
     run.add_argument("--sync-ms", type=int, default=0, help="delay of every sync of every node")
+    run.add_argument("--read-ms", type=int, default=0, help="delay of every read of every node")
     run.add_argument(
         "--runs", type=int, help="number of runs, with seeds S, S.1, ... (default: one per mix)"
     )
@@ -74,7 +75,9 @@ def _run(options: argparse.Namespace) -> int:
     try:
         for number, mix in zip(range(runs), itertools.cycle(options.mix), strict=False):
             seed = options.seed if not number else f"{options.seed}.{number}"
-            plan = Plan(mix, seed, options.minutes, options.engine, options.sync_ms)
+            plan = Plan(
+                mix, seed, options.minutes, options.engine, options.sync_ms, options.read_ms
+            )
             results.append(_one(plan, options.keep))
     finally:
         if runs > 1:
@@ -127,7 +130,7 @@ def table(counts: Counter[str]) -> list[str]:
     for kind in ("get", "put", "delete", "update"):
         ok, fail, info = (counts[f"{kind} {status}"] for status in ("ok", "fail", "info"))
         lines.append(f"{kind:20}{ok:8,}{fail:15,}{info:10,}")
-    others = dict.fromkeys(kind.kind for kind in mixes.KINDS.values())
+    others = dict.fromkeys([*(kind.kind for kind in mixes.KINDS.values()), BACKGROUND_READS])
     return lines + [f"{name:20}{counts[name]:8,}" for name in (*others, "skipped") if counts[name]]
 
 

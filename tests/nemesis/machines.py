@@ -281,6 +281,11 @@ class Machines(Ring):
         answers = self._transport.status(self._addresses(self.nodes), "status", 5.0)
         return [name for name in self.nodes if not answers.get(name, {}).get("ready")]
 
+    def background_reads(self) -> int:
+        """Return how many rows the nodes have read in threads since they last started."""
+        answers = self._transport.status(self._addresses(self.nodes), "status", 5.0)
+        return sum(answer["stats"].get("background_reads", 0) for answer in answers.values())
+
     def owners(self) -> list[tuple[str, ...]]:
         """Return the replicas of each partition, according to the most up-to-date node."""
         answers = self._transport.request(self._addresses(self.nodes), m.Ring(1, 5_000, 0), 5.0)
@@ -309,14 +314,15 @@ def worst(wanted: Sequence[LinkCondition]) -> LinkCondition:
 
 
 @contextmanager
-def preloaded(directory: Path) -> Iterator[bool]:
-    """Load `preload` into processes started in this block.
+def preloaded(directory: Path, read_ms: int = 0) -> Iterator[bool]:
+    """Load `preload` into processes started in this block. `read_ms` slows their disk reads.
 
     Yields whether the clock and disk shim is loaded too, which requires a C compiler.
     """
     before = dict(os.environ)
     paths = [str(PRELOAD), str(ROOT), os.environ.get("PYTHONPATH", "")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
+    os.environ["NEMESIS_READ_MS"] = str(read_ms)
     shim = build_shim(directory)
     if shim is not None:
         os.environ["LD_PRELOAD"] = str(shim)

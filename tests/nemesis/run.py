@@ -35,6 +35,7 @@ READ_S = 10.0
 READERS = 32
 ENOUGH = 0.5  # share of requests that must succeed for a run to prove anything
 TICK_S = 0.05
+BACKGROUND_READS = "background reads"
 PATIENCE_S = 15.0  # how long a fault waits for others to end
 
 
@@ -46,12 +47,14 @@ class Plan(NamedTuple):
     minutes: float
     engine: str = "mixed"
     sync_ms: int = 0
+    read_ms: int = 0
 
     @property
     def command(self) -> str:
         return (
             f"python -m tests.nemesis run --minutes {self.minutes:g} --seed {self.seed} "
-            f"--mix {self.mix} --engine {self.engine} --sync-ms {self.sync_ms}"
+            f"--mix {self.mix} --engine {self.engine} --sync-ms {self.sync_ms} "
+            f"--read-ms {self.read_ms}"
         )
 
 
@@ -63,7 +66,7 @@ class Result(NamedTuple):
 
 def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
     """Perform a run. Its files stay in `directory`, which the caller removes."""
-    with preloaded(directory) as shim:
+    with preloaded(directory, plan.read_ms) as shim:
         events = schedule(plan.seed, plan.mix, plan.minutes * 60, shim)
         (directory / "schedule.json").write_bytes(msgspec.json.encode(events))
         if not shim:
@@ -234,6 +237,8 @@ class NemesisRun:
         """End any remaining faults and wait until all replicas have converged."""
         for name in machines.nodes:
             machines.shim(name)
+        if self._plan.read_ms:
+            self._counts[BACKGROUND_READS] = machines.background_reads()
         self._watch(machines, [])
         began_s = time.monotonic()
         if machines.change_under_way.ident:
@@ -278,7 +283,10 @@ class NemesisRun:
 
     def check(self) -> Result:
         why = self._broken + self._verdict.sentences
-        return sentence(why, self._counts + self._verdict.counts)
+        result = sentence(why, self._counts + self._verdict.counts)
+        if self._plan.read_ms and not why and not result.counts[BACKGROUND_READS]:
+            return Result("unknown", ["no node read a row in a thread"], result.counts)
+        return result
 
 
 async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> list[View]:

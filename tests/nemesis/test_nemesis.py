@@ -175,7 +175,7 @@ def test_runs_cycle_through_mixes_and_print_totals(
 # --- real runs ------------------------------------------------------------------------------------
 
 
-def run(minutes: float, mix: str, code: int = 0, sync_ms: int = 0) -> str:
+def run(minutes: float, mix: str, code: int = 0, sync_ms: int = 0, read_ms: int = 0) -> str:
     done = subprocess.run(
         [
             sys.executable,
@@ -189,6 +189,7 @@ def run(minutes: float, mix: str, code: int = 0, sync_ms: int = 0) -> str:
             "--mix",
             mix,
             f"--sync-ms={sync_ms}",
+            f"--read-ms={read_ms}",
         ],
         cwd=ROOT,
         stdout=subprocess.PIPE,
@@ -221,6 +222,13 @@ def test_run_of_every_mix_is_valid(mix: str) -> None:
 @pytest.mark.timeout(600)
 def test_kills_and_failed_syncs_lose_no_write_on_slow_disks() -> None:
     print(run(1.0, "kill,crash,restart,sync", sync_ms=3))
+
+
+@pytest.mark.net
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_kills_lose_no_write_while_threads_read_the_rows() -> None:
+    print(run(1.0, "kill,crash,restart", read_ms=2))
 
 
 @pytest.mark.net

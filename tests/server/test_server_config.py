@@ -108,6 +108,7 @@ def test_environment_overrides_the_file(tmp_path: Path) -> None:
         ('name = "n2"', 'name = "n1"', "both claim n1"),
         ("[cluster]", 'durability = "sync"\n[cluster]', "must be one of fsync, interval, memory"),
         ("[cluster]", 'log = "xml"\n[cluster]', "node.log must be one of text, json, not 'xml'"),
+        ("[cluster]", "cache_bytes = 512\n[cluster]", "node.cache_bytes must be from 65536"),
         ("[cluster]", "interval_ms = 0\n[cluster]", "node.interval_ms must be at least 1, not 0"),
         ("[cluster]", "requests_per_s = -1\n[cluster]", "must be 0 (no limit) or more, not -1"),
         ("[cluster]", "faults = 1\n[cluster]", "node.faults must be true or false, not 1"),

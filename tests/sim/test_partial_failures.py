@@ -75,7 +75,7 @@ def test_one_bad_node_is_not_noticed(seed):
     ("fault", "why"),
     [
         ({"network": 0.05}, "its responses take 1"),
-        ({"disk": 0.05}, "its disk takes 50 ms per write"),
+        ({"disk": 0.05}, "its disk takes 50 ms per read or write"),
         ({"cpu": 0.005}, "its CPU takes 5,000 microseconds per message"),
         ({"stall": 1}, "some of its responses take up to"),
         ({"loss": 0.2}, "of the probes to it are lost"),

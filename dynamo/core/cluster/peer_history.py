@@ -36,7 +36,7 @@ _TEXTS = {
     NETWORK: "its responses take {:,} ms",
     STALLS: "some of its responses take up to {:,} ms",
     LOSS: "{}% of the probes to it are lost",
-    DISK: "its disk takes {:,} ms per write",
+    DISK: "its disk takes {:,} ms per read or write",
     CPU: "its CPU takes {:,} microseconds per message",
 }
 

@@ -22,7 +22,7 @@ class Speed(NamedTuple):
 
     step_us: int = 0  # of a step with its commit, which a probe may have to wait for
     message_us: int = 0  # of handling one message
-    sync_us: int = 0  # of committing a step that wrote rows
+    sync_us: int = 0  # of committing a step that wrote rows, or of a slow read if that is longer
 
 
 class StepTimes:
@@ -33,6 +33,8 @@ class StepTimes:
         self._messages: deque[int] = deque(maxlen=SAMPLES)
         self._syncs: deque[int] = deque(maxlen=SAMPLES)
         self._synced_ms = 0
+        self._reads: deque[int] = deque(maxlen=SAMPLES)
+        self._read_ms = 0
         self._long_steps: deque[tuple[int, int]] = deque(maxlen=SAMPLES)  # when, and the ms
         # Set during a step.
         self.messages = 0  # 0 if it also did background work
@@ -50,6 +52,11 @@ class StepTimes:
         self._syncs.append(sync_us)
         self._synced_ms = now_ms
 
+    def record_slow_read(self, read_us: int, now_ms: int) -> None:
+        """Record a sample of the reads that run in threads, and so do not lengthen the steps."""
+        self._reads.append(read_us)
+        self._read_ms = now_ms
+
     def record_long_step(self, took_ms: int, now_ms: int) -> None:
         """Record a step that took at least `LONG_STEP_MS`, including its input and output."""
         self._long_steps.append((now_ms, took_ms))
@@ -66,9 +73,10 @@ class StepTimes:
     def speed(self, now_ms: int) -> Speed:
         if now_ms - self._synced_ms > SYNC_KEPT_MS:
             self._syncs.clear()
-        return Speed(
-            _quartile(self._steps, 3), _quartile(self._messages, 1), _quartile(self._syncs, 2)
-        )
+        if now_ms - self._read_ms > SYNC_KEPT_MS:
+            self._reads.clear()
+        disk_us = max(_quartile(self._syncs, 2), _quartile(self._reads, 2))
+        return Speed(_quartile(self._steps, 3), _quartile(self._messages, 1), disk_us)
 
 
 def _quartile(samples: deque[int], number: int) -> int:

@@ -172,7 +172,7 @@ class ExpiryIndex:
 
     def counted_entries(self, storage_key: bytes, record: bytes) -> list[bytes]:
         """The entries that `update` reads before it removes them, when it replaces this record."""
-        if self.is_empty or not intact(storage_key, record):
+        if not intact(storage_key, record):
             return []
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         keys = _possible_row_key(storage_key, clock), _sibling_key(storage_key, clock)

@@ -9,6 +9,8 @@
  *     i64 nanoseconds for which the machine was suspended, which its clocks have missed
  *     i64 errno of every write to a table of the store (*.sst), or 0
  *     i64 errno of every read of a table, or 0
+ *
+ * NEMESIS_READ_MS in the environment delays every read of a store's files.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -16,6 +18,7 @@
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/statvfs.h>
@@ -30,6 +33,7 @@ struct faults {
 };
 static struct faults none = {0, 0, -1, 0, 0, 0, 0};
 static volatile struct faults *faults = &none;
+static int read_ms;
 
 #define REAL(name) \
     static __typeof__(name) *real; \
@@ -53,6 +57,7 @@ __attribute__((constructor)) static void begin(void) {
     void *found = mmap(0, sizeof none, PROT_READ, MAP_SHARED, file, 0);
     close(file);
     if (found != MAP_FAILED) faults = found;
+    if (getenv("NEMESIS_READ_MS")) read_ms = atoi(getenv("NEMESIS_READ_MS"));
 }
 
 int clock_gettime(clockid_t clock, struct timespec *at) {
@@ -105,6 +110,7 @@ static int unwritable(int file) {
 }
 
 static int unreadable(int file) {
+    if (read_ms && in_store(file, 0)) usleep(read_ms * 1000);
     if (!faults->table_read_errno || !in_store(file, 1)) return 0;
     errno = (int)faults->table_read_errno;
     return 1;

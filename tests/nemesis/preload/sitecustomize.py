@@ -6,7 +6,9 @@ single address and neither nodes nor clients have a proxy setting.
 """
 
 import os
+import random
 import sys
+import time
 from pathlib import Path
 
 import zmq
@@ -29,19 +31,49 @@ def _detour(connect, source):
 
 def _shrink_caches():
     """Make nodes write tables and read them from disk, as they do with more data."""
+    from dynamo.storage import disk_store
     from dynamo.storage.engines import has_rocksdb
     from dynamo.storage.sqlite import corruption, store
 
-    store.LOG_BYTES = store.database.CACHE_BYTES = 256 << 10
+    store.LOG_BYTES = 256 << 10
+    disk_store.CACHE_BYTES = 64 << 10
     corruption.VERIFIED_BYTES_MAX = 512 << 10
     if has_rocksdb():
         from dynamo.storage import database
 
         database.MEMTABLE_BYTES = 256 << 10
-        database.BLOCK_CACHE_BYTES = 64 << 10
+
+
+def _slowed(read, mean_s):
+    def read_slowly(self, key):
+        value = read(self, key)
+        time.sleep(random.uniform(0, 2 * mean_s))  # meanwhile, a write can outdate the value
+        return value
+
+    return read_slowly
+
+
+def _slow_down_reads(mean_s):
+    """Treat nearly every row as uncached, although the load has few keys. Reads end unordered."""
+    from dynamo.storage import disk_store
+    from dynamo.storage.engines import has_rocksdb
+    from dynamo.storage.sqlite.store import SqliteStore
+
+    disk_store.PREFETCHED_SHARE = 0.05
+    engines = [SqliteStore]
+    if has_rocksdb():
+        from dynamo.storage.rocks import RocksStore
+
+        del RocksStore._read_cached
+        engines.append(RocksStore)
+    for engine in engines:
+        engine._read = _slowed(engine._read, mean_s)
+        engine._read_in_thread = _slowed(engine._read_in_thread, mean_s)
 
 
 if source := _source():
     zmq.Socket.connect = _detour(zmq.Socket.connect, source)
     if "NEMESIS_SOURCE" not in os.environ:
         _shrink_caches()
+        if read_ms := int(os.environ.get("NEMESIS_READ_MS", 0)):
+            _slow_down_reads(read_ms / 1000)
