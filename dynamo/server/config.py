@@ -61,7 +61,7 @@ from dynamo.server.initial_keys import (
 )
 from dynamo.server.keyring import RingSecret, make_ring_secret, read_ring_file
 from dynamo.storage import DURABILITIES, ENGINES
-from dynamo.storage.disk_store import CACHE_BYTES
+from dynamo.storage.contract import CACHE_BYTES
 from dynamo.storage.engines import engine_of
 from dynamo.textfile import EncodingError, read_text
 

@@ -42,6 +42,9 @@ DURABILITIES = ("fsync", "interval", "memory")
 PAGE_ROWS = 256
 PAGE_BYTES = 1 << 20
 
+# The default size of the engine's cache. It is small because several nodes can share a machine.
+CACHE_BYTES = 32 << 20
+
 QUARANTINE_DIR = "damaged"  # in a data directory: corrupt files, kept for inspection
 
 Page = tuple[list[Row], bytes | None]

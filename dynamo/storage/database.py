@@ -25,7 +25,8 @@ from rocksdict import (
     Rdict,
 )
 
-from dynamo.storage.disk_store import CACHE_BYTES, RESERVE_BYTES, default_reserve
+from dynamo.storage.contract import CACHE_BYTES
+from dynamo.storage.disk_store import RESERVE_BYTES, default_reserve
 from dynamo.storage.repair.bit_flips import repair_log
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three

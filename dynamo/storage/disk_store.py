@@ -27,6 +27,7 @@ from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
 from dynamo.storage.contract import (
+    CACHE_BYTES,
     PAGE_BYTES,
     Page,
     Row,
@@ -60,9 +61,7 @@ RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
 RESERVE_LOW_SHARE = 0.75
 
-# The default size of the engine's cache. It is small because several nodes can share a machine.
-CACHE_BYTES = 32 << 20
-PREFETCHED_SHARE = 0.25  # of that size, used in addition while reads are slow
+PREFETCHED_SHARE = 0.25  # of the cache size, used in addition while reads are slow
 
 _PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)

@@ -27,8 +27,8 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from dynamo.storage.contract import Row
-from dynamo.storage.disk_store import CACHE_BYTES, Changes, KeyRange
+from dynamo.storage.contract import CACHE_BYTES, Row
+from dynamo.storage.disk_store import Changes, KeyRange
 from dynamo.storage.engines import SQLITE_FILE
 
 LOG_FILE = f"{SQLITE_FILE}-wal"

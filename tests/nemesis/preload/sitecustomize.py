@@ -31,12 +31,12 @@ def _detour(connect, source):
 
 def _shrink_caches():
     """Make nodes write tables and read them from disk, as they do with more data."""
-    from dynamo.storage import disk_store
+    from dynamo.storage import contract
     from dynamo.storage.engines import has_rocksdb
     from dynamo.storage.sqlite import corruption, store
 
     store.LOG_BYTES = 256 << 10
-    disk_store.CACHE_BYTES = 64 << 10
+    contract.CACHE_BYTES = 64 << 10
     corruption.VERIFIED_BYTES_MAX = 512 << 10
     if has_rocksdb():
         from dynamo.storage import database
