@@ -11,7 +11,7 @@ from pathlib import Path
 from bench import arguments, listing
 from bench.common import machine
 from bench.compare import suite as compare
-from bench.faults import bad_node, outage, overload, reunion
+from bench.faults import bad_node, outage, overload, reunion, slow_scans
 from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
 from bench.micro import client_overhead, components
@@ -43,6 +43,7 @@ SUITES = {
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
     "large": large, "cold-reads": cold_reads,
+    "slow-scans": slow_scans,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

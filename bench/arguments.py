@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from bench.compare import suite as compare
-from bench.faults import bad_node, impairments, outage, overload, reunion
+from bench.faults import bad_node, impairments, outage, overload, reunion, slow_scans
 from bench.large import suite as large
 from bench.load import hot_keys
 from bench.load.measure import Setup
@@ -190,6 +190,16 @@ def _fault_commands(command: Callable[..., Command]) -> None:
     add("--seconds", number(1.0, 600), "how long the node is down")
     add("--cuts", number(1, 10_000), "number of network partitions")
     add("--cut", SECONDS, "length of each network partition, in seconds")
+
+    about = "measure cached gets beside scans and background work on a slow disk (needs strace)"
+    add = command("slow-scans", about, slow_scans.Config, f"--keys {OUTPUT}")
+    add("--base", str, "another checkout to measure as well")
+    activity = pattern(f"({'|'.join(slow_scans.ACTIVITIES)})", "scan", str)
+    add("--activities", listed(activity), f"any of {', '.join(slow_scans.ACTIVITIES)}")
+    engine = pattern(f"({'|'.join(ENGINES)})", "sqlite", str)
+    add("--engines", listed(engine), f"any of {', '.join(ENGINES)}")
+    add("--read-ms", number(0.1, 100), "the delay of each disk read")
+    add("--idle", bool, "send no gets, and only time the activities")
 
     about = "measure goodput during an overload, and the recovery"
     add = command(

@@ -397,7 +397,7 @@ def _loop(
     reclaimer = Reclaimer(store, lambda: replica.net_bytes)
     disk_monitor = DiskMonitor(settings.data_dir, store, node, reclaimer.error)
     node.inspection.disk = disk_monitor.report
-    usage = Usage(node.cluster, store, replica, node.visibility)
+    usage = Usage(node.cluster, store, replica, node.visibility, node.read_ahead)
     node.inspection.handlers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
     node.inspection.queries |= {
         "usage": usage.buckets,
@@ -466,6 +466,8 @@ def _cache_table(settings: Settings, resources: ExitStack) -> CacheTable | None:
 
 
 def _make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
+    if isinstance(store, DiskStore):
+        store.allow_read_ahead()
     if table is not None:
         store = cast(Store, InvalidatingStore(store, table))
     rng = random.Random(os.urandom(16))

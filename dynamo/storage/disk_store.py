@@ -26,6 +26,7 @@ from time import perf_counter
 from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
+from dynamo.core.base.store import Loader
 from dynamo.storage.contract import (
     CACHE_BYTES,
     PAGE_BYTES,
@@ -39,6 +40,7 @@ from dynamo.storage.contract import (
     pages,
 )
 from dynamo.storage.displacement import DisplacementCheck
+from dynamo.storage.loader import Cursor, DiskLoader
 from dynamo.storage.log_sync import LogSyncer
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
@@ -86,6 +88,7 @@ class DiskStore(ABC):
 
     engine: str
     fixed_files: tuple[str, ...] = ()  # those that the engine never replaces while it is open
+    keeps_cursors = False  # whether a `_cursor` may stay open across commits
 
     def __init__(
         self,
@@ -127,6 +130,8 @@ class DiskStore(ABC):
         self._listener: Callable[[int, bytes, bytes | None], None] | None = None
         self._log_truncated = False  # recovery may have dropped acknowledged writes
         self._repaired = False  # recovery may have restored deleted rows
+        self.loader: Loader | None = None
+        self._disk_loader: DiskLoader | None = None
         self._open_database()
         self.obsolete = ObsoleteBytes(path)
         self._open = True
@@ -176,6 +181,12 @@ class DiskStore(ABC):
     @abstractmethod
     def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
         """Return up to `rows_max` rows before `end`, last first."""
+
+    @abstractmethod
+    def _cursor(
+        self, space: int, start: bytes, end: bytes | None, expected: int, reverse: bool
+    ) -> Cursor:
+        """Yield the committed rows of a range for `Loader.rows`."""
 
     @abstractmethod
     def _first_keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
@@ -332,6 +343,10 @@ class DiskStore(ABC):
         if not self._open:
             self._raise_closed()
         return pages(partial(self._page_reverse, space, start), end, limit)
+
+    def allow_read_ahead(self) -> None:
+        """Provide a `loader`."""
+        self.loader = self._disk_loader = DiskLoader(self._cursor, self._read, self.keeps_cursors)
 
     def _merge(
         self,

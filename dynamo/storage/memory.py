@@ -21,6 +21,7 @@ from typing import NamedTuple, NoReturn
 from sortedcontainers import SortedList
 
 from dynamo.core.base import spaces
+from dynamo.core.base.store import Loader
 from dynamo.storage.contract import (
     PAGE_BYTES,
     Page,
@@ -53,6 +54,7 @@ class MemoryStore:
     engine = "memory"
     slow_syncs = False
     slow_reads = False
+    loader: Loader | None = None
 
     def __init__(self) -> None:
         self.unclean = False

@@ -34,6 +34,7 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
@@ -47,6 +48,7 @@ from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import NotLoaded, ReadAhead
 from dynamo.core.base.spaces import CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
@@ -108,6 +110,7 @@ class Inspection:
         changes = context.component(ChangeHandler)
         self._site_lag = context.component(SiteLag)
         self._relay.handlers[m.Status] = self.on_status
+        self._read_ahead = context.component(ReadAhead)
         self._ring_name = ring_name
         self._began_ms = context.started_ms
         ringview = RingView(
@@ -148,6 +151,9 @@ class Inspection:
                 reply = self.queries[name](argument)
             except ValueError as error:
                 reply = reports.Error(error=str(error))
+            except NotLoaded:
+                self._read_ahead.when_loaded(partial(self.on_status, client, message, sent_at_ms))
+                return
         elif what.startswith("key "):
             reply = self._named_key(what[4:], message.actors)
         elif name == "aside":

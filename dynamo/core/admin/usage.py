@@ -11,15 +11,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import nlargest
+from itertools import islice
 from typing import NamedTuple
 
 from dynamo.core.base import groups, reports
+from dynamo.core.base.read_ahead import NotLoaded, ReadAhead
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.rows.bucket_summary import candidate_rows
+from dynamo.core.rows.bucket_summary import candidate_ranges, candidate_rows
 from dynamo.core.rows.conflict_counts import conflict_end_s
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -51,12 +54,18 @@ class Usage:
     """Serves the "usage" and "top" queries. Both raise ValueError for a malformed argument."""
 
     def __init__(
-        self, cluster: ClusterState, store: Store, replica: Replica, visibility: Visibility
+        self,
+        cluster: ClusterState,
+        store: Store,
+        replica: Replica,
+        visibility: Visibility,
+        read_ahead: ReadAhead,
     ) -> None:
         self._cluster = cluster
         self._store = store
         self._replica = replica
         self._visibility = visibility
+        self._read_ahead = read_ahead
 
     def buckets(self, cursors: str) -> reports.UsagePage:
         page: reports.UsagePage = {"cursors": {}, "unsynced": [], "buckets": {}}
@@ -95,8 +104,17 @@ class Usage:
                 page["unsynced"].append(partition)
                 continue
             summary = self._replica.trees.buckets(partition)
-            for storage_key, record in candidate_rows(self._store, summary, start, match):
-                if rows >= PAGE_ROWS or size >= PAGE_BYTES:
+            ranges = list(islice(candidate_ranges(summary, start, match), PAGE_ROWS))
+            loaded = self._read_ahead.rows("usage", OBJECTS, ranges, PAGE_ROWS)
+            if not loaded:
+                if page["cursors"] or page["unsynced"]:
+                    return
+                raise NotLoaded
+            # A seek counts as a row, and the cursor must get beyond the first row.
+            rows_max = min(PAGE_ROWS, rows + max(2, loaded))
+            limit = max(2, loaded) + 1
+            for storage_key, record in candidate_rows(self._store, summary, start, match, limit):
+                if rows >= rows_max or size >= PAGE_BYTES:
                     page["cursors"][str(partition)] = storage_key.hex()
                     return
                 rows += 1

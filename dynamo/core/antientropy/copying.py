@@ -179,6 +179,10 @@ class PartitionCopies:
                 del self._parked[walk.partition]
                 yield walk
 
+    def park(self, walk: TreeWalk) -> None:
+        """Have `walks` yield a walk again."""
+        self._parked[walk.partition] = walk
+
     def is_active(self, walk: TreeWalk) -> bool:
         """Return whether a walk still belongs to an active transfer."""
         copy = self.by_partition.get(walk.partition)

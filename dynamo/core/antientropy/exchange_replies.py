@@ -12,6 +12,8 @@ from dynamo.core.antientropy.peer_progress import PeerProgress
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.store import Row
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import PAGE_BYTES, BackgroundSender
@@ -23,6 +25,12 @@ from dynamo.core.values.records import CHECKSUM_BYTES
 SPANS_MAX = 64  # maximum ranges per page; each costs a seek
 
 Span = list[bytes]  # [start, end) storage keys
+
+
+def clipped(spans: Sequence[Span], start: bytes, end: bytes) -> list[Span]:
+    """Return the parts of these ranges that lie between `start` and `end`."""
+    parts = [[max(low, start), min(high, end)] for low, high in spans]
+    return [part for part in parts if part[0] < part[1]]
 
 
 def read_page(
@@ -39,11 +47,8 @@ def read_page(
     """
     page: list[Row] = []
     size = 0
-    for low, high in spans:
-        at, high = max(low, start), min(high, end)
-        if at >= high:
-            continue
-        rows = replica.rows(at, high, limit - len(page), size_max - size)
+    for low, high in clipped(spans, start, end):
+        rows = replica.rows(low, high, limit - len(page), size_max - size)
         page += rows
         size += sum([len(record) for _, record in rows])
         if len(page) >= limit or size >= size_max:
@@ -58,6 +63,7 @@ class ExchangeReplies:
         self._config = context.config
         self._outbox = context.outbox
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._sender = context.component(BackgroundSender)
         self._sync_status = context.component(SyncStatus)
         self._peer_progress = context.component(PeerProgress)
@@ -143,12 +149,14 @@ class ExchangeReplies:
             for row in message.rows + message.spans
         ):
             raise Malformed("KEYS page is invalid or outside its partition")
+        spans = clipped(message.spans[:SPANS_MAX], message.start, message.end)
+        limit = self._read_ahead.rows("keys", OBJECTS, spans, 2 * self._config.exchange_rows)
+        if not limit:
+            self._read_ahead.postpone(sender, message, sent_at_ms)
+            return
         theirs: dict[bytes, bytes] = dict(message.rows)
-        limit = 2 * self._config.exchange_rows
         size = message.page_bytes if 0 < message.page_bytes < PAGE_BYTES else PAGE_BYTES
-        rows, upto = read_page(
-            self._replica, message.start, message.end, message.spans[:SPANS_MAX], limit, size
-        )
+        rows, upto = read_page(self._replica, message.start, message.end, spans, limit, size)
         mine = dict(rows)
         objs = [
             [storage_key, record[CHECKSUM_BYTES:]]

@@ -27,10 +27,12 @@ from collections.abc import Callable, Collection
 from itertools import chain
 from typing import Any
 
-from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, read_page
+from dynamo.core.antientropy.exchange_replies import SPANS_MAX, Span, clipped, read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
@@ -133,10 +135,16 @@ class MerkleDiff:
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._sender = context.component(BackgroundSender)
         self._heard = heard
 
-    def ask(self, walk: TreeWalk, req: int, now_ms: int, may_wait: bool) -> None:
+    def loaded_rows(self, walk: TreeWalk) -> int:
+        """Return the size of a walk's next page, or 0 if it must wait for the disk."""
+        spans = clipped(walk.spans or (), walk.at, walk.end)[:SPANS_MAX]
+        return self._read_ahead.rows("walk", OBJECTS, spans, self._config.exchange_rows)
+
+    def ask(self, walk: TreeWalk, req: int, now_ms: int, may_wait: bool, rows: int) -> None:
         """Send or repeat a walk's request. The peer may defer a walk that `may_wait`."""
         tree = self._replica.trees.tree(walk.partition)
         if walk.spans is None and not tree.rows:
@@ -145,7 +153,7 @@ class MerkleDiff:
         timeout_ms = self._sender.timeout_ms(walk.peer)
         walk.due_ms = now_ms + timeout_ms
         if walk.spans is not None:
-            self._sender.send(walk.peer, walk.kind, self._page(walk, req), timeout_ms)
+            self._sender.send(walk.peer, walk.kind, self._page(walk, req, rows), timeout_ms)
             return
         wait_ms = self._config.background_timeout_ms
         request = m.Parents(
@@ -158,11 +166,11 @@ class MerkleDiff:
         self._sender.send(walk.peer, walk.kind, request, timeout_ms, 2 * GROUP_BYTES)
         self.stats["compare_bytes"] += GROUP_BYTES
 
-    def _page(self, walk: TreeWalk, req: int) -> m.Keys:
+    def _page(self, walk: TreeWalk, req: int, limit: int) -> m.Keys:
         assert walk.spans is not None
         spans = [span for span in walk.spans if span[1] > walk.at]
         end = spans[SPANS_MAX][0] if len(spans) > SPANS_MAX else walk.end
-        limit, size = self._config.exchange_rows, self._sender.page_bytes(walk.peer, walk.kind)
+        size = self._sender.page_bytes(walk.peer, walk.kind)
         rows, upto = read_page(self._replica, walk.at, end, spans, limit, size)
         page = [[storage_key, record[:CHECKSUM_BYTES]] for storage_key, record in rows]
         walk.is_filling = not rows

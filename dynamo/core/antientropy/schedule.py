@@ -125,13 +125,20 @@ class WalkSchedule:
         return partition_ids
 
     def ask(self, walk: TreeWalk, now_ms: int) -> None:
-        """Send a walk's next request."""
+        """Send a walk's next request, or make it wait until its rows are loaded."""
+        if not (rows := self._walks.loaded_rows(walk)):
+            if walk.copying:
+                self._copies.park(walk)
+            else:
+                walk.due_ms = now_ms
+                self._waiting.append(walk)
+            return
         if not walk.copying:
             self._throttle.charge_request(now_ms)
         req = next(self._reqs)
         self._in_flight[req] = walk
         is_urgent = walk.copying or walk.partition in self._sync_status.unsynced
-        self._walks.ask(walk, req, now_ms, not is_urgent)
+        self._walks.ask(walk, req, now_ms, not is_urgent, rows)
 
     def _confirm(self, now_ms: int) -> None:
         """Resume waiting walks, keeping only the differences that persisted."""

@@ -11,6 +11,31 @@ from typing import Protocol
 Row = tuple[bytes, bytes]  # key, value
 
 
+class Loader(Protocol):
+    """Reads rows into a store's cache, in slices (see `read_ahead`)."""
+
+    def rows(
+        self, space: int, start: bytes, end: bytes | None, expected: int, reverse: bool
+    ) -> Iterator[Row]:
+        """Yield a range's rows, of which about `expected` are needed. Advance it only in `run`.
+
+        It reads each row on demand, and may be continued in later steps. It may miss any row or
+        return an outdated one.
+        """
+        ...
+
+    def row(self, space: int, key: bytes) -> bytes | None:
+        """Read one row, so that neither a get nor a write of it has to wait. It may be outdated."""
+        ...
+
+    def run(self, reads: Iterator[None], wait_us: int) -> tuple[bool, int]:
+        """Advance `reads` until it ends or has waited for the disk for more than `wait_us`.
+
+        Returns whether it has ended, and the µs that it waited.
+        """
+        ...
+
+
 class Store(Protocol):
     """An ordered byte map, divided into spaces, with one open write batch."""
 
@@ -33,6 +58,7 @@ class Store(Protocol):
     # Whether syncs are worth running in the background. If so, this is a `DeferringStore`. It does
     # not change during a step.
     slow_syncs: bool
+    loader: Loader | None  # None if pages need not be read ahead; fixed before a node is built
 
     @property
     def slow_reads(self) -> bool:

@@ -12,9 +12,15 @@ Fallback nodes are not asked, because hints cannot show that a key is absent.
 
 from __future__ import annotations
 
+from typing import Any
+
+from msgspec.structs import replace
+
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
@@ -32,6 +38,7 @@ from dynamo.core.coordinator.requests import (
     unavailable,
 )
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.scanning import ROWS_MAX
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.rows.replica import Replica
 
@@ -70,6 +77,7 @@ class Ranges:
         self._me = context.name
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._routing = context.component(Routing)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
@@ -97,7 +105,23 @@ class Ranges:
             self._cluster.stats["refused"] += 1
             self.fail(op, refusal)
         else:
-            self._start(op)
+            if span := self._loaded_span(client, request, sent_at_ms, head):
+                op.request = request if span is request.span else replace(request, span=span)
+                self._start(op)
+
+    def _loaded_span(
+        self, sender: Any, request: m.Range | m.ListRange, sent_at_ms: int, head: bytes
+    ) -> m.Span | None:
+        """Limit a request to the rows that are loaded, or postpone it and return None."""
+        span = request.span
+        ranges, limit = [(head + span.low, head + span.high)], min(span.limit, ROWS_MAX) + 1
+        rows = self._read_ahead.rows(
+            "group", OBJECTS, ranges, limit, reverse=span.reverse, timeout_ms=request.timeout_ms
+        )
+        if not rows:
+            self._read_ahead.postpone(sender, request, sent_at_ms)
+            return None
+        return span if rows == limit else replace(span, limit=max(1, rows - 1))
 
     def _start(self, op: RangeOperation) -> None:
         """Ask the current replicas, under a new request number so that earlier pages are void."""
@@ -167,8 +191,8 @@ class Ranges:
         head = ring.storage_key(request.key, self._table.partitions)
         if not self._routing.reject_if_stale(
             sender, request.req, partition_of_storage_key(head), request.ver, request.phase
-        ):
-            page = self._page(head, request.span)
+        ) and (span := self._loaded_span(sender, request, sent_at_ms, head)):
+            page = self._page(head, span)
             keys, upto, largest = page or KeyPage([], b"")
             listed = m.RangeListed(
                 req=request.req, keys=keys, upto=upto, synced=page is not None, largest=largest

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -34,6 +35,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import INVALID, OVERLOADED
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import POSITION_BYTES
 from dynamo.core.base.store import Row
@@ -74,6 +76,11 @@ class _Selection(NamedTuple):
     saved: int = 0  # by not seeking, in bytes; negative if rows of other buckets outweigh that
 
 
+def _bucket_rows(summary: BucketSummary | None, match: bytes) -> int | None:
+    """Return the size of the scanned bucket, if it is known. A group is a single range already."""
+    return None if summary is None or groups.is_grouped(match) else summary.rows(match)
+
+
 class Scanning:
     """Serves SCAN requests from a bounded queue, with bounded work per step."""
 
@@ -85,6 +92,7 @@ class Scanning:
         self._stats = context.stats
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._relay = context.component(Relay)
         self._visibility = context.component(Visibility)
         self._table = context.component(OwnershipTable)
@@ -128,11 +136,14 @@ class Scanning:
             return  # as in nearly every step
         rows = size = 0
         while queue and rows < STEP_ROWS and size < PAGE_BYTES:
-            client, message, deadline_ms = queue.popleft()
+            client, message, deadline_ms = entry = queue.popleft()
             if deadline_ms <= self._turn.now_ms:
                 self._stats["expired"] += 1
                 continue
-            examined, read, response = self._page(message)
+            if (page := self._page(message)) is None:
+                self._read_ahead.when_loaded(partial(queue.appendleft, entry))
+                continue
+            examined, read, response = page
             rows += examined
             size += read
             if message.groups or not any(map(groups.is_grouped, response.keys)):
@@ -149,8 +160,8 @@ class Scanning:
 
     # --- one page -----------------------------------------------------------------------------
 
-    def _page(self, request: m.Scan) -> tuple[int, int, m.ScanIs]:
-        """Return the response, its cost in rows, and the number of bytes examined."""
+    def _page(self, request: m.Scan) -> tuple[int, int, m.ScanIs] | None:
+        """Return the cost in rows, the bytes examined and the response, or None until loaded."""
         partition, match = request.arc, request.match
         low, high = ring.partition_range(partition)
         if groups.is_prefix(head := groups.prefix_of(match)):
@@ -159,7 +170,13 @@ class Scanning:
         start = request.start + b"\0" if request.start else low
         limit = min(request.limit, ROWS_MAX)
         summary = self._replica.trees.buckets(partition)
-        rows, upto, cost, size, _ = self._find(OBJECTS, (start, high), match, limit, summary)
+        seeks = self._seeks(start, match, limit, summary)
+        ranges = [(start, high)] if seeks is None else seeks
+        limit = self._read_ahead.rows("scan", OBJECTS, ranges, limit, timeout_ms=request.timeout_ms)
+        if not limit:
+            return None
+        found = self._find(OBJECTS, (start, high), match, limit, summary, seeks)
+        rows, upto, cost, size, _ = found
         listed = {
             storage_key: record
             for storage_key, record in rows
@@ -168,7 +185,9 @@ class Scanning:
         }
         if self._hints.has_pending(partition):
             span = start, upto + b"\0" if upto else high
-            hints = self._find(HINTS, span, match, limit, self._hints.buckets(partition))
+            summary = self._hints.buckets(partition)
+            seeks = self._seeks(start, match, limit, summary)
+            hints = self._find(HINTS, span, match, limit, summary, seeks)
             upto, cost, size = hints.upto or upto, cost + hints.cost, size + hints.size
             for storage_key, record in hints.rows:
                 if self.has_live_value(storage_key, HINTS, record):
@@ -190,23 +209,36 @@ class Scanning:
         )
         return (cost, size, response)
 
-    def _find(
-        self, space: int, span: KeyRange, match: bytes, limit: int, summary: BucketSummary | None
-    ) -> _Selection:
-        """Return up to `limit` matching rows, by seeking or by reading in order."""
-        # A group is a single range already.
-        bucket_rows = None if summary is None or groups.is_grouped(match) else summary.rows(match)
+    def _seeks(
+        self, start: bytes, match: bytes, limit: int, summary: BucketSummary | None
+    ) -> list[KeyRange] | None:
+        """Return the ranges to seek to, or None if reading in order is cheaper."""
+        bucket_rows = _bucket_rows(summary, match)
         if summary is None or bucket_rows is None:
-            return self._select(space, *span, match, limit)
+            return None
         total_rows = summary.total_rows
         is_alone, is_dense = bucket_rows >= total_rows, bucket_rows * SEEK_ROWS >= total_rows
         if is_alone or (is_dense and self._skip_budget >= 0):
+            return None
+        return list(islice(summary.ranges(match, start), limit))
+
+    def _find(
+        self,
+        space: int,
+        span: KeyRange,
+        match: bytes,
+        limit: int,
+        summary: BucketSummary | None,
+        seeks: list[KeyRange] | None,
+    ) -> _Selection:
+        """Return up to `limit` matching rows, by seeking or by reading in order."""
+        if seeks is not None:
+            selection = self._seek_rows(space, seeks, span[1], match, limit)
+            saved = selection.cost * SEEK_BYTES
+        else:
             selection = self._select(space, *span, match, limit)
-            self._skip_budget = min(self._skip_budget + selection.saved, PAGE_BYTES)
-            return selection
-        ranges = list(islice(summary.ranges(match, span[0]), limit))
-        selection = self._seek_rows(space, ranges, span[1], match, limit)
-        self._skip_budget = min(self._skip_budget + selection.cost * SEEK_BYTES, PAGE_BYTES)
+            saved = 0 if _bucket_rows(summary, match) is None else selection.saved
+        self._skip_budget = min(self._skip_budget + saved, PAGE_BYTES)
         return selection
 
     def _seek_rows(
@@ -242,6 +274,8 @@ class Scanning:
         is_sparse = len(sample.rows) * SKIPS_PER_ROW <= SAMPLE_ROWS
         are_small = sample.size * SKIPS_PER_ROW * limit <= SAMPLE_ROWS * SKIPPED_BYTES
         read = self._search_keys if is_sparse and are_small else self._read_rows
+        if self._read_ahead.has_requests:  # a search would go beyond the rows that are loaded
+            read = self._read_rows
         rest = read(space, sample.upto + b"\0", end, match, limit - SAMPLE_ROWS)
         cost, size = sample.cost + rest.cost, sample.size + rest.size
         return _Selection(sample.rows + rest.rows, rest.upto, cost, size, sample.saved + rest.saved)

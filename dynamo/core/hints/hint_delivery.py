@@ -35,12 +35,15 @@ Sources: Dynamo §4.6; riak_core#154; scylladb#8863, #12805; CASSANDRA-21217.
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import islice
 from typing import NamedTuple
 
 from dynamo.core.base import messages as m
+from dynamo.core.base import spaces
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.messages import STORED, SYNCED_IF_KEPT
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.base.turn import NEVER_MS
@@ -67,6 +70,10 @@ COUNT_PAUSE_MS = 10  # between slices of the count; `BUSY_DIVISOR` times longer 
 # Set in the request ids of hint deliveries, to distinguish their acknowledgements from those of
 # client writes.
 OF_HINTS = RequestIds.HINTS.value
+
+
+def _local_row(storage_key: bytes, record: bytes) -> tuple[int, bytes]:
+    return spaces.OBJECTS, storage_key
 
 
 class Delivery(NamedTuple):
@@ -109,6 +116,7 @@ class HintDelivery:
         self._table = context.component(OwnershipTable)
         self._hints = context.component(Hints)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._detector = context.component(FailureDetector)
         self._sender = context.component(BackgroundSender)
         self._throttle = context.component(RepairThrottle)
@@ -145,6 +153,8 @@ class HintDelivery:
             if self._targets(partition) is None:
                 del hints.to_reroute[partition]  # no target exists until the ring changes
                 continue
+            if not (rows_left := self._loaded_hints(at or low, high, rows_left)):
+                return
             for storage_key, record in hints.page(at or low, high, rows_left, bytes_left):
                 rows_left -= 1
                 bytes_left -= len(record)
@@ -155,6 +165,11 @@ class HintDelivery:
             if rows_left <= 0 or bytes_left <= 0:
                 return
             del hints.to_reroute[partition]
+
+    def _loaded_hints(self, start: bytes, end: bytes, limit: int) -> int:
+        """Return how many hints of a range, and their local rows, can be read without waiting."""
+        ranges = [(start, end)]
+        return self._read_ahead.rows("hints", spaces.HINTS, ranges, limit, referenced=_local_row)
 
     def _targets(self, partition: int) -> list[str] | None:
         """Return the partition's other replicas that are members, or None if it has no replica."""
@@ -184,7 +199,9 @@ class HintDelivery:
     def _convert_to_rows(self) -> None:
         """Convert hints to local rows, because a node outside the ring may only offer rows."""
         hints = self._hints
-        page = hints.page(self._convert_at, b"\xff" * 3, REROUTE_ROWS, REROUTE_BYTES)
+        if not (rows := self._loaded_hints(self._convert_at, b"\xff" * 3, REROUTE_ROWS)):
+            return
+        page = hints.page(self._convert_at, b"\xff" * 3, rows, REROUTE_BYTES)
         # A scan from the first key would have to skip every deleted hint until the next compaction.
         self._convert_at = page[-1][0] if page else b""
         for storage_key, _ in page:
@@ -206,8 +223,7 @@ class HintDelivery:
         self._now_ms = now_ms
         if self._in_flight:
             self._expire_deliveries(now_ms)
-        if hints.uncounted and now_ms >= self._count_ms:
-            hints.count_slice()
+        if hints.uncounted and now_ms >= self._count_ms and hints.count_slice():
             slower = BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1
             self._count_ms = now_ms + COUNT_PAUSE_MS * slower
         if not hints.pending:
@@ -242,7 +258,8 @@ class HintDelivery:
         has_more = len(index.queue) < STEP_HINTS and self._list(hint_target, index)
         divisor = max(self._throttle.backoff, BUSY_DIVISOR if self._throttle.is_busy(now_ms) else 1)
         bytes_max = progress.bytes + STEP_BYTES / divisor
-        for _ in range(max(1, int(STEP_HINTS / divisor))):
+        count = max(1, int(STEP_HINTS / divisor))
+        for sent in range(count):
             if len(progress.keys) >= config.hint_batch or progress.bytes >= config.hint_batch_bytes:
                 return  # resumes after a response or a timeout
             if not index.queue or progress.bytes >= bytes_max:
@@ -250,6 +267,8 @@ class HintDelivery:
             if (ready_ms := self._sender.ready_at_ms(hint_target, HINTS)) > now_ms:
                 self._send_ms = min(self._send_ms, ready_ms)
                 return
+            if not sent and not self._is_queue_loaded(index, count):
+                break
             storage_key = next(iter(index.queue))
             del index.queue[storage_key]
             if self._hints.is_former_replica(hint_target, partition_of_storage_key(storage_key)):
@@ -259,6 +278,10 @@ class HintDelivery:
         if index.queue or has_more:
             self._send_ms = now_ms
 
+    def _is_queue_loaded(self, index: HintIndex, count: int) -> bool:
+        keys = list(islice(index.queue, count))
+        return self._read_ahead.has_rows("hint delivery", spaces.HINTS, keys, _local_row)
+
     def _list(self, hint_target: str, index: HintIndex) -> bool:
         """Queue more of a target's keys from disk. Return False if there were none to look at."""
         hints = self._hints
@@ -267,9 +290,11 @@ class HintDelivery:
         )
         if partition is None:
             return False
-        start, end = index.unlisted.pop(partition), ring.partition_range(partition)[1]
-        page = hints.page(start, end, LISTED_ROWS, REROUTE_BYTES)
-        if len(page) == LISTED_ROWS or sum(len(record) for _, record in page) >= REROUTE_BYTES:
+        end = ring.partition_range(partition)[1]
+        if not (rows := self._loaded_hints(index.unlisted[partition], end, LISTED_ROWS)):
+            return True
+        page = hints.page(index.unlisted.pop(partition), end, rows, REROUTE_BYTES)
+        if len(page) == rows or sum(len(record) for _, record in page) >= REROUTE_BYTES:
             index.unlisted[partition] = page[-1][0] + b"\0"
         for storage_key, record in page:
             row = hints.read(storage_key, record)

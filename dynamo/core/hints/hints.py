@@ -27,6 +27,7 @@ import msgspec
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import (
     full_key_of,
@@ -64,6 +65,7 @@ class Hints:
         self.stats = context.stats
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self.needs_repair: dict[str, None] = {}  # targets that missed a write and have no hint
         self.pending: dict[str, HintIndex] = {}  # by target
         self._buckets: dict[int, BucketSummary] = {}  # of the hints in `pending`, by partition
@@ -405,21 +407,25 @@ class Hints:
             if not self.pending[hint_target].count:
                 del self.pending[hint_target]
 
-    def count_slice(self) -> None:
-        """Index the next slice of the uncounted hints."""
+    def count_slice(self) -> bool:
+        """Index the next slice of the uncounted hints. Return False if it is not loaded yet."""
         end = ring.partition_range(self.uncounted[-1])[1]
-        page = self.page(self._count_at, end, COUNT_ROWS, COUNT_BYTES)
+        rows = self._read_ahead.rows("hint count", HINTS, [(self._count_at, end)], COUNT_ROWS)
+        if not rows:
+            return False
+        page = self.page(self._count_at, end, rows, COUNT_BYTES)
         for storage_key, record in page:
             if intact(storage_key, record):
                 self._count_row(storage_key, decode_hint(record[CHECKSUM_BYTES:]))
             else:  # quarantine it, so that it cannot block the delivery of the others
                 self._store.put(CORRUPT, storage_key, record)
                 self._delete_corrupt(storage_key)
-        if len(page) < COUNT_ROWS and sum(len(record) for _, record in page) < COUNT_BYTES:
+        if len(page) < rows and sum(len(record) for _, record in page) < COUNT_BYTES:
             self._end_count()
         else:
             self._count_at = page[-1][0] + b"\0"
             self.uncounted = range(partition_of_storage_key(self._count_at), self.uncounted.stop)
+        return True
 
     def _count_row(self, storage_key: bytes, row: HintRow) -> None:
         """Index a stored hint that the count has reached."""

@@ -40,6 +40,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
@@ -63,6 +64,7 @@ SCAN_MS = 5_000
 SHOWN_MAX = 64
 STALLED_MS = 60_000  # a handover that a replica blocks for this long is reported as stalled
 THROTTLED = "limited by transfer_bytes_per_s or by the link"
+LOADING = "reading the disk"
 
 
 class _ReplicaProgress:
@@ -130,6 +132,7 @@ class RowHandover:
         self._returned_nodes = context.component(ReturnedNodes)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._detector = context.component(FailureDetector)
         self._sender = context.component(BackgroundSender)
         self._hints = context.component(Hints)
@@ -221,7 +224,7 @@ class RowHandover:
                 self._due_ms = min(self._due_ms, max(walk.due_ms, now_ms))
         if all(walk.done_ms >= 0 for walk in handover.walks.values()):
             self._finish(handover, now_ms)
-        return any(walk.req or walk.why == THROTTLED for walk in handover.walks.values())
+        return any(walk.req or walk.why in (THROTTLED, LOADING) for walk in handover.walks.values())
 
     def _step(
         self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int, may_send: bool
@@ -242,7 +245,7 @@ class RowHandover:
             walk.due_ms = min(ready_ms, now_ms + WAIT_MS)
             walk.why = THROTTLED
         else:
-            walk.why = "" if walk.why == THROTTLED else walk.why
+            walk.why = "" if walk.why in (THROTTLED, LOADING) else walk.why
             self._send(handover, name, walk, now_ms)
 
     def _restart(self, handover: _Handover) -> None:
@@ -280,8 +283,13 @@ class RowHandover:
             del self._handovers[handover.partition]
 
     def _send(self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int) -> None:
+        rest = walk.at, ring.partition_range(handover.partition)[1]
+        rows_max = self._read_ahead.rows("handover", OBJECTS, [rest], self._config.exchange_rows)
+        if not rows_max:
+            walk.why = LOADING
+            return
         objs, size = [], 0
-        last = walk.at >= ring.partition_range(handover.partition)[1] and not walk.todo
+        last = walk.at >= rest[1] and not walk.todo
         superseded_ids = self._superseded_ids(handover.partition) if last else []
         walk.ids_sent = last
         size_max = self._sender.page_bytes(name, HANDOVER)
@@ -294,7 +302,7 @@ class RowHandover:
         page: list[list[bytes]] = []
         walk.page = None
         if len(objs) == len(walk.todo):
-            page = self._page(handover.partition, walk)
+            page = self._page(handover.partition, walk, rows_max)
         if self._trees.root(handover.partition) != handover.root:
             return  # a corrupt row was just found and quarantined
         self._seq += 1
@@ -323,13 +331,14 @@ class RowHandover:
     def _superseded_ids(self, partition: int) -> list[bytes]:
         return self._replica.ids.ids_of([partition]).get(partition, [])
 
-    def _page(self, partition: int, walk: _ReplicaProgress) -> list[list[bytes]]:
+    def _page(self, partition: int, walk: _ReplicaProgress, rows_max: int) -> list[list[bytes]]:
         """Return the next page of checksums, limited by row count and bytes read."""
         end = ring.partition_range(partition)[1]
         page: list[list[bytes]] = []
         size, upto = 0, end
-        for storage_key, record in self._store.scan(OBJECTS, walk.at, end):
-            if len(page) >= self._config.exchange_rows or size >= PAGE_BYTES:
+        limit = rows_max + 1 if self._read_ahead.is_slow else None
+        for storage_key, record in self._store.scan(OBJECTS, walk.at, end, limit):
+            if len(page) >= rows_max or size >= PAGE_BYTES:
                 upto = storage_key
                 break
             if not intact(storage_key, record):
@@ -416,6 +425,9 @@ class RowHandover:
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
+        if not self._read_ahead.has_rows("offer", OBJECTS, [key for key, _ in message.rows]):
+            self._read_ahead.postpone(sender, message, sent_at_ms)
+            return
         is_full = bool(objs) and not self._store.has_free_space()
         if is_full and any(self._replica.adds_value(obj, storage_key) for storage_key, obj in objs):
             self._outbox.append((sender, m.Offered(req=req, store=0, want=[])))
@@ -476,7 +488,7 @@ class RowHandover:
                     "bytes": sum(it.bytes for it in handover.walks.values()),
                     "since_ms": self._now_ms - handover.since_ms,
                     "why": handover.why or walk.why,
-                    "stalled": walk.why not in ("", THROTTLED)
+                    "stalled": walk.why not in ("", THROTTLED, LOADING)
                     and self._now_ms - handover.since_ms > STALLED_MS,
                     "retry_ms": max(0, walk.due_ms - self._now_ms),
                 }

@@ -244,17 +244,30 @@ class BucketSummary:
         return summary
 
 
+def candidate_ranges(
+    summary: BucketSummary | None, start: bytes, match: bytes
+) -> Iterator[KeyRange]:
+    """Yield the ranges whose rows may match, from `start` to the end of its partition."""
+    rows = None if summary is None else summary.rows(match)
+    if summary is None or rows is None or 2 * rows > summary.total_rows:
+        yield start, partition_range(partition_of_storage_key(start))[1]
+    else:
+        yield from summary.ranges(match, start)
+
+
 def candidate_rows(
-    store: Store, summary: BucketSummary | None, start: bytes, match: bytes
+    store: Store,
+    summary: BucketSummary | None,
+    start: bytes,
+    match: bytes,
+    limit: int | None = None,
 ) -> Iterator[Row]:
-    """Yield the object rows that may match, from `start` to the end of its partition.
+    """Yield the object rows of the `candidate_ranges`, up to `limit` from each.
 
     Each seek also yields its position with an empty record, so that callers can count it as work.
     """
-    rows = None if summary is None else summary.rows(match)
-    if summary is None or rows is None or 2 * rows > summary.total_rows:
-        yield from store.scan(OBJECTS, start, partition_range(partition_of_storage_key(start))[1])
-        return
-    for low, high in summary.ranges(match, start):
-        yield low, b""
-        yield from store.scan(OBJECTS, low, high)
+    end = partition_range(partition_of_storage_key(start))[1]
+    for low, high in candidate_ranges(summary, start, match):
+        if (low, high) != (start, end):
+            yield low, b""
+        yield from store.scan(OBJECTS, low, high, limit)

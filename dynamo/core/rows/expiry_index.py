@@ -32,7 +32,7 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Any, NamedTuple
 
-from dynamo.core.base.spaces import DUE, OBJECTS
+from dynamo.core.base.spaces import DUE, HINTS, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
@@ -59,6 +59,12 @@ class ExpiryEntry(NamedTuple):
         return self.key[:2] + self.key[_POSITION.size :]
 
 
+def row_of_entry(key: bytes, stored: bytes) -> tuple[int, bytes]:
+    """The space and storage key of the row or hint that an entry refers to."""
+    space = HINTS if key[_PREFIX_BYTES - 1] == EXPIRING_HINT else OBJECTS
+    return space, ExpiryEntry(key, 0).storage_key
+
+
 def _entry_key(storage_key: bytes, kind: int, at_ms: int) -> bytes:
     # A client may request any TTL, so cap the time.
     at_ms = at_ms if 0 <= at_ms < NEVER_MS else NEVER_MS - 1 if at_ms > 0 else 0
@@ -78,6 +84,12 @@ def _row_key(storage_key: bytes, clock: dvv.Clock, superseded: Any) -> bytes:
 def _possible_row_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
     """The key that a row's entry has if it has one, whichever puts were known to be superseded."""
     return _row_key(storage_key, clock, dvv.ids_of(clock))
+
+
+def entry_of_row(storage_key: bytes, record: bytes) -> tuple[int, bytes]:
+    """The space and key of the entry that a stored row may have."""
+    clock = dvv.decode(record[CHECKSUM_BYTES:]) if intact(storage_key, record) else []
+    return DUE, _possible_row_key(storage_key, clock)
 
 
 def _hint_key(storage_key: bytes, obj: bytes) -> bytes:

@@ -15,10 +15,11 @@ store can still be downgraded.
 from __future__ import annotations
 
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
-from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range
+from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range, row_of_entry
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
@@ -30,6 +31,7 @@ STATE = b"expiry index"  # in META: the boot u64, and a bit for each incomplete 
 SLICE_ROWS, SLICE_BYTES = 256, 1 << 20
 SLICE_MS, BUSY_SLICE_MS = 5, 40
 COUNT_ROWS = 2_048  # entries counted per step
+SLOW_COUNT_ROWS = 256  # the same on a slow disk with requests
 
 
 class ExpiryRebuilder:
@@ -43,6 +45,7 @@ class ExpiryRebuilder:
         self.events = context.events
         self._throttle = context.component(RepairThrottle)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._index = self._replica.expiry_index
         self._slice_ms = self._count_ms = 0  # when each is next due
         self._size = 0  # the bytes read in this slice
@@ -81,15 +84,18 @@ class ExpiryRebuilder:
         index = self._index
         pause_ms = BUSY_SLICE_MS if self._throttle.is_busy(now_ms) else SLICE_MS
         if (index.rows_to_check or index.entries_to_check) and now_ms >= self._slice_ms:
-            self._slice_ms, self._size = now_ms + pause_ms, 0
-            left = SLICE_ROWS
+            left, self._size = SLICE_ROWS, 0
             while (index.rows_to_check or index.entries_to_check) and left > 0:
+                if not (rows_max := self._loaded_rows(left)):
+                    break
+                self._slice_ms = now_ms + pause_ms
                 check = self._check_rows if index.rows_to_check else self._check_entries
-                left -= check(left, now_ms) + SEEK_COST_ROWS
+                left -= check(rows_max, now_ms) + SEEK_COST_ROWS
                 if self._size >= SLICE_BYTES:
                     break
         if not index.is_empty and now_ms >= self._count_ms:
-            is_done = index.count_due(self._turn.wall_ms, COUNT_ROWS)
+            rows_max = SLOW_COUNT_ROWS if self._read_ahead.has_requests else COUNT_ROWS
+            is_done = index.count_due(self._turn.wall_ms, rows_max)
             self._count_ms = now_ms + (self._config.quiet_ms // 2 if is_done else SLICE_MS)
         self.save_if_changed()
 
@@ -100,6 +106,17 @@ class ExpiryRebuilder:
         if index.rows_to_check or index.entries_to_check:
             times.append(self._slice_ms)
         return min(times, default=None)
+
+    def _loaded_rows(self, limit: int) -> int:
+        """Return how many of the next rows or entries can be checked without waiting."""
+        index = self._index
+        partition, at = next(iter((index.rows_to_check or index.entries_to_check).items()))
+        if index.rows_to_check:
+            low, end = ring.partition_range(partition)
+            return self._read_ahead.rows("expiry check", OBJECTS, [(at or low, end)], limit)
+        low, end = row_entry_range(partition)
+        ranges = [(at or low, end)]
+        return self._read_ahead.rows("expiry check", DUE, ranges, limit, referenced=row_of_entry)
 
     def _check_rows(self, rows_max: int, now_ms: int) -> int:
         """Add the missing entries of the next rows, and return the number of rows read."""

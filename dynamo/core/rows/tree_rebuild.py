@@ -23,6 +23,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Row
@@ -63,6 +64,7 @@ class TreeRebuilder:
         self.stats = context.stats
         self._throttle = context.component(RepairThrottle)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._trees = self._replica.trees
         self._ran_ms = self._pause_ms = 0
         self._urgent = False
@@ -148,16 +150,18 @@ class TreeRebuilder:
         self._urgent = urgent = bool(rebuilding) and is_missed()
         if not rebuilding or now_ms < self.next_due_ms():
             return
-        self._ran_ms = now_ms
         spare = self._throttle.is_busy(now_ms) and not urgent
-        self._pause_ms = BUSY_SLICE_MS if spare else SLICE_MS
         rows_left, bytes_left = SLICE_ROWS, SLICE_BYTES
         while rebuilding and rows_left > 0 and bytes_left > 0:
             if self._replica.has_lost_rows:  # record the loss before its tree counts it
                 self._replica.handle_lost_rows()
             # Unknown trees come first, because anti-entropy waits for them.
             partition = next(iter(self._trees.unknown or rebuilding))
-            rows, size = self._slice(partition, rows_left, bytes_left)
+            rest = rebuilding[partition].at, ring.partition_range(partition)[1]
+            if not (rows_max := self._read_ahead.rows("trees", OBJECTS, [rest], rows_left)):
+                return
+            self._ran_ms, self._pause_ms = now_ms, BUSY_SLICE_MS if spare else SLICE_MS
+            rows, size = self._slice(partition, rows_max, bytes_left)
             rows_left -= rows + PARTITION_COST_ROWS
             bytes_left -= size
 

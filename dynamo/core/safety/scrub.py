@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_prefix_of
 from dynamo.core.hints.hints import Hints
@@ -41,6 +42,7 @@ class Scrub:
         self._store = context.store
         self.stats = context.stats
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._hints = context.component(Hints)
         position = context.store.get(META, _POSITION_KEY) or b"\0"
         self._space, self._at = position[0], position[1:]
@@ -74,12 +76,16 @@ class Scrub:
         self._now_ms = now_ms
         if now_ms < self._due_ms or self.paused:
             return
+        total = self._replica.keys + sum(self._hints.counts().values())
+        rows = SLICE_ROWS if self._hurried else max(1, min(SLICE_ROWS, total // SLICES_MIN))
+        rows = self._read_ahead.rows("scrub", _SPACES[self._space], [(self._at, None)], rows)
+        if not rows:
+            return
         if self._hurried:
-            self._slice(SLICE_ROWS)
+            self._slice(rows)
             self._due_ms = now_ms + SLICE_MS
             return
-        total = self._replica.keys + sum(self._hints.counts().values())
-        rows = self._slice(max(1, min(SLICE_ROWS, total // SLICES_MIN)))
+        rows = self._slice(rows)
         if self._may_run_briefly:
             self._save_position()
         pause_ms = self._config.scrub_ms * max(rows, 1) // max(total, SLICES_MIN)

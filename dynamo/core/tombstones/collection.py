@@ -61,7 +61,8 @@ from dynamo.core.base import reports
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.spaces import DUE, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -71,7 +72,7 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.expiry_index import PURGED_KINDS, ExpiryEntry
+from dynamo.core.rows.expiry_index import PURGED_KINDS, ExpiryEntry, entry_of_row, row_of_entry
 from dynamo.core.rows.expiry_rebuild import COUNT_ROWS
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.cold_start import ColdStart
@@ -182,6 +183,7 @@ class TombstoneGC:
         self._marks = context.component(SweepMarks)
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._detector = context.component(FailureDetector)
         self._hints = context.component(Hints)
         self._sender = context.component(BackgroundSender)
@@ -425,11 +427,23 @@ class TombstoneGC:
                 ready_ms = max((self._sender.ready_at_ms(x, PURGE) for x in others), default=0)
                 if ready_ms > now_ms:
                     return min(ready_ms, now_ms + PACE_CHECK_MS)
-            if rows := self._next_rows(partition, proof[1], rows_max):
+            if not (loaded := self._loaded_rows(partition, proof[1], rows_max)):
+                return now_ms
+            if rows := self._next_rows(partition, proof[1], loaded):
                 self._seq += 1
                 page = self._pages[self._seq] = _Page(self._seq, partition, proof, rows, others)
                 self._advance_page(page, now_ms, is_paced)
         return NEVER_MS
+
+    def _loaded_rows(self, partition: int, number: int, rows_max: int) -> int:
+        """Return how many entries `_next_rows` can examine without waiting for the disk."""
+        limits = self._purge_limits(self._cluster.name, number)
+        due = [
+            (max(self._at, queue.first), queue.end(limits.wall_ms))
+            for queue in self._expiry_index.row_queues(partition)
+            if limits is not None and queue.has_due(limits.wall_ms)
+        ]
+        return self._read_ahead.rows("purge", DUE, due, rows_max, referenced=row_of_entry)
 
     def _next_rows(self, partition: int, number: int, rows_max: int) -> dict[bytes, bytes]:
         """Return the checksums of the next purgeable rows, and leave the partition at its end."""
@@ -539,6 +553,10 @@ class TombstoneGC:
         if 0 <= partition < self._config.partitions and self._may_collect(
             partition, message.ver, message.phase
         ):
+            keys = [storage_key for storage_key, _ in message.rows]
+            if not self._read_ahead.has_rows("bury", OBJECTS, keys, entry_of_row):
+                self._read_ahead.postpone(sender, message, sent_at_ms)
+                return
             gone = self._purgeable(sender, message.sweep, message.rows)
         if message.mark and gone:
             self._purge(partition, gone, message.mark)

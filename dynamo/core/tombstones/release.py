@@ -24,13 +24,15 @@ released while one is a member, and `Replica.accept` then adopts the payload aga
 from __future__ import annotations
 
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.spaces import DUE
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.releases import RELEASED_VALUES
 from dynamo.core.cluster.ringtime import SLACK_MS
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.expiry_index import DELETED, EXPIRING_HINT, Queue
+from dynamo.core.rows.expiry_index import DELETED, EXPIRING_HINT, Queue, row_of_entry
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.pace import Pace
 from dynamo.core.values import dvv
@@ -54,6 +56,7 @@ class ValueRelease:
         self._detector = context.component(FailureDetector)
         self._releases = context.component(Gossip).releases
         self._replica = context.component(Replica)
+        self._read_ahead = context.component(ReadAhead)
         self._hints = context.component(Hints)
         self._index = self._replica.expiry_index
         self._pace = Pace(context)
@@ -74,7 +77,12 @@ class ValueRelease:
             self._begin_pass(now_ms, interval_ms)
         rows_max = self._pace.begin_step(now_ms)
         while self._queues and (self._pace.has_time or self._pace.is_behind):
-            self._release_page(self._queues[-1], rows_max)
+            queue = self._queues[-1]
+            due = [(queue.first, queue.end(self._until_wall_ms))]
+            rows = self._read_ahead.rows("release", DUE, due, rows_max, referenced=row_of_entry)
+            if not rows:
+                break
+            self._release_page(queue, rows)
         self._pace.end_step()
         wait_ms = interval_ms - (self._turn.wall_ms - 2 * MARGIN_MS) % interval_ms
         self._due_ms = now_ms + (PAUSE_MS if self._queues else wait_ms)

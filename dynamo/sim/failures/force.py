@@ -22,6 +22,8 @@ from msgspec.structs import replace
 from dynamo.core.antientropy.exchange_replies import ExchangeReplies
 from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
+from dynamo.core.base import read_ahead
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import HINTS
@@ -41,6 +43,7 @@ from dynamo.core.rebalancing.row_handover import RowHandover
 from dynamo.core.rows import replica, retired_actors, tree_rebuild
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Acceptor
+from dynamo.sim.hardware.slow_pages import WAIT_US, SlowLoader
 
 Roll = Callable[[], bool]
 Real = Callable[..., Any]
@@ -286,6 +289,26 @@ def _few_rows(real: int, roll: Roll) -> int:
     return 1
 
 
+def _pages_uncached(real: Real, roll: Roll) -> Real:
+    """Pages are read ahead, and some of the reads wait for the disk."""
+
+    def is_trusted(self: ReadAhead, job: str) -> Any:
+        def misses() -> bool:
+            if is_miss := roll():  # simulated time does not pass within a step
+                self._resume_ms = self._turn.now_ms + WAIT_US // 1_000
+            return is_miss
+
+        self._loader = self._loader or SlowLoader(self._store, misses)
+        return real(self, job)
+
+    return is_trusted
+
+
+def _short_loads(real: int, roll: Roll) -> int:
+    """A page ends after about two reads that wait."""
+    return WAIT_US // 1_000
+
+
 def _few_records(real: int, roll: Roll) -> int:
     """A node remembers only the latest purged actor."""
     return 1
@@ -338,6 +361,11 @@ OF_PURGES: dict[str, Point] = {
 OF_RESTARTS: dict[str, Point] = {
     "hints counted slowly": Point(hints, "COUNT_ROWS", _few_rows, 1.0),
 }
+# Only in the profile "slow-pages".
+OF_SLOW_PAGES: dict[str, Point] = {
+    "pages uncached": Point(ReadAhead, "_is_trusted", _pages_uncached, 0.6),
+    "loads end early": Point(read_ahead, "LOAD_MS", _short_loads, 1.0),
+}
 Chances = Sequence[tuple[str, float]]
 
 
@@ -356,7 +384,7 @@ class ForcedBranches:
 
     def __enter__(self) -> ForcedBranches:
         for name, chance in self._chances:
-            point = {**POINTS, **OF_TREES, **OF_MOVES, **OF_PURGES, **OF_RESTARTS}[name]
+            point = (POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES)[name]
             real = getattr(point.owner, point.method)
             self._replace(point.owner, point.method, point.wrap(real, self._roll(name, chance)))
             if point.around:

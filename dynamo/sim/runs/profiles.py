@@ -9,6 +9,7 @@
     returns     isolated nodes are removed and then return with writes that only they have
     wan         hot keys on slow links, under faults and then without; no hint may remain under load
     swarm       any combination of features (see `swarm`); the default for campaigns
+    slow-pages  `swarm` with pages that must be read ahead
 
 A profile is a function from a seed to a `Draw`. `presets` and `partial` have more.
 Those here have their own, because injected bugs need their exact timing (see `bugs.triggers`).
@@ -251,6 +252,14 @@ def swarm(seed: int) -> Draw:
     return replace(generate(seed, choose(seed), "swarm"), drills=True)
 
 
+def slow_pages(seed: int) -> Draw:
+    """A swarm scenario in which scans and background work must read their pages ahead."""
+    scenario = swarm(seed)
+    chances = force.draw_chances(random.Random(f"{seed}/slow-pages"), force.OF_SLOW_PAGES, 1.0)
+    forced = scenario.forced + chances[: 1 + seed % 2]
+    return replace(scenario, forced=forced, profile="slow-pages")
+
+
 PROFILES: dict[str, Callable[[int], Draw]] = {
     "default": default,
     "short": short,
@@ -273,6 +282,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "bad-node": partial.bad_node,
     "thin-link": partial.thin_link,
     "large": presets.large,
+    "slow-pages": slow_pages,
     "swarm": swarm,
 }
 

@@ -34,6 +34,7 @@ from dynamo.storage.contract import (
 )
 from dynamo.storage.disk_store import _PREFIX, Changes, DiskStore, KeyRange, _bound
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
+from dynamo.storage.loader import Cursor
 from dynamo.storage.locking import locked, prepare_directory
 from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
@@ -147,6 +148,17 @@ class SqliteStore(DiskStore):
         try:
             with closing(rows):
                 return self._merge(space, start, end, rows, rows_max, reverse)
+        except _ERRORS as error:
+            raise self._stop("a read", error) from error
+
+    def _cursor(
+        self, space: int, start: bytes, end: bytes | None, expected: int, reverse: bool
+    ) -> Cursor:
+        if not self._open:
+            self._raise_closed()
+        low, high = _PREFIX[space] + start, _bound(space, end)
+        try:
+            yield from database.read_rows(self._db, low, high, reverse)
         except _ERRORS as error:
             raise self._stop("a read", error) from error
 

@@ -8,6 +8,7 @@ import pytest
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.rows.replica import Replica
@@ -22,6 +23,7 @@ def context() -> NodeContext:
 
 def test_a_component_cannot_be_built_before_its_dependencies(context: NodeContext) -> None:
     context.add(RepairThrottle(1_000, 0))
+    context.add(ReadAhead(context))
     with pytest.raises(LookupError, match="Replica"):
         TreeRebuilder(context)
     replica = context.add(Replica(context))

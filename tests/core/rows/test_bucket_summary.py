@@ -200,7 +200,8 @@ def test_bucket_with_most_rows_is_read_without_a_seek_per_row(one, monkeypatch):
 
 def test_top_keys_of_a_bucket_reads_only_that_bucket(one):
     node, one.rows_read = one.node, 0
-    page = Usage(node.cluster, one.store, node.replica, node.visibility).top(f"{SMALL.hex()} 0000")
+    usage = Usage(node.cluster, one.store, node.replica, node.visibility, node.read_ahead)
+    page = usage.top(f"{SMALL.hex()} 0000")
     assert len(page["keys"]) == one.rows_read == 20
     assert page["cursors"] == {"0": ""}
 

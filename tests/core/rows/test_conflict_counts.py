@@ -88,7 +88,7 @@ def test_only_siblings_that_a_read_reports_are_counted_and_listed(hand, name):
     node, (values, now, later) = hand.nodes["n1"], ROWS[name]
     write(node, hand.full(), values)
     assert counted(node) == conflicting_reads(node) == now
-    usage = Usage(node.cluster, hand.stores["n1"], node.replica, node.visibility)
+    usage = Usage(node.cluster, hand.stores["n1"], node.replica, node.visibility, node.read_ahead)
     assert [key["conflict"] for key in usage.top(" 0000,0001")["keys"]] == [now]
     hand.now += 2_000
     hand.run(2)
