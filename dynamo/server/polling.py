@@ -15,17 +15,10 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 import zmq
-import zmq.backend
 from zmq import zmq_poll
 
 IN = int(zmq.POLLIN)
 EVENTS = int(zmq.EVENTS)
-
-
-class LeanSocket(zmq.Socket[bytes]):
-    """A socket whose `send` skips pyzmq's wrapper, which only adds options for draft sockets."""
-
-    send = zmq.backend.Socket.send  # type: ignore[assignment]
 
 
 class Poller:

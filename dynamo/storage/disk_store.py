@@ -489,15 +489,13 @@ class DiskStore(ABC):
 
     def _batch(self) -> tuple[list[KeyRange], dict[bytes, bytes | None]]:
         """The open batch. Ranges go first: `_dirty` has only writes that are later or outside."""
-        deleted = [
-            (_PREFIX[space] + start, _bound(space, end))
-            for space, start, end in self._deleted_ranges
-        ]
-        changes = {
-            _PREFIX[space] + key: value
-            for space in compress(spaces.ALL, self._dirty)
-            for key, value in self._dirty[space].items()
-        }
+        deleted: list[KeyRange] = []
+        for space, start, end in self._deleted_ranges:
+            deleted.append((_PREFIX[space] + start, _bound(space, end)))
+        changes: dict[bytes, bytes | None] = {}
+        for space in compress(spaces.ALL, self._dirty):
+            for key, value in self._dirty[space].items():
+                changes[_PREFIX[space] + key] = value
         if (
             groups.IN_USE in self._dirty[spaces.META]
             or spaces.SITES_IN_USE in self._dirty[spaces.RING]

@@ -21,15 +21,12 @@ class LogSyncer:
         self.descriptor, self._signal = os.pipe()
         os.set_blocking(self.descriptor, False)
         self.is_running = False  # a sync has begun, and its result has not been collected
+        self.is_slow = False
         self._slow_in_a_row = 0
         self._requests: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._results: SimpleQueue[float | Exception] = SimpleQueue()
         self._thread = Thread(target=self._serve, name="dynamo-sync", daemon=True)
         self._thread.start()
-
-    @property
-    def is_slow(self) -> bool:
-        return self._slow_in_a_row >= SLOW_SYNCS
 
     @property
     def has_ended(self) -> bool:
@@ -73,6 +70,7 @@ class LogSyncer:
 
     def _record(self, waited_s: float) -> None:
         self._slow_in_a_row = self._slow_in_a_row + 1 if waited_s >= SLOW_S else 0
+        self.is_slow = self._slow_in_a_row >= SLOW_SYNCS
 
     def _serve(self) -> None:
         while (sync := self._requests.get()) is not None:

@@ -36,6 +36,7 @@ IDENT_BITS = 22
 IDENT_MASK = (1 << IDENT_BITS) - 1  # mask for the random, per-process part of a boot
 MAGIC = b"dy"
 NO_TAG = bytes(8)  # the cluster tag of a client that does not know its ring yet
+CLAIM_KINDS = frozenset((Claim, Origin))
 
 Frame = tuple[str, int, int, list[Any]]  # sender, boot, sent_ms, messages
 
@@ -157,7 +158,7 @@ def frame_tag(frame: bytes) -> bytes:
 def only_claims(messages: list[Message]) -> bool:
     """Whether a frame has only claims. Its sender may be a clone and is not treated as the node."""
     for message in messages:
-        if type(message) is not Claim and type(message) is not Origin:
+        if type(message) not in CLAIM_KINDS:
             return False
     return bool(messages)
 

@@ -108,7 +108,7 @@ class FailureDetector:
         # local sequence number -> (requester, its sequence number, target, deadline)
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
         self._ran_ms = context.started_ms
-        self._due_ms = context.started_ms  # `run` has no work before this time
+        self.due_ms = context.started_ms  # `run` has no work before this time
         self._seq = 0
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
@@ -346,10 +346,10 @@ class FailureDetector:
 
     def run(self, now_ms: int) -> None:
         """Send the probes that are due and draw conclusions from silence."""
-        if now_ms < self._due_ms:  # at most one probe away, so there was no pause
+        if now_ms < self.due_ms:  # at most one probe away, so there was no pause
             self._ran_ms = now_ms
             return
-        self.links.record_lag(now_ms - max(self._due_ms, self._ran_ms))
+        self.links.record_lag(now_ms - max(self.due_ms, self._ran_ms))
         stalled_ms = now_ms - self._ran_ms - self._config.probe_ms
         self._ran_ms = now_ms
         if stalled_ms > 0:  # L2
@@ -364,9 +364,9 @@ class FailureDetector:
             due_peer = self._peers.get(name)
             if due_peer is not None and due_peer.ordinal == ordinal:
                 self._check_peer(name, due_peer, now_ms)
-        self._due_ms = now_ms + self._config.probe_ms  # missing this time indicates a pause
+        self.due_ms = now_ms + self._config.probe_ms  # missing this time indicates a pause
         if timers:
-            self._due_ms = min(self._due_ms, timers[0][0])
+            self.due_ms = min(self.due_ms, timers[0][0])
 
     def _check_peer(self, name: str, peer: _Peer, now_ms: int) -> None:
         if 0 <= peer.probed_ms <= now_ms - self._timeout_ms(name) and peer.state is UP:
@@ -459,8 +459,8 @@ class FailureDetector:
         self._ordinal += 1
         peer.ordinal = self._ordinal
         heappush(self._timers, (due_ms, self._ordinal, name))
-        self._due_ms = min(self._due_ms, due_ms)
+        self.due_ms = min(self.due_ms, due_ms)
 
     def next_due_ms(self) -> int:
         """When `run` has something to do next."""
-        return self._due_ms
+        return self.due_ms

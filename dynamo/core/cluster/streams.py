@@ -246,8 +246,12 @@ class Streams:
     def send(self, outbox: list[Outgoing]) -> list[Outgoing]:
         """Queue the large messages. Return the others, followed by the chunks that are due."""
         for _, message in outbox:
-            size_of = PEER_SIZES.get(type(message))
-            if size_of is not None and size_of(message) > LARGE_BYTES:
+            if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # nearly always
+                size = len(message.obj)
+            else:
+                size_of = PEER_SIZES.get(type(message))
+                size = 0 if size_of is None else size_of(message)
+            if size > LARGE_BYTES:
                 outbox = self._queue_large(outbox)
                 break
         if self._turn.now_ms < self.next_due_ms:
