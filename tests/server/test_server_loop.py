@@ -367,6 +367,36 @@ def test_reads_do_not_bypass_admission_or_timers(rig: Rig, obstacle: str) -> Non
     assert not any(read_once(rig, client) for _ in range(10))
 
 
+def test_a_read_that_is_already_waiting_needs_no_step(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(loop, "monotonic_ms", lambda: 1_000_000)  # no timer becomes due
+    client, router = rig.client(), rig.server._router
+    rig.server.turn(0)
+    client.send(from_client(direct_get(b"\1bk")))
+    assert router.poll(int(PATIENCE_S * 1000))
+    rig.server._poller.mark_used(router)
+    assert type(rig.receive(client)[3][0]) is m.GetOk
+    assert not rig.node.seen
+
+
+def test_upkeep_follows_every_turn_except_a_routine_one(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock, node, server = [1_000_000], rig.node, rig.server
+    monkeypatch.setattr(loop, "monotonic_ms", lambda: clock[0])
+    node.next_due_ms = lambda: 0
+    node.cluster.closed = None
+    node.step_times.messages = 1  # the step has only handled requests
+    assert [server.turn(), server.turn(), server.turn(0)] == [True, False, True]
+    clock[0] += loop.UPKEEP_MS
+    assert [server.turn(), server.turn()] == [True, False]
+    node.step_times.messages = 0
+    assert server.turn()
+    node.step_times.messages, node.cluster.closed = 1, (m.NOT_READY, "draining")
+    assert server.turn()
+
+
 def test_the_parts_of_a_multipart_frame_are_not_read_as_requests(rig: Rig) -> None:
     client = rig.client()
     while not read_once(rig, client):
