@@ -85,16 +85,17 @@ class Prefetcher:
         self._held_bytes = 0
         self._keys: set[bytes] = set()  # of the held requests
         self._counts: dict[Any, int] = {}  # sender -> its held messages
+        self._now_ms = 0
+        self.descriptor = store.readers.descriptor  # signals the end of a read
+        self.is_active = self._speed.is_slow  # messages must pass through `ready`
+        self._speed.on_slow = self._activate
+        node.hold_message = self._hold
 
-    def is_active(self) -> bool:
-        """Whether messages must pass through `ready`. None is held without a read in flight."""
-        store = self._store
-        return self._speed.is_slow or store.prefetched.is_used or store.readers.unfinished > 0
+    def _activate(self) -> None:
+        self.is_active = True
 
     def must_wait(self, request: m.Get) -> bool:
         """Whether a direct read cannot be served now, between two steps."""
-        if not self._speed.is_slow:
-            return request.key in self._keys
         storage_key = ring.storage_key(request.key, self._node.config.partitions)
         return request.key in self._keys or self._store.peek(OBJECTS, storage_key) is UNCACHED
 
@@ -103,12 +104,15 @@ class Prefetcher:
 
         Client requests for which there is no room are added to `rejected`.
         """
+        self._now_ms = now_ms
         self._store.evict_prefetched()
         self._store.readers.finish()
         self._report_speed(now_ms)
         # A node that is about to stop holds nothing, so that each request gets its response.
         is_serving = self._node.cluster.closed is None
         ready = self._release(wait=not is_serving)
+        has_rows = self._store.prefetched.is_used or self._store.readers.unfinished > 0
+        self.is_active = self._speed.is_slow or has_rows
         if not is_serving or not (self._speed.is_slow or self._held):
             return ready + inbox
         is_behind = self._is_behind(now_ms)
@@ -121,10 +125,20 @@ class Prefetcher:
                 rejected.append(incoming)
                 continue
             self._read_rows(held)
-            self._place(held, ready)
+            if not self._keep_if_waiting(held):
+                ready.append(incoming)
         if len(self._held) > HELD_MAX or self._held_bytes > HELD_BYTES_MAX:
             ready += self._release(wait=True)
         return ready
+
+    def _hold(self, incoming: Incoming) -> bool:
+        """Take a message that the step has assembled from chunks, if it has to wait."""
+        is_serving = self._node.cluster.closed is None
+        if not self.is_active or not is_serving or type(incoming[1]) in UNORDERED:
+            return False
+        held = self._describe(incoming, self._now_ms)
+        self._read_rows(held)
+        return self._keep_if_waiting(held)
 
     def _report_speed(self, now_ms: int) -> None:
         """Update the statistics, and let peers notice a disk that is much slower than theirs."""
@@ -143,23 +157,21 @@ class Prefetcher:
             self._store.prefetched.trim()
             readers.wait()
             readers.finish()
-        ready: list[Incoming] = []
         waiting, self._held = self._held, []
         self._held_bytes, self._keys, self._counts = 0, set(), {}
-        for held in waiting:
-            self._place(held, ready)
-        return ready
+        return [held.incoming for held in waiting if not self._keep_if_waiting(held)]
 
-    def _place(self, held: Held, ready: list[Incoming]) -> None:
-        if held.reading or self._follows_held(held):
-            sender = held.incoming[0]
-            self._held.append(held)
-            self._held_bytes += held.size
-            self._counts[sender] = self._counts.get(sender, 0) + 1
-            if held.key is not None:
-                self._keys.add(held.key)
-        else:
-            ready.append(held.incoming)
+    def _keep_if_waiting(self, held: Held) -> bool:
+        """Hold a message that waits for a row or an earlier message. Return whether it does."""
+        if not held.reading and not self._follows_held(held):
+            return False
+        sender = held.incoming[0]
+        self._held.append(held)
+        self._held_bytes += held.size
+        self._counts[sender] = self._counts.get(sender, 0) + 1
+        if held.key is not None:
+            self._keys.add(held.key)
+        return True
 
     def _follows_held(self, held: Held) -> bool:
         return held.incoming[0] in self._counts if held.key is None else held.key in self._keys

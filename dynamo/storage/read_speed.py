@@ -41,6 +41,7 @@ class ReadSpeed:
     def __init__(self) -> None:
         self.is_slow = False
         self.is_timing = False  # reads should go through `timed`; true whenever `is_slow` is
+        self.on_slow: Callable[[], None] = lambda: None  # called after each slow read
         self.blocked_reads = 0  # since the store was opened
         self._durations_s: deque[float] = deque(maxlen=SAMPLES)  # of the latest blocked reads
         self._fast_reads = 0  # since the last of those
@@ -86,6 +87,8 @@ class ReadSpeed:
         self._fast_at_s = now_s + KEPT_S
         self.is_timing = True
         self.is_slow = len(self._durations_s) >= SLOW_READS
+        if self.is_slow:
+            self.on_slow()
 
     def _record_fast(self) -> None:
         self._fast_reads += 1

@@ -20,7 +20,8 @@ class ReaderPool:
 
     def __init__(self) -> None:
         self.unfinished = 0  # jobs whose callback has not run
-        self._pipe: tuple[int, int] | None = None
+        self.descriptor = -1  # see `open_signal`
+        self._signal = -1
         self._is_signalled = False
         self._jobs: SimpleQueue[tuple[Job, Done] | None] = SimpleQueue()
         self._results: SimpleQueue[tuple[Done, Any]] = SimpleQueue()
@@ -29,15 +30,14 @@ class ReaderPool:
 
     def open_signal(self) -> int:
         """Return a descriptor that is readable from the end of a job until `clear_signal`."""
-        self._pipe = os.pipe()
-        os.set_blocking(self._pipe[0], False)
-        return self._pipe[0]
+        self.descriptor, self._signal = os.pipe()
+        os.set_blocking(self.descriptor, False)
+        return self.descriptor
 
     def clear_signal(self) -> None:
         """Reset the descriptor. Call `finish` afterwards."""
-        assert self._pipe is not None
         with suppress(BlockingIOError):
-            os.read(self._pipe[0], 4096)
+            os.read(self.descriptor, 4096)
         self._is_signalled = False
 
     def submit(self, job: Job, done: Done) -> None:
@@ -78,9 +78,10 @@ class ReaderPool:
             self._jobs.put(None)
         for thread in threads:
             thread.join()
-        pipe, self._pipe = self._pipe, None
-        for descriptor in pipe or ():
-            os.close(descriptor)
+        if self._signal >= 0:
+            os.close(self.descriptor)
+            os.close(self._signal)
+            self.descriptor = self._signal = -1
 
     def _serve(self) -> None:
         while self._run_next():
@@ -96,7 +97,7 @@ class ReaderPool:
         except Exception as error:
             result = error.with_traceback(None)  # it would keep the database open
         self._results.put((done, result))
-        if not self._is_signalled and self._pipe is not None:
+        if not self._is_signalled and self._signal >= 0:
             self._is_signalled = True
-            os.write(self._pipe[1], b"\0")
+            os.write(self._signal, b"\0")
         return True

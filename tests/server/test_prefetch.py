@@ -74,7 +74,7 @@ class Rig:
     def turn(self, *arrived) -> list:
         """Return the messages for the next step. Each that has arrived is (sender, message)."""
         inbox = [(sender, message, self.now_ms) for sender, message in arrived]
-        if self.prefetcher.is_active():
+        if self.prefetcher.is_active:
             inbox = self.prefetcher.ready(inbox, self.rejected, self.now_ms)
         return [(sender, message) for sender, message, _ in inbox]
 
@@ -119,6 +119,23 @@ def test_page_of_a_repair_delays_the_next_page_but_no_request(rig):
     assert rig.turn(*pages, fetch) == [fetch]
     assert len(rig.readers.queued) == READS_PER_MESSAGE
     assert rig.finish() == pages
+
+
+def test_message_that_arrives_in_chunks_waits_for_its_rows_too(rig):
+    page = keys_are(range(3))
+    data = msgspec.msgpack.encode(page)
+    position = {"number": 1, "size": len(data), "offset": 0, "age_ms": 0, "is_write": False}
+    rig.node.on_chunk(PEER, m.Chunk(req=1, timeout_ms=TIMEOUT_MS, data=data, **position), 0)
+    assert rig.finish() == [(PEER, page)]
+
+
+def test_nothing_remains_once_reads_are_fast_again(rig):
+    get = (CLIENT, request(m.Get, 1))
+    rig.turn(get)
+    rig.disk.now_s += KEPT_S
+    assert rig.turn(get) + rig.finish() + rig.turn() == [get, get]
+    assert not rig.prefetcher.is_active
+    assert rig.store.peek(OBJECTS, row(1)) is UNCACHED
 
 
 def test_write_also_waits_for_the_hint_and_the_index_entry_that_it_reads(rig, monkeypatch):

@@ -32,6 +32,8 @@ class FakeDisk:
 class ManualReaders:
     """A `ReaderPool` without threads. A job is `queued`, then `running`, then `ended`."""
 
+    descriptor = -1
+
     def __init__(self) -> None:
         self.queued: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         self.running: list[tuple[Any, Callable[[Any], None]]] = []
