@@ -440,6 +440,19 @@ def test_large_batches_are_split_so_that_probes_are_not_delayed() -> None:
     keys = m.KeysAre(1, [b"k"], [[b"k", bytes(900_000)]], b"", 0)
     passed_on = m.Forward(1, frames.pack(big), 1, 0)
     assert [len(batch) for batch in batches([keys, passed_on, PING])] == [1, 2]
+    chunk = m.Chunk(1, 9, number=1, age_ms=0, is_write=True, size=2, offset=0, data=b"x")
+    assert [len(batch) for batch in batches([PING, PING, chunk, chunk])] == [2, 1, 1]
+
+
+def test_a_large_response_is_announced_in_a_frame_of_its_own(rig: Rig) -> None:
+    client = rig.socket(zmq.DEALER)
+    client.routing_id = b"reader"
+    client.connect(f"tcp://127.0.0.1:{rig.ports[0]}")
+    client.send(from_client(STATUS))
+    rig.receive(client)
+    response = m.GetOk(1, b"", [[1, bytes(700_000)]], [])
+    rig.server._flush([(b"reader", response)], 0)
+    assert [rig.receive(client)[3] for _ in range(2)] == [[m.InProgress(1, 700)], [response]]
 
 
 def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(

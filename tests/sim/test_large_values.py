@@ -43,6 +43,18 @@ def test_a_large_put_is_sent_once_and_delays_small_calls_little(nodes, mbit, tim
         assert ring.client().get("large", r="all", timeout=10) == VALUE
 
 
+def test_a_delay_that_is_not_its_own_queue_does_not_starve_a_transfer():
+    with server_ring() as ring:
+        kv = ring.client()
+        kv.put("first", VALUE, w="all")
+        ring.advance(1)
+        ring.limit_bandwidth("n1", mbit=1_000)
+        ring.slow("n2", network=0.03)
+        began = ring.now
+        kv.put("second", VALUE, w="all", timeout=10)
+        assert ring.now - began < 1.5
+
+
 def test_a_large_get_is_neither_hedged_nor_retried():
     with server_ring() as ring:
         kv = ring.client()

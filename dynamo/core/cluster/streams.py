@@ -5,8 +5,9 @@
 
 Small messages bypass the queue of large ones. The window keeps the buffers of ZeroMQ, the kernel
 and the network short, which priorities or a second connection could not do. It is sized so that
-chunks take `QUEUE_MS` longer than a probe on an idle link. If a whole window is acknowledged at
-once, the delay came from a busy node and not from the link, and the window grows.
+chunks take `QUEUE_MS` longer than a probe on an idle link. If half a window is acknowledged at
+once, the delay came from a busy node and not from the link, and the window grows. It does not fall
+below what the link has been seen to carry in `FLOOR_MS`, or other traffic could starve it.
 
 The acknowledgements also show progress. A component that is about to time out asks `due_ms`, and
 keeps waiting while its request or the response is on the way. An empty chunk announces a message
@@ -40,6 +41,7 @@ from dynamo.core.cluster.releases import CHUNKS
 
 QUEUE_MS = 25
 WINDOW_BYTES_MIN, WINDOW_BYTES_MAX = 32 << 10, 16 << 20
+FLOOR_MS, CONGESTED_MS = 10, 100  # a longer queue than the second lowers the floor
 FIRST_BYTES_PER_MS = 2_500  # of the round trip, in a new window
 RESTART_BYTES_MAX = 256 << 10  # after a pause, per `QUEUE_MS` of the round trip
 CHUNKS_PER_WINDOW, CHUNK_BYTES_MAX = 4, 512 << 10
@@ -80,6 +82,7 @@ class _Flight(NamedTuple):
     offset: int
     size: int
     sent_ms: int
+    in_flight: int  # the bytes in flight once it was sent
 
 
 class _Window:
@@ -89,24 +92,34 @@ class _Window:
         self.size = min(max(WINDOW_BYTES_MIN, base_ms * FIRST_BYTES_PER_MS), WINDOW_BYTES_MAX)
         self.base_ms = base_ms  # the round trip without a queue
         self.round_trip_ms = base_ms
+        self.floor = WINDOW_BYTES_MIN
         self.is_full = False
 
     def restart(self) -> None:
         """Limit the first burst after a pause, in which the link may have become slower."""
         self.size = min(self.size, RESTART_BYTES_MAX * (1 + self.base_ms // QUEUE_MS))
 
-    def adapt(self, sizes: list[int], is_drained: bool, probe_ms: int) -> None:
+    def record(self, in_flight: int, round_trip_ms: int) -> None:
+        """Record the round trip of a chunk, within which these bytes have crossed the link."""
+        self.round_trip_ms = round_trip_ms
+        if round_trip_ms > self.base_ms + CONGESTED_MS:
+            self.floor = max(WINDOW_BYTES_MIN, self.floor * 7 // 8)
+        carried = in_flight * FLOOR_MS // max(1, round_trip_ms)
+        self.floor = min(max(self.floor, carried), RESTART_BYTES_MAX)
+
+    def adapt(self, sizes: list[int], probe_ms: int) -> None:
         """Apply the acknowledgements of one step. `probe_ms` is the round trip of a probe."""
-        is_smallest = self.size == WINDOW_BYTES_MIN  # so any queue is not this stream's
+        is_smallest = self.size <= self.floor  # so any queue is not this stream's
         self.base_ms = probe_ms if is_smallest else min(self.base_ms, probe_ms)
         queue_ms = max(QUEUE_MS, self.base_ms // 2)
-        if self.round_trip_ms <= self.base_ms + queue_ms // 4 or (is_drained and len(sizes) > 2):
+        is_burst = len(sizes) > 1 and sum(sizes) >= self.size // 2 - 1
+        if is_burst or self.round_trip_ms <= self.base_ms + queue_ms // 4:
             gain = 1.0
         else:
             gain = min(1.0, (self.base_ms + queue_ms) / self.round_trip_ms - 1)
         if gain < 0 or self.is_full:
             size = self.size + int(sum(sizes) * max(gain, -0.5))
-            self.size = min(max(size, WINDOW_BYTES_MIN), WINDOW_BYTES_MAX)
+            self.size = min(max(size, self.floor), WINDOW_BYTES_MAX)
 
 
 class _Stream:
@@ -122,6 +135,10 @@ class _Stream:
         self.resent_ms = -1
         self.used_ms = 0
         self.sent: deque[tuple[int, int]] = deque(maxlen=SENT_KEPT)  # request, and when it arrived
+
+    @property
+    def in_flight(self) -> int:
+        return sum([flight.size for flight in self.flights.values()])
 
     def remove(self, transfer: _Transfer) -> None:
         self.transfers.remove(transfer)
@@ -314,7 +331,7 @@ class Streams:
         now_ms, chunks = self._turn.now_ms, []
         if stream.acked_sizes:
             probe_ms = self._detector.links.lowest_ms(peer)
-            stream.window.adapt(stream.acked_sizes, not stream.flights, probe_ms)
+            stream.window.adapt(stream.acked_sizes, probe_ms)
             stream.acked_sizes = []
         for transfer in [x for x in stream.transfers if x.expires_ms <= now_ms]:
             stream.remove(transfer)
@@ -339,7 +356,7 @@ class Streams:
 
     def _fill_window(self, stream: _Stream) -> list[m.Chunk]:
         window, chunks = stream.window, []
-        room = window.size - sum([flight.size for flight in stream.flights.values()])
+        room = window.size - stream.in_flight
         chunk_bytes = min(window.size // CHUNKS_PER_WINDOW, CHUNK_BYTES_MAX)
         for transfer in stream.transfers:
             if room < chunk_bytes:
@@ -356,7 +373,7 @@ class Streams:
         return chunks
 
     def _launch(self, stream: _Stream, transfer: _Transfer, offset: int, size: int) -> m.Chunk:
-        flight = _Flight(transfer, offset, size, self._turn.now_ms)
+        flight = _Flight(transfer, offset, size, self._turn.now_ms, stream.in_flight + size)
         stream.flights[transfer.number, offset] = flight
         return self._chunk(transfer, offset, size)
 
@@ -387,7 +404,7 @@ class Streams:
         if transfer.received_bytes < transfer.acked_bytes:  # the peer has restarted
             stream.remove(transfer)
             return
-        stream.window.round_trip_ms = now_ms - flight.sent_ms
+        stream.window.record(flight.in_flight, now_ms - flight.sent_ms)
         stream.newest_acked_ms = max(stream.newest_acked_ms, flight.sent_ms)
         stream.acked_sizes.append(flight.size)
         stream.end_flight(flight)
