@@ -65,9 +65,11 @@ class Attempts:
 
     def extend(self, now_ms: int, op: Op, wait_ms: int) -> None:
         """Neither hedge nor retry an operation while a node reports progress."""
-        due_ms = now_ms + wait_ms if op.kind is m.Put else _leaving_a_retry(now_ms, op, wait_ms)
+        due_ms = now_ms + wait_ms
+        if op.kind is m.Get:
+            due_ms = min(due_ms, _leaving_a_retry(op.started_ms, op, due_ms - op.started_ms))
         op.retry_at_ms = max(op.retry_at_ms, due_ms)
-        self._timers.add(op, op.retry_at_ms)
+        self._timers.add(op, max(op.retry_at_ms, now_ms + 1))
 
     def wait_for_node(self, now_ms: int, op: Op, node: NodeState) -> None:
         """Hold an operation until a node is reachable, or another send may be tried."""

@@ -32,6 +32,7 @@ from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.large_messages import LARGE_BYTES, PEER_SIZES, STALL_TIMEOUTS
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.sync_queue import Outgoing
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -228,6 +229,20 @@ class Streams:
             return 0
         return progress_ms + STALL_TIMEOUTS * self._config.replica_timeout_ms + round_trip_ms
 
+    def bytes_ahead(self, peer: str, req: int) -> int:
+        """The size of the messages that a request is queued behind."""
+        stream, ahead_bytes = self._streams.get(peer), 0
+        for transfer in [] if stream is None else stream.transfers:
+            if transfer.message.req == req:
+                return ahead_bytes
+            ahead_bytes += transfer.size
+        return 0
+
+    def partitions_in_transit(self) -> set[int]:
+        """The partitions of the pages being sent, which unlike requests may outlast `quiet_ms`."""
+        messages = [x.message for stream in self._streams.values() for x in stream.transfers]
+        return {partition_of_storage_key(x.objs[0][0]) for x in messages if type(x) is m.KeysAre}
+
     def is_too_slow(self, peer: str, req: int, deadline_ms: int) -> bool:
         """Whether a request will miss a deadline at the current rate."""
         stream, ahead_bytes = self._streams.get(peer), 0
@@ -285,6 +300,10 @@ class Streams:
             for transfer in [x for x in stream.transfers if x.message.req == req]:
                 stream.remove(transfer)
                 self.next_due_ms = self._turn.now_ms
+
+    def clear(self) -> None:
+        """Stop sending all messages."""
+        self._streams.clear()
 
     def queued(self, peer: str, number: int) -> Message:
         """The message to which a chunk of this step belongs."""

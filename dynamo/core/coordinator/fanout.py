@@ -57,6 +57,7 @@ from dynamo.core.base.messages import (
     TIMED_OUT,
 )
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.outliers import Outliers
@@ -75,6 +76,8 @@ from dynamo.core.values import dvv
 from dynamo.core.values.context import seal_context
 from dynamo.core.values.records import CHECKSUM_BYTES
 
+BACKLOG_SHARE = 16  # answered puts that wait for one peer may hold this part of `pending_bytes_max`
+
 
 class Fanout:
     """Replicates puts coordinated by this node and counts their acknowledgements."""
@@ -89,6 +92,7 @@ class Fanout:
         self._outliers = context.component(Outliers)
         self._sender = context.component(BackgroundSender)
         self._routing = context.component(Routing)
+        self._cluster = context.component(ClusterState)
         self._streams = self._routing.streams
         self._forwarding = context.component(Forwarding)
         self._operations = context.component(Operations)
@@ -148,7 +152,12 @@ class Fanout:
     def _due_ms(self, op: PutOperation, name: str) -> int:
         """Return when a REPLICATE that is sent to this node now times out."""
         round_trip_ms = self._detector.round_trip_ms([name])
-        return op.due_ms(self._turn.now_ms, self._config.replica_timeout_ms, round_trip_ms)
+        return self._timeout_ms(op, self._turn.now_ms, round_trip_ms)
+
+    def _timeout_ms(self, op: PutOperation, sent_ms: int, allowance_ms: int) -> int:
+        """Return when a wait ends, which leaves a third of the client's time for a fallback."""
+        deadline_ms = 0 if op.done else op.replication.respond_by_ms
+        return op.due_ms(sent_ms, self._config.replica_timeout_ms, allowance_ms, deadline_ms)
 
     @staticmethod
     def _replicas_can_meet_w(op: PutOperation) -> bool:
@@ -199,7 +208,7 @@ class Fanout:
         state, nodes = op.replication, self._unused_fallbacks(op)
         for hint_target in self.by_fallback_priority(op, hint_targets):
             if hint_target in op.local.remote:
-                self._store_remote_hint(op, hint_target)
+                self._store_own_hint(op, hint_target)
                 if op.other_sites and not op.done and hint_target in op.waiting:
                     self.send(op, hint_target, "")  # the delivery of a hint would not count
             elif nodes:
@@ -215,8 +224,8 @@ class Fanout:
         contacted, names = op.replication.contacted, self._routing.fallbacks(op.partition)
         return [name for name in names if name not in contacted and name not in op.owners]
 
-    def _store_remote_hint(self, op: PutOperation, hint_target: str) -> None:
-        """Store a hint for a replica in another site. A put without a row already is a hint."""
+    def _store_own_hint(self, op: PutOperation, hint_target: str) -> None:
+        """Store a hint on this node. A put without a row already is a hint."""
         state = op.replication
         if hint_target in state.outstanding:
             del state.outstanding[hint_target]
@@ -289,8 +298,9 @@ class Fanout:
             [op.retry_at_ms.get(hint_target, 0) for hint_target in state.outstanding],
             default=op.deadline_ms,
         )
-        if state.respond_by_ms and not op.done:
-            return min(due_ms, state.respond_by_ms, now_ms + self._config.replica_timeout_ms)
+        if state.respond_by_ms:
+            due_ms = min(due_ms, now_ms + self._config.replica_timeout_ms)
+            return due_ms if op.done else min(due_ms, state.respond_by_ms)
         return due_ms
 
     def _follow_transfers(self, op: PutOperation, now_ms: int) -> None:
@@ -302,6 +312,7 @@ class Fanout:
         state, streams = op.replication, self._streams
         if not op.done and now_ms >= state.respond_by_ms:
             self.replies.fail(op, op.timeout_response(), keep_open=True)
+        self._defer_transfers(op, now_ms)
         due_times = {name: streams.due_ms(name, op.req) for name in op.waiting}
         receiving = [name for name, due_ms in due_times.items() if due_ms > now_ms]
         if receiving and not op.done:
@@ -317,21 +328,38 @@ class Fanout:
             replica = op.waiting[name] or name
             op.retry_at_ms[replica] = max(op.retry_at_ms.get(replica, 0), due_ms)
 
+    def _defer_transfers(self, op: PutOperation, now_ms: int) -> None:
+        """Leave a large object to a hint if this node is stopping, or the peer's queue is long.
+
+        Otherwise one slow peer would fill `pending_bytes_max` with puts that have been answered.
+        """
+        streams, bytes_max = self._streams, self._config.pending_bytes_max // BACKLOG_SHARE
+        for name, hint_target in list(op.waiting.items()):
+            ahead_bytes = streams.bytes_ahead(name, op.req) if op.done else 0
+            is_late = ahead_bytes and streams.is_too_slow(
+                name, op.req, (now_ms + op.deadline_ms) // 2
+            )
+            if self._cluster.draining or is_late or ahead_bytes > bytes_max:
+                self._store_own_hint(op, hint_target or name)
+                if op.done:
+                    del op.waiting[name]
+                    streams.cancel(name, op.req)
+
     def _extend_timeouts(self, op: PutOperation, now_ms: int) -> None:
         """Keep waiting for the nodes that are known to need more time."""
-        state, timeout_ms = op.replication, self._config.replica_timeout_ms
         for name, hint_target in op.waiting.items():
             replica = hint_target or name
             if op.retry_at_ms.get(replica, 0) > now_ms:
                 continue
             if busy_ms := self._routing.busy_nodes.allowance_ms(name):
                 busy_ms += self._detector.round_trip_ms([name])
-                op.retry_at_ms[replica] = op.due_ms(state.stored_ms, timeout_ms, busy_ms)
+                op.retry_at_ms[replica] = self._timeout_ms(op, op.replication.stored_ms, busy_ms)
 
     def on_deadline(self, op: PutOperation) -> None:
-        """Store hints for the other sites, whose round trip may exceed the client's timeout."""
-        for hint_target in op.local.remote:
-            self._store_remote_hint(op, hint_target)
+        """Store hints for other sites and for large objects, which may outlast the timeout."""
+        state = op.replication
+        for hint_target in list(state.outstanding) if state.respond_by_ms else op.local.remote:
+            self._store_own_hint(op, hint_target)
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""

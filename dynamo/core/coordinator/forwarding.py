@@ -138,12 +138,25 @@ class ForwardOperation(Operation):
 
     def on_timeout(self, now_ms: int) -> int:
         """Try the next replica, or coordinate as a fallback if none is left."""
-        if now_ms < (due_ms := self._routing.transfer_due_ms(self)):
+        if now_ms < (due_ms := self._routing.transfer_due_ms(self)) and not self._abandon_slow():
             self._report_progress(self)
             return min(due_ms, now_ms + self._config.replica_timeout_ms)
         if now_ms < self._wait_until_ms:
             return self._wait_until_ms
         return self._forward(now_ms)
+
+    def _abandon_slow(self) -> bool:
+        """Cancel the transfers if none can finish in time and another replica can be tried."""
+        streams = self._routing.streams
+        if self._at_most_once or not self._untried:
+            return False
+        now_ms = self._turn.now_ms
+        active = [name for name in self.waiting if streams.due_ms(name, self.req) > now_ms]
+        if not all(streams.is_too_slow(name, self.req, self.deadline_ms) for name in active):
+            return False
+        for name in active:
+            streams.cancel(name, self.req)
+        return True
 
     def extend_wait(self, wait_ms: int) -> None:
         """Give the replica this much more time."""

@@ -115,7 +115,8 @@ class IdLookup:
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for responses, and continue the put."""
         due_ms = max([op.retry_at_ms.get(name, 0) for name in op.waiting], default=0)
-        due_ms = max(due_ms, self._routing.transfer_due_ms(op))
+        halfway_ms = op.deadline_ms - min(op.request.timeout_ms, self._config.timeout_ms_max) // 2
+        due_ms = max(due_ms, min(self._routing.transfer_due_ms(op), halfway_ms))
         if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
             return due_ms
         self._stats["questions_unanswered"] += 1

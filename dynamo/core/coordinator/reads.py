@@ -38,6 +38,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.base.messages import BRIEF, DIRECT, EXPLAIN, REPAIR_FIRST, SAME, SLOPPY, TIMED_OUT
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.storage_keys import partition_of_storage_key
@@ -376,6 +377,10 @@ class Reads:
     def hedge(self, op: GetOperation, now_ms: int) -> int:
         """Send a hedged request to the next node, or stop waiting for read repair."""
         due_ms = self._routing.transfer_due_ms(op)
+        if op.untried and not op.repairing and len(op.local) > LARGE_BYTES:
+            due_ms = 0  # the next replica probably has the same row, and need not send it
+        elif op.untried:  # leave a third of the time for them
+            due_ms = min(due_ms, op.deadline_ms - (op.deadline_ms - op.started_ms) // 3)
         if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
             if not op.done:
                 self._forwarding.report_progress(op)

@@ -25,6 +25,7 @@ No version older than the tombstone T can then remain:
   former replicas  They keep their rows until the handover completes, so a sweep finds them.
   messages         After the second sweep, only duplicates remain, for at most `quiet_ms`.
                    Estimating a frame's age requires contact with its sender, hence Y4.
+                   A page of large rows may take longer, so its sender blocks the sweeps.
 
 Replicas do not purge simultaneously. Anti-entropy, a lost frame or a crash may restore the
 tombstone, which is then purged in the next round. No intermediate state is needed, so the request
@@ -370,12 +371,15 @@ class TombstoneGC:
         self, leader: str, number: int, partition_ids: list[list[int]]
     ) -> list[list[int]]:
         busy = {op.partition for op in self._operations.pending.values()}
+        in_transit = self._sender.streams.partitions_in_transit()
         answered = self._answered.setdefault(leader, {})
         again = number in answered
         blocked = []
         for partition, ver, phase, mark in partition_ids:
             asked = self._marks.floor(partition)
             why = self._why_blocked(partition, ver, phase, partition in busy)
+            if partition in in_transit:  # Y1
+                why = why or BUSY
             if self._cold_start.token and not why and not self._was_settled(partition):
                 why = BUSY
             if self._marks.is_comparing:

@@ -36,6 +36,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import FIRST_PEERS, FIRST_RETRY_MS, Gossip
 from dynamo.core.cluster.items import bucket_of
+from dynamo.core.cluster.streams import Streams
 from dynamo.core.rows.replica import Replica
 
 DEFERRED_MAX = 1_000  # messages in each direction
@@ -58,6 +59,7 @@ class RowGate:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._gossip = context.component(Gossip)
+        self._streams = context.component(Streams)
         self._trust = context.component(Replica).trust
         self.is_comparing = True  # the gate is closed to some member
         self.is_active = True  # messages must pass through `admit` and `filter_outbox`
@@ -104,6 +106,7 @@ class RowGate:
         self._matched, self._compared, self._queries = {}, {}, {}
         self._incoming.clear()
         self._outgoing.clear()
+        self._streams.clear()
         self._gossip.forget_exchanges()
 
     def begin(self) -> None:

@@ -17,8 +17,8 @@ LARGE = "v" * (LARGE_BYTES + 1)
 class LargeRing(ManualRing):
     """A ring that puts one large value, and can deliver its chunks slowly."""
 
-    def __init__(self, nodes: int = 4) -> None:
-        super().__init__(nodes, suspicion_ms=8_000, probe_timeout_ms=300)
+    def __init__(self, nodes: int = 4, **config) -> None:
+        super().__init__(nodes, suspicion_ms=8_000, probe_timeout_ms=300, **config)
         self.first, self.second, self.last = self.owners()
         self.sent.clear()
 
@@ -108,6 +108,57 @@ def test_a_replica_that_is_too_slow_for_the_deadline_is_replaced():
     assert hand.answer().stand_ins == [[hand.outsider, hand.last]]
 
 
+def test_a_transfer_that_outlasts_the_longest_deadline_leaves_a_hint():
+    hand = LargeRing(3, timeout_ms_max=1_000)
+    hand.hold_chunks(hand.last)
+    hand.put_large()
+    hand.trickle(hand.last, 900, every_ms=100)
+    assert not hand.total("hints_created")
+    hand.trickle(hand.last, 100, every_ms=100)
+    assert hand.total("hints_created") == 1
+
+
+def test_a_stopping_node_stores_a_hint_for_a_transfer():
+    hand = LargeRing()
+    hand.hold_chunks(hand.last)
+    hand.put_large()
+    hand.trickle(hand.last, 200)
+    hand.nodes[hand.first].cluster.drain(True)
+    hand.trickle(hand.last, hand.config.replica_timeout_ms)
+    assert hand.nodes[hand.first].hints.counts() == {hand.last: 1}
+
+
+def test_answered_puts_do_not_pile_up_behind_a_slow_replica():
+    hand = LargeRing(3, pending_bytes_max=4 * len(LARGE))
+    hand.hold_chunks(hand.last)
+    for number in range(6):
+        assert type(hand.put_large(key=f"k{number}", put_id=f"p{number}")) is m.PutOk
+        hand.trickle(hand.last, 100)
+
+
+def test_a_forwarded_put_leaves_a_replica_that_is_too_slow():
+    hand = LargeRing()
+    hand.hold_chunks(hand.first)
+    hand.put_large(hand.outsider)
+    hand.trickle(hand.first, 600, every_ms=100)
+    assert type(hand.answer()) is m.PutOk
+
+
+def test_a_row_is_not_purged_while_a_page_with_its_value_is_in_transit():
+    hand = LargeRing(3, timeout_ms_max=200, background_timeout_ms=200)
+    context = hand.put_large(w=3).context
+    obj = hand.nodes[hand.first].replica.obj(hand.storage_key())
+    page = m.KeysAre(1, [], [[hand.storage_key(), obj]], b"", 1)
+    hand.hold_chunks(hand.last)
+    hand.nodes[hand.first].streams.send([(hand.last, page)])
+    hand.put(hand.first, context=context, flags=m.SLOPPY | m.DELETE)
+    hand.run(2_500)
+    assert hand.nodes[hand.first].replica.obj(hand.storage_key())
+    hand.release()
+    hand.run(4_000)
+    assert not hand.nodes[hand.first].replica.obj(hand.storage_key())
+
+
 def test_a_forwarded_put_is_not_forwarded_again_while_it_is_replicated():
     hand = LargeRing()
     hand.hold_chunks(hand.last)
@@ -132,7 +183,6 @@ def test_neither_read_repair_nor_anti_entropy_repeats_a_transfer():
 
 def test_a_read_is_not_hedged_while_its_row_is_arriving():
     hand = LargeRing(3)
-    hand.put_large(w=3)
     hand.isolate(hand.first)
     hand.put(hand.second, LARGE + "2", put_id="second", ms=30)
     hand.heal()
@@ -141,6 +191,16 @@ def test_a_read_is_not_hedged_while_its_row_is_arriving():
     hand.trickle(hand.first, 300, every_ms=10)
     assert type(hand.answer()) is m.GetOk
     assert not hand.total("hedged")
+
+
+def test_a_read_does_not_wait_for_the_previous_value_of_a_slow_replica():
+    hand = LargeRing(3)
+    context = hand.put_large(w=3).context
+    hand.hold = lambda src, dst, x: hand.second in (src, dst) and type(x) is m.Chunk
+    hand.put_large(put_id="second", context=context)
+    hand.get(hand.first, ms=4)
+    hand.trickle(hand.first, 100, every_ms=20)
+    assert type(hand.answer()) is m.GetOk
 
 
 def test_an_overwrite_does_not_move_the_previous_value():
