@@ -26,6 +26,7 @@ import dynamo
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import IN, REMOVED
+from dynamo.core.cluster.speed import LONG_STEPS_MIN, StepTimes
 from dynamo.embedded.processes import free_ports
 from dynamo.server import admission, loop, send_queues
 from dynamo.server import peers as peers_module
@@ -420,6 +421,40 @@ def test_a_step_sends_one_frame_per_receiver(rig: Rig) -> None:
     rig.send_peer(*[m.Ping(number) for number in range(20)])
     assert [message.seq for message in rig.receive(pull)[3]] == list(range(20))
     assert not pull.poll(50)
+
+
+@pytest.mark.parametrize(("count", "shared"), [(1, False), (loop.SHARED_FRAMES_MIN, True)])
+def test_after_a_large_batch_early_messages_share_the_frame_of_the_acknowledgements(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, count: int, shared: bool
+) -> None:
+    def prepare(now_ms: int, inbox: list[Any], wall_ms: int) -> list[tuple[str, m.Message]]:
+        rig.node.outbox += [("n2", m.Ping(2))] if inbox else []
+        return [("n2", m.Ping(1))] if inbox else []
+
+    pull = rig.connected()
+    monkeypatch.setattr(rig.node, "prepare", prepare)
+    fields = {"ver": 1, "phase": 0, "home": "", "needed": 1, "durable": 0, "actor": b"", "dead": []}
+    write = m.Replicate(req=1, timeout_ms=1_000, key=b"k", obj=b"", **fields)
+    rig.peer_out().send(frames.encode_frame(rig.tag, "n2", 1, 0, [write] * count))
+    assert [message.seq for message in rig.receive(pull)[3]] == ([1, 2] if shared else [1])
+
+
+@pytest.mark.parametrize(
+    ("long_steps", "is_stopping", "shared"),
+    [(0, False, False), (LONG_STEPS_MIN, False, True), (LONG_STEPS_MIN, True, False)],
+)
+def test_a_busy_node_sends_synced_messages_with_those_of_the_turn(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, long_steps: int, is_stopping: bool, shared: bool
+) -> None:
+    pull, now_ms = rig.connected(), loop.monotonic_ms()
+    monkeypatch.setattr(loop, "monotonic_ms", lambda: now_ms)
+    monkeypatch.setattr(rig.node, "finish_sync", lambda *_: [("n2", m.Ping(1))], raising=False)
+    rig.node.step_times = StepTimes()
+    for _ in range(long_steps):
+        rig.node.step_times.record_long_step(90, now_ms)
+    rig.server.finish_sync(wait=is_stopping)
+    rig.send_peer(m.Ping(2))
+    assert [message.seq for message in rig.receive(pull)[3]] == ([1, 2] if shared else [1])
 
 
 def test_node_clock_includes_time_spent_suspended(
