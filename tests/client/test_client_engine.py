@@ -494,6 +494,22 @@ def test_a_slow_read_pinned_to_a_node_that_has_left_is_not_hedged() -> None:
     assert op.error is None
 
 
+@pytest.mark.parametrize(("delay", "hedges"), [(180, 0), (0, 1), ("soon", 1)])
+def test_a_busy_ring_delays_hedged_reads(delay: object, hedges: int) -> None:
+    harness = EngineHarness()
+    harness.now += 1_000
+    harness.put()
+    address, question = next(pair for pair in harness.sent() if isinstance(pair[1], m.Ring))
+    limits: Any = (1024, 4 << 20, 10_000, delay)
+    harness.answer(address, ring_is(question.req, MEMBERS, limits=limits))
+    harness.get()
+    harness.sent()
+    harness.wait(170)
+    assert harness.session.stats["hedges"] == hedges
+    harness.wait(10)
+    assert harness.session.stats["hedges"] == 1
+
+
 def test_hedged_reads_are_limited_by_a_budget() -> None:
     harness = EngineHarness()
     for _ in range(200):

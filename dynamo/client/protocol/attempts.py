@@ -29,6 +29,12 @@ class Attempts:
         self._timers = timers
         self._has_via = bool(discovery.via)
         self.hedges = Budget(*HEDGES)
+        self._hedge_ms_min = HEDGE_MS_MIN
+
+    def learn_hedge_delay(self, ring: m.RingIs) -> None:
+        """Hedge no read sooner than the ring asks for while its nodes are busy."""
+        delays = [delay_ms for delay_ms in ring.limits[3:4] if type(delay_ms) is int]
+        self._hedge_ms_min = max([HEDGE_MS_MIN, *delays])
 
     def add(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
@@ -58,7 +64,7 @@ class Attempts:
             due_ms = (now_ms + due_ms + 1) // 2
         elif op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self.hedges.asked += 1
-            slow_ms = now_ms + max(HEDGE_MS_MIN, int(HEDGE_LATENCIES * node.latency_ms))
+            slow_ms = now_ms + max(self._hedge_ms_min, int(HEDGE_LATENCIES * node.latency_ms))
             if slow_ms < due_ms:
                 due_ms = slow_ms
         self._timers.add(op, due_ms)

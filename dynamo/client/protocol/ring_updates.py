@@ -63,6 +63,7 @@ class RingUpdates:
             for down in discovery.avoid(now_ms, message.down):
                 self._attempts.shorten(now_ms, down)
             self.slow.learn(now_ms, node, message.slow)
+            self._attempts.learn_hedge_delay(message)
         if not is_changed and not (operations.parked and discovery.ring):
             return
         if is_first and isinstance(message, m.RingIs):

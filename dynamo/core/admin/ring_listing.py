@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
@@ -41,6 +42,7 @@ class RingListing:
         self._ring_name = ring_name
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
+        self._busy = context.component(BusyNodes)
         self._identity = context.component(Replica).identity
         self._releases = context.component(Gossip).releases
         self._relay = context.component(Relay)
@@ -126,6 +128,9 @@ class RingListing:
         n = max(1, counts.get(listing.site) or next(iter(counts.values()), table.n))
         is_known = request.known_version >= table.version and listing.is_stable
         is_supported = not self._why_unsupported()
+        limits = [config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max]
+        if hedge_delay_ms := self._busy.hedge_delay_ms(listing.names):
+            limits.append(hedge_delay_ms)
         return m.RingIs(
             req=request.req,
             cluster=self._ring_name,
@@ -136,7 +141,7 @@ class RingListing:
             w=default_level(config, config.w, n),
             members=members,
             owners=b"" if is_known else listing.owners,  # the client already has this large table
-            limits=[config.key_bytes_max, config.value_bytes_max, config.timeout_ms_max],
+            limits=limits,
             down=self._down(listing.names),
             site=listing.site if is_supported else "",
             sites=self._sites if is_supported else [],

@@ -347,6 +347,7 @@ class RingIs(Answer, tag=20):
     w: int
     members: list[Any]
     owners: bytes
+    # The largest key, value and timeout, and the hedge delay if there is one (see `busy_nodes`).
     limits: list[Any]
     down: list[str] = []  # members that the node considers down, if it reaches a majority
     # The listed site or ALL_SITES, and every site, oldest first. Both are empty until every member

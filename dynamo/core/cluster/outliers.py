@@ -43,6 +43,9 @@ from dynamo.core.cluster.speed import Speed, StepTimes
 ROUND_MS = 100  # for up to `TARGETS_MAX` peers, and proportionally longer for more
 JITTER_MS = 35  # so that rounds do not keep step with a CPU quota's period
 TARGETS_MAX = 6
+# A busy node waits this many of its long steps between rounds, up to a limit, unless a peer is
+# repeatedly late. Otherwise, nodes that are short of CPU time would spend much of it on probes.
+BUSY_ROUND_STEPS, BUSY_ROUND_MS_MAX = 10, 1_000
 WATCH_MS = 4_000  # rounds continue this long after the last sign of trouble
 ROUND_TIMEOUT_MS, ROUND_TIMEOUT_MS_MAX = 300, 1_500
 # A client request that waits this long, plus twice the usual wait, starts rounds or is a stall.
@@ -191,7 +194,11 @@ class Outliers:
         self.due_ms = NEVER_MS
         if self._rounds:
             wait_ms = ROUND_MS - JITTER_MS // 2 + now_ms * 37 % JITTER_MS
-            self.due_ms = now_ms + wait_ms * max(1, len(usable) // TARGETS_MAX)
+            wait_ms *= max(1, len(usable) // TARGETS_MAX)
+            busy_ms = min(BUSY_ROUND_STEPS * self._times.long_step_ms(now_ms), BUSY_ROUND_MS_MAX)
+            if busy_ms > wait_ms and not any(self._peers[name].is_doubtful for name in first):
+                wait_ms = busy_ms
+            self.due_ms = now_ms + wait_ms
         self._decide()
 
     def _probe(self, names: list[str], now_ms: int) -> None:

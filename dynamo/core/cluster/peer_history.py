@@ -84,6 +84,12 @@ class PeerHistory:
         """How often it was late, and very late."""
         return self.late.bit_count(), self.very_late.bit_count()
 
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether it is slow, or has been late for more than an occasional long step."""
+        is_stalling = self.very_late & (1 << RECENT_ROUNDS) - 1
+        return bool(self.reason or is_stalling or self.late & 0b111 == 0b111)
+
     def excess_ms(self, took_ms: int, usual_ms: int) -> int:
         """How late a response is, apart from waiting for the peer's usual work."""
         busy_ms = min(BUSY_STEPS * self.speed.step_us // 1_000, BUSY_MS_MAX)

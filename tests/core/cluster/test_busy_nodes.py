@@ -1,4 +1,4 @@
-"""The replica timeout allows for nodes with long steps."""
+"""The replica timeout, probes and hedged reads allow for nodes with long steps."""
 
 from __future__ import annotations
 
@@ -56,3 +56,31 @@ def test_the_allowance_ends_after_the_steps_have_become_short():
     hand, first, last = ring_with_long_steps(2)
     hand.run(2 * LONG_STEPS_KEPT_MS)
     assert not hand.nodes[first].busy_nodes.allowance_ms(last)
+
+
+def make_busy(hand: ManualRing, names: list[str]) -> None:
+    for name in names * LONG_STEPS_MIN:
+        hand.nodes[name].step_times.record_long_step(90, hand.now)
+    hand.run(110)
+
+
+@pytest.mark.parametrize(("busy", "delays"), [(1, []), (2, []), (3, [180])])
+def test_clients_are_asked_to_hedge_later_only_while_most_nodes_are_busy(busy, delays):
+    hand = ManualRing(4)
+    make_busy(hand, hand.names[:busy])
+    hand.flying.append(("client", "n1", m.Ring(req=1, timeout_ms=1_000, known_version=0)))
+    hand.run()
+    assert hand.replies[-1].limits[3:] == delays
+
+
+@pytest.mark.parametrize(
+    ("is_busy", "is_peer_late", "is_frequent"),
+    [(False, False, True), (True, False, False), (True, True, True)],
+)
+def test_a_busy_node_probes_rarely_unless_a_peer_is_late(is_busy, is_peer_late, is_frequent):
+    hand = ManualRing(4, suspicion_ms=8_000, probe_ms=5_000)
+    make_busy(hand, ["n1"] if is_busy else [])
+    hand.lose = lambda src, dst, message: is_peer_late and src == "n2" and type(message) is m.Pong
+    hand.nodes["n1"].outliers.suspect("n2")
+    hand.run(2_000)
+    assert (hand.nodes["n1"].stats["probe_rounds"] > 3) == is_frequent
