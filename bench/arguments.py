@@ -312,7 +312,7 @@ def parse(argv: list[str] | None) -> Namespace:
     add("--out", Path, "folder for report.html", default=".")
     add = command("verify", "recompute results from their operation logs", None, "--json")
     add("files", str, "folders written by --out", nargs="+")
-    command("list", "list workloads, faults and stores", None, "--json")
+    command("list", "list goals, workloads, faults and stores", None, "--json")
     options = parser.parse_args(argv)
     if problem := _conflict(options):
         parser.error(problem)

@@ -1,9 +1,9 @@
-"""`list`: the available workloads, faults and stores."""
+"""`list`: the speed goals, and the available workloads, faults and stores."""
 
 from __future__ import annotations
 
 import textwrap
-from typing import Any
+from typing import Any, NamedTuple
 
 from bench.common.stores import STORES, store
 from bench.faults.timeline import PRESETS
@@ -13,8 +13,57 @@ from dynamo.bench.workloads.generators import ARRIVALS, CHOOSERS
 WIDTH = 96
 
 
+class Goal(NamedTuple):
+    measures: str
+    goal: str
+    arguments: str  # of `python -m bench`; BASE stands for a checkout of the release in the goal
+
+
+GOALS = (
+    Goal(
+        "uncached gets, 32 in flight, 1 ms per disk read",
+        "4 times the throughput of 0.6.0",
+        "cold-reads --base BASE",
+    ),
+    Goal(
+        "a cached get beside that load",
+        "waits for at most two disk reads at the median",
+        "cold-reads",
+    ),
+    Goal(
+        "bytes that nodes send per large put, N=3",
+        "at most 2.3 copies, with no failed small call",
+        "large",
+    ),
+    Goal(
+        "12 nodes over 3, each with a tenth of a core and 32 in flight",
+        "3.5 times the puts, and 3.5 times the gets",
+        "scale --cap 0.1 --nodes 3,12",
+    ),
+    Goal(
+        "node CPU per get and per put, one in flight",
+        "a fifth lower than in 0.6.0",
+        "compare BASE . --what calls --durability fsync --pairs 20",
+    ),
+    Goal(
+        "cache.incr on one key from 192 threads",
+        "as fast as in 0.5.0",
+        "compare BASE . --what increments --in-flight 192 --durability interval",
+    ),
+    Goal(
+        "fast disk, 64 in flight",
+        "no slower than 0.6.0",
+        "compare BASE . --durability fsync --pairs 20",
+    ),
+)
+
+
 def everything() -> dict[str, Any]:
     return {
+        "goals": [
+            {"measures": measures, "goal": goal, "command": f"python -m bench {arguments}"}
+            for measures, goal, arguments in GOALS
+        ],
         "workloads": {name: _workload(name) for name in workloads.names()},
         "choosers": list(CHOOSERS),
         "arrivals": list(ARRIVALS),
@@ -30,7 +79,14 @@ def _workload(name: str) -> dict[str, str]:
 
 def text() -> str:
     available = everything()
-    lines = ["Workloads (python -m bench run NAME):"]
+    lines = ["Goals (BASE is a checkout of the release that the goal names):"]
+    for goal in available["goals"]:
+        lines += [
+            f"  {goal['measures']}",
+            f"      goal: {goal['goal']}",
+            f"      {goal['command']}",
+        ]
+    lines += ["", "Workloads (python -m bench run NAME):"]
     for name, workload in available["workloads"].items():
         lines.append(f"  {name:12} {workload['title']}")
         for part in (workload["about"], workload["does"]):

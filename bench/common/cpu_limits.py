@@ -50,10 +50,12 @@ class CpuLimits:
     def __exit__(self, *_: object) -> None:
         deadline = time.monotonic() + REMOVE_S
         for group in self._groups:
-            while group.exists() and time.monotonic() < deadline:
+            while group.exists():
                 try:
                     group.rmdir()
                 except OSError:  # a process is still exiting
+                    if time.monotonic() > deadline:
+                        break
                     time.sleep(0.05)
         if remaining := [str(group) for group in self._groups if group.exists()]:
             raise ValueError(f"could not remove the control groups {', '.join(remaining)}")

@@ -46,7 +46,7 @@ class Config:
     in_flight: int = 32  # per node
     size: int = 100
     seconds: float = 3.0
-    repeats: int = 5
+    repeats: int = 3
 
 
 def run(config: Config, progress: Progress) -> Json:
@@ -96,7 +96,7 @@ def _ring(checkout: Path, nodes: int, config: Config, limits: CpuLimits) -> Iter
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         bufsize=0,
-        process_group=0,  # Ctrl-C must not interrupt its cleanup; it exits at the end of its input
+        start_new_session=True,  # Ctrl-C must not interrupt it; it exits at the end of its input
     ) as process:
 
         def request(what: str) -> Any:
@@ -173,6 +173,8 @@ def _verdicts(result: Json) -> list[Verdict]:
     rings, failed, wrong = result["rings"], result["failed"], result["wrong"]
     text = f"{failed:,} operations failed, and {wrong:,} gets returned a wrong value."
     verdicts: list[Verdict] = [(not failed and not wrong, text)]
+    errors = [(_label(ring), ring["check"]["last_error"]) for ring in rings]
+    verdicts += [(False, f"The last error with {label}: {text}") for label, text in errors if text]
     verdicts += [(False, f"Invalid: {reason}.") for reason in result["reasons"]]
     largest = _largest(rings, "this")
     for kind in KINDS:

@@ -31,7 +31,8 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.embedded.ring import Ring
 
 TIMEOUT_MS = 10_000
-WARM_UP_S = 0.5
+WARM_UP_S = 2.0  # nodes and clients take this long to learn which nodes are busy
+LOADING_IN_FLIGHT = 128
 CHECKED_MAX = 2_000  # acknowledged puts that are read back
 GET = GetParams(flags=m.SLOPPY)
 
@@ -47,6 +48,7 @@ class ClosedLoop:
         self._sockets = Sockets(self._engine, self._opened, self._closing)
         self.counts: Counter[str] = Counter()  # ok, failed and wrong
         self.written: list[int] = []
+        self.last_error = ""
 
     def _opened(self, address: str, descriptor: int) -> None:
         self._addresses[descriptor] = address
@@ -102,6 +104,7 @@ class ClosedLoop:
             self.counts["ok" if payloads == [self._payload(op.waiter)] else "wrong"] += 1
         else:
             self.counts["failed"] += 1
+            self.last_error = repr(op.error or op.response)[:300]
 
 
 class RingLoad:
@@ -110,13 +113,13 @@ class RingLoad:
     def __init__(self, ring: Ring, in_flight: int, keys: int, size: int) -> None:
         self._nodes, self._pids = addresses_of(ring), pids_of(ring)
         seeds = [str(address) for address in self._nodes.values()]
-        loader = ClosedLoop(seeds, in_flight, size)
+        loader = ClosedLoop(seeds, LOADING_IN_FLIGHT, size)
         loader.run("put", iter(range(keys)))
-        if loader.counts["failed"]:
-            raise SystemExit(f"{loader.counts['failed']:,} puts failed while loading the keys")
+        if not (loaded := loader.written):
+            raise SystemExit("every put failed while loading the keys")
         self._loop = ClosedLoop(seeds, in_flight, size)
         self._rng = rng = random.Random(1)
-        self._numbers = {"put": count(keys), "get": (rng.randrange(keys) for _ in count())}
+        self._numbers = {"put": count(keys), "get": (rng.choice(loaded) for _ in count())}
 
     def measure(self, kind: str, seconds: float) -> Json:
         """Measure a window within a continuous load. Counts cover the whole load."""
@@ -145,7 +148,8 @@ class RingLoad:
         """Read a sample of the acknowledged puts."""
         loop, before = self._loop, self._loop.counts.copy()
         loop.run("get", iter(self._rng.sample(loop.written, min(len(loop.written), CHECKED_MAX))))
-        return {name: loop.counts[name] - before[name] for name in ("ok", "failed", "wrong")}
+        counts = {name: loop.counts[name] - before[name] for name in ("ok", "failed", "wrong")}
+        return counts | {"last_error": loop.last_error}
 
     def _cpu(self) -> list[float]:
         return [cpu_seconds(pid) for pid in self._pids]

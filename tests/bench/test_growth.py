@@ -1,4 +1,4 @@
-"""`scale --cap`, and the control groups that limit its nodes."""
+"""`scale --cap`, the control groups that limit its nodes, and the list of goals."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from bench import __main__ as command
+from bench import arguments, listing
 from bench.common.cpu_limits import CpuLimits
 from bench.scale import growth
 
@@ -102,6 +103,12 @@ def test_the_goal_is_judged_only_if_the_nodes_were_the_limit(
     ]
     verdicts = growth.judge(rings, 0.1)
     assert (verdicts["good"], verdicts["valid"]) == (good, valid)
+
+
+@pytest.mark.parametrize("goal", listing.GOALS, ids=lambda goal: goal.arguments)
+def test_the_command_of_each_listed_goal_is_valid(goal: listing.Goal) -> None:
+    assert arguments.parse(goal.arguments.split()).command in command.SUITES
+    assert f"python -m bench {goal.arguments}" in listing.text()
 
 
 @pytest.mark.net
