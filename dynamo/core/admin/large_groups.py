@@ -27,7 +27,10 @@ def large_groups(store: Store, trees: MerkleTrees, named: bool) -> reports.Large
     for left, leaf in sorted(trees.large_leaves(), reverse=True)[:LEAVES_MAX]:
         span = OBJECTS, leaf + b"\0", leaf + b"\1"
         counts: Counter[bytes] = Counter()
-        for ends in zip(store.scan(*span), store.scan_reverse(*span), strict=False):
+        outermost = [*store.scan(*span, 1), *store.scan_reverse(*span, 1)]
+        is_one_group = len({groups.prefix_of(full_key_of(key)) for key, _ in outermost}) == 1
+        limit = 1 if is_one_group else None  # without a limit, a scan reads a whole page
+        for ends in zip(store.scan(*span, limit), store.scan_reverse(*span, limit), strict=False):
             first, last = (groups.prefix_of(full_key_of(storage_key)) for storage_key, _ in ends)
             if first == last:
                 counts[first] += left

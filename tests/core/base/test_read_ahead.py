@@ -6,6 +6,7 @@ The stores are real. Each of their read system calls counts as a wait, so nothin
 from __future__ import annotations
 
 import json
+import os
 import random
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -18,7 +19,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
-from dynamo.storage import loader, open_store
+from dynamo.storage import loader, open_store, read_speed
 from tests.support.engines import on_each_engine
 from tests.support.manual_ring import ManualRing, value_id
 
@@ -29,7 +30,9 @@ GROUP = groups.prefix(b"default", b"group")
 
 pytestmark = [
     on_each_engine,
-    pytest.mark.skipif(not IO_COUNTERS.exists(), reason="needs the I/O counters of Linux"),
+    pytest.mark.skipif(
+        not os.access(IO_COUNTERS, os.R_OK), reason="needs the I/O counters of Linux"
+    ),
 ]
 
 
@@ -98,6 +101,8 @@ class DiskRing(ManualRing):
 
 @pytest.fixture
 def hand(tmp_path, monkeypatch) -> Iterator[DiskRing]:
+    monkeypatch.setattr(read_speed, "SLOW_S", float("inf"))
+    monkeypatch.setattr(loader, "_thread_waits", lambda: (0, 0.0))
     ring = DiskRing(tmp_path / "n1")
     monkeypatch.setattr(loader, "CHECK_S", 0.0)
     monkeypatch.setattr(loader, "_thread_waits", lambda: (n := ring.reads(), n * READ_S))
