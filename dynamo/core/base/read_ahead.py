@@ -8,7 +8,8 @@ A load only changes when a page is read and where it ends. Its rows are discarde
 outdated, and writes need not know about it.
 
 A request that has waited for a load pauses all loads for `PAUSE_FACTOR` times as long. Without
-requests, loads run continuously and in longer slices.
+requests, loads run continuously and in longer slices. The load for a message with a timeout does
+not wait for a pause with its first read, or once it is *urgent*. It then also goes first.
 
 Loads also detect the slow disk. A job whose loads have not waited for `TRUST_ROWS` rows runs only
 one in every `TRUST_MS`, so a fast disk rarely reads a page twice.
@@ -25,7 +26,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.turn import NEVER_MS
 
 LOAD_MS = 200  # after this long, a page ends at the rows that are loaded
-TIMEOUT_SHARE = 4  # a request's page waits for at most one part in this many of its timeout
+TIMEOUT_SHARE = 4  # a load is urgent, and its page ends, after one part in this many of a timeout
 LOAD_BYTES = 1 << 20
 PAUSE_FACTOR, PAUSE_MS_MAX = 2, 200
 IDLE_MS, IDLE_SLICE_US = 1_000, 10_000  # after this long without requests, slices are this long
@@ -47,10 +48,11 @@ class NotLoaded(Exception):
 class _Load:
     """The reads for one page. `rows` is the number that are cached so far."""
 
-    __slots__ = ("callbacks", "ends_ms", "is_whole", "reads", "rows")
+    __slots__ = ("callbacks", "ends_ms", "is_whole", "reads", "rows", "urgent_ms")
 
-    def __init__(self, ends_ms: int) -> None:
-        self.ends_ms = ends_ms
+    def __init__(self, now_ms: int, timeout_ms: int) -> None:
+        self.urgent_ms = now_ms + timeout_ms // TIMEOUT_SHARE if timeout_ms else NEVER_MS
+        self.ends_ms = min(now_ms + LOAD_MS, self.urgent_ms)
         self.rows = 0
         self.is_whole = False  # no row follows them
         self.reads: Iterator[None] = iter(())
@@ -77,7 +79,7 @@ class ReadAhead:
         self._loads: dict[_Name, _Load] = {}
         self._results: dict[_Name, tuple[_Load, int]] = {}  # and when each is forgotten
         self._used: list[_Name] = []  # the results that this step has returned
-        self._last_refused = _Load(0)
+        self._last_refused = _Load(0, 0)
         self._callbacks = 0  # of all loads
         self._resumed: list[Received] = []
         self._trust: dict[str, tuple[int, int]] = {}  # job -> rows without a wait, next load's time
@@ -101,7 +103,7 @@ class ReadAhead:
         *,
         reverse: bool = False,
         referenced: Reference | None = None,
-        timeout_ms: int = NEVER_MS,
+        timeout_ms: int = 0,
     ) -> int:
         """Return how many of the first `limit` rows of some ranges may be read now, or 0.
 
@@ -111,16 +113,22 @@ class ReadAhead:
             return limit
         name = job, space, ranges[0][1 if reverse else 0], len(ranges)
         reads = partial(self._read_ranges, space, ranges, limit, reverse, referenced)
-        return self._ask(name, reads, limit, min(LOAD_MS, timeout_ms // TIMEOUT_SHARE))
+        return self._ask(name, reads, limit, timeout_ms)
 
     def has_rows(
-        self, job: str, space: int, keys: list[bytes], referenced: Reference | None = None
+        self,
+        job: str,
+        space: int,
+        keys: list[bytes],
+        referenced: Reference | None = None,
+        *,
+        timeout_ms: int = 0,
     ) -> bool:
         """Return whether the rows of all these keys may be read now."""
         if not keys or self._is_trusted(job):
             return True
         reads = partial(self._read_rows, space, keys, referenced)
-        return bool(self._ask((job, space, keys[0], len(keys)), reads, len(keys), LOAD_MS))
+        return bool(self._ask((job, space, keys[0], len(keys)), reads, len(keys), timeout_ms))
 
     def when_loaded(self, callback: Callable[[], None]) -> None:
         """Call `callback` once the rows that were just refused are loaded.
@@ -141,7 +149,7 @@ class ReadAhead:
         return self._turn.now_ms < trusted_until_ms and not self._store.slow_reads
 
     def _ask(
-        self, name: _Name, reads: Callable[[_Load], Iterator[None]], limit: int, wait_ms: int
+        self, name: _Name, reads: Callable[[_Load], Iterator[None]], limit: int, timeout_ms: int
     ) -> int:
         if name in self._results:
             self._used.append(name)
@@ -150,15 +158,16 @@ class ReadAhead:
             return limit
         load = self._loads.get(name)
         if load is None:
-            load = _Load(self._turn.now_ms + wait_ms)
+            load = _Load(self._turn.now_ms, timeout_ms)
             load.reads = reads(load)
-            if self._may_read() and self._advance(load):
+            may_read = timeout_ms > 0 or self._turn.now_ms >= self._resume_ms
+            if may_read and self.waited_step != self._turn.step and self._advance(load):
                 if self.is_slow:
                     return load.allowed(limit)
                 self._record_fast_load(name[0], max(1, load.rows))
                 return limit
             self._loads[name] = load
-            self.due_ms = max(self._turn.now_ms, self._resume_ms)
+            self._schedule()
         self._last_refused, self._refused_step = load, self._turn.step
         return 0
 
@@ -210,8 +219,18 @@ class ReadAhead:
                 size += len(self._loader.row(*referenced(key, value)) or b"")
                 yield
 
-    def _may_read(self) -> bool:
-        return self.waited_step != self._turn.step and self._turn.now_ms >= self._resume_ms
+    def _next_load(self) -> _Name | None:
+        """Return the load that may read now, if any."""
+        if not self._loads or self.waited_step == self._turn.step:
+            return None
+        name = min(self._loads, key=lambda name: self._loads[name].urgent_ms)
+        if self._loads[name].urgent_ms <= self._turn.now_ms:
+            return name
+        return next(iter(self._loads)) if self._turn.now_ms >= self._resume_ms else None
+
+    def _schedule(self) -> None:
+        times = (min(load.urgent_ms, self._resume_ms) for load in self._loads.values())
+        self.due_ms = max(self._turn.now_ms, min(times, default=NEVER_MS))
 
     def _advance(self, load: _Load) -> bool:
         """Run one slice of a load, and return whether it has finished."""
@@ -240,8 +259,7 @@ class ReadAhead:
     def run(self) -> list[Received]:
         """Continue the loads until one has waited. Return the messages to handle again."""
         now_ms = self._turn.now_ms
-        while self._loads and self._may_read():
-            name = next(iter(self._loads))
+        while (name := self._next_load()) is not None:
             load = self._loads.pop(name)
             if not self._advance(load):
                 self._loads[name] = load
@@ -251,7 +269,7 @@ class ReadAhead:
             for callback in load.callbacks:
                 callback()
             self._turn.awake = True
-        self.due_ms = max(now_ms, self._resume_ms) if self._loads else NEVER_MS
+        self._schedule()
         self.is_slow = bool(self._loads or self._results) or now_ms < self._slow_until_ms
         resumed = self._resumed[:]
         self._resumed.clear()

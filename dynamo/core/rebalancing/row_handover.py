@@ -425,7 +425,8 @@ class RowHandover:
         if cluster.name not in table.writers(partition):
             self.stats["offers_refused"] += 1
             return
-        if not self._read_ahead.has_rows("offer", OBJECTS, [key for key, _ in message.rows]):
+        keys = [storage_key for storage_key, _ in message.rows]
+        if not self._read_ahead.has_rows("offer", OBJECTS, keys, timeout_ms=message.timeout_ms):
             self._read_ahead.postpone(sender, message, sent_at_ms)
             return
         is_full = bool(objs) and not self._store.has_free_space()

@@ -558,7 +558,9 @@ class TombstoneGC:
             partition, message.ver, message.phase
         ):
             keys = [storage_key for storage_key, _ in message.rows]
-            if not self._read_ahead.has_rows("bury", OBJECTS, keys, entry_of_row):
+            if not self._read_ahead.has_rows(
+                "bury", OBJECTS, keys, entry_of_row, timeout_ms=message.timeout_ms
+            ):
                 self._read_ahead.postpone(sender, message, sent_at_ms)
                 return
             gone = self._purgeable(sender, message.sweep, message.rows)

@@ -30,9 +30,7 @@ GROUP = groups.prefix(b"default", b"group")
 
 pytestmark = [
     on_each_engine,
-    pytest.mark.skipif(
-        not os.access(IO_COUNTERS, os.R_OK), reason="needs the I/O counters of Linux"
-    ),
+    pytest.mark.skipif(not os.access(IO_COUNTERS, os.R_OK), reason="needs Linux's I/O counters"),
 ]
 
 
@@ -200,6 +198,15 @@ def test_a_request_that_waited_for_a_load_pauses_the_loads(hand):
     hand.run(1)
     hand.get("n1", "absent", ms=1)
     assert node.read_ahead.due_ms >= hand.now + read_ahead.PAUSE_FACTOR * READ_S * 1_000
+
+
+def test_a_page_that_is_running_out_of_time_is_not_paused(hand):
+    hand.fill()
+    hand.replies.clear()
+    hand.flying.append(("client", "n1", m.Scan(-1, 40, 0, 1, 0, b"", b"", 1_000)))
+    for _ in range(19):  # less than one pause
+        hand.get("n1", "absent", ms=1)
+    assert type(hand.answer(-1)) is m.ScanIs
 
 
 def test_a_load_continues_after_a_commit_and_does_not_keep_the_store_open(hand):
