@@ -85,14 +85,15 @@ class Prefetcher:
         self._held_bytes = 0
         self._keys: set[bytes] = set()  # of the held requests
         self._counts: dict[Any, int] = {}  # sender -> its held messages
-        self._now_ms = 0
         self.descriptor = store.readers.descriptor  # signals the end of a read
         self.is_active = self._speed.is_slow  # messages must pass through `ready`
         self._speed.on_slow = self._activate
         node.hold_message = self._hold
 
     def _activate(self) -> None:
-        self.is_active = True
+        """Take over, even in the middle of a step. Its remaining messages have not been seen."""
+        if not self.is_active:
+            self.is_active = self._node.offers_inbox = True
 
     def must_wait(self, request: m.Get) -> bool:
         """Whether a direct read cannot be served now, between two steps."""
@@ -104,7 +105,7 @@ class Prefetcher:
 
         Client requests for which there is no room are added to `rejected`.
         """
-        self._now_ms = now_ms
+        self._node.offers_inbox = False
         self._store.evict_prefetched()
         self._store.readers.finish()
         self._report_speed(now_ms)
@@ -132,11 +133,11 @@ class Prefetcher:
         return ready
 
     def _hold(self, incoming: Incoming) -> bool:
-        """Take a message that the step has assembled from chunks, if it has to wait."""
+        """Take a message from a running step, if it has to wait."""
         is_serving = self._node.cluster.closed is None
         if not self.is_active or not is_serving or type(incoming[1]) in UNORDERED:
             return False
-        held = self._describe(incoming, self._now_ms)
+        held = self._describe(incoming, self._node.turn.now_ms)
         self._read_rows(held)
         return self._keep_if_waiting(held)
 

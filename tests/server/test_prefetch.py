@@ -19,7 +19,7 @@ from dynamo.server import prefetch
 from dynamo.server.prefetch import BEHIND_MS, CLIENT_RESERVE, READS_PER_MESSAGE, Prefetcher
 from dynamo.storage import disk_store, open_store
 from dynamo.storage.prefetched_rows import SUBMITTED_MAX, UNCACHED
-from dynamo.storage.read_speed import KEPT_S, TEST_S_MAX
+from dynamo.storage.read_speed import KEPT_S, SLOW_READS, TEST_S_MAX
 from tests.nemesis.machines import Machines, preloaded
 from tests.support.engines import ENGINES
 from tests.support.slow_reads import FakeDisk, ManualReaders
@@ -127,6 +127,20 @@ def test_message_that_arrives_in_chunks_waits_for_its_rows_too(rig):
     position = {"number": 1, "size": len(data), "offset": 0, "age_ms": 0, "is_write": False}
     rig.node.on_chunk(PEER, m.Chunk(req=1, timeout_ms=TIMEOUT_MS, data=data, **position), 0)
     assert rig.finish() == [(PEER, page)]
+
+
+def test_step_hands_over_its_remaining_messages_once_reads_turn_out_to_be_slow(rig, monkeypatch):
+    rig.disk.now_s += KEPT_S
+    rig.turn()
+    assert not rig.prefetcher.is_active
+    monkeypatch.setattr(disk_store, "perf_counter", lambda: rig.disk.now_s)
+    monkeypatch.setattr(rig.store, "_read", lambda key: rig.disk.read(0.001))
+    handler = (lambda client, get, _: rig.store.get(OBJECTS, row(get.req)), True, False)
+    rig.node._client_handlers[m.Get] = handler
+    gets = [(CLIENT, request(m.Get, x, x)) for x in range(20)]
+    rig.node._handle([(*get, 0) for get in gets], 0)
+    assert rig.finish() == gets[SLOW_READS + 1 :]
+    assert not rig.node.offers_inbox
 
 
 def test_nothing_remains_once_reads_are_fast_again(rig):
