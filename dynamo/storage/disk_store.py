@@ -63,7 +63,9 @@ RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
 RESERVE_LOW_SHARE = 0.75
 
-PREFETCHED_SHARE = 0.25  # of the cache size, used in addition while reads are slow
+# Prefetched rows take this share of the cache size in addition. A larger cache than the default
+# does not raise that, because a range delete examines them all.
+PREFETCHED_SHARE = 0.25
 
 _PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
@@ -118,7 +120,7 @@ class DiskStore(ABC):
         self._cache_bytes = cache_bytes
         self.read_speed = ReadSpeed()
         self.readers = ReaderPool()
-        prefetched_bytes = int((cache_bytes or CACHE_BYTES) * PREFETCHED_SHARE)
+        prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._free: bool | None = None
         self._directory_error = ""

@@ -6,16 +6,15 @@ wait, and each SQLite connection has its own cache.
 
 from __future__ import annotations
 
-import resource
 from collections.abc import Callable, Generator, Iterator
 from time import perf_counter, thread_time
 from weakref import WeakSet
 
 from dynamo.storage.contract import Row
+from dynamo.storage.read_speed import thread_sleeps
 
 CHECK_S = 0.0005  # how often a slice checks whether it has waited, which costs two system calls
 WAIT_S_MIN = 0.00025  # a shorter wait between two checks is ignored
-_USAGE = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 Cursor = Generator[Row, None, None]
 
@@ -87,4 +86,4 @@ class _WaitStopwatch:
 
 def _thread_waits() -> tuple[int, float]:
     """Return how often this thread has blocked, and a clock that stops while it runs."""
-    return resource.getrusage(_USAGE).ru_nvcsw, perf_counter() - thread_time()
+    return thread_sleeps(), perf_counter() - thread_time()

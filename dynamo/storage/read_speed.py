@@ -14,7 +14,6 @@ slow, the event loop therefore does some itself (`is_test_due`), until the next 
 
 from __future__ import annotations
 
-import resource
 from collections import deque
 from collections.abc import Callable
 from statistics import median_low
@@ -28,8 +27,6 @@ KEPT_S = 60.0
 # The time from a slow read to the next test, as a multiple of its duration, and its bounds.
 TEST_FACTOR, TEST_S_MIN, TEST_S_MAX = 100, 0.25, 2.0
 SAMPLES = 5
-
-_THREAD = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 Argument = TypeVar("Argument")
 Result = TypeVar("Result")
@@ -55,10 +52,10 @@ class ReadSpeed:
 
     def timed(self, read: Callable[[Argument], Result], argument: Argument) -> Result:
         """Call `read` in this thread, and record whether it blocked."""
-        sleeps, began_s = _sleeps(), perf_counter()
+        sleeps, began_s = thread_sleeps(), perf_counter()
         result = read(argument)
         now_s = perf_counter()
-        if now_s - began_s >= SLOW_S and _sleeps() > sleeps:
+        if now_s - began_s >= SLOW_S and thread_sleeps() > sleeps:
             self._record_blocked(now_s - began_s, now_s)
         elif not self.is_slow:  # otherwise it was probably prefetched, which shows nothing
             self._record_fast()
@@ -101,6 +98,8 @@ class ReadSpeed:
         self._fast_reads = 0
 
 
-def _sleeps() -> int:
+def thread_sleeps() -> int:
     """How often this thread has given up the CPU voluntarily."""
-    return resource.getrusage(_THREAD).ru_nvcsw
+    import resource  # Windows lacks it, and some commands import the stores there
+
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_nvcsw

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import select
+import subprocess
+import sys
 import threading
 from collections.abc import Iterable, Iterator
 
@@ -111,6 +113,12 @@ def test_reads_count_as_fast_again_once_all_rows_are_cached(store, disk):
     disk.now_s += KEPT_S
     store.evict_prefetched()
     assert not store.slow_reads
+
+
+def test_stores_can_be_imported_without_the_resource_module():
+    """`dynamo version` imports them on Windows."""
+    code = "import sys; sys.modules['resource'] = None; import dynamo.storage.disk_store"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 # --- threads --------------------------------------------------------------------------------------

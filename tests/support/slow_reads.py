@@ -17,7 +17,7 @@ class FakeDisk:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s, self.sleeps = 0.0, 0
         monkeypatch.setattr(read_speed, "perf_counter", lambda: self.now_s)
-        monkeypatch.setattr(read_speed, "_sleeps", lambda: self.sleeps)
+        monkeypatch.setattr(read_speed, "thread_sleeps", lambda: self.sleeps)
 
     def read(self, seconds: float) -> None:
         self.now_s += seconds
