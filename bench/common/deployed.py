@@ -40,7 +40,7 @@ def deployed(
         options = ["--nodes", str(nodes), "--durability", durability, *["--secure"] * secure]
         _run("config", "init", str(group.folder), *options)
         for number, (_, prefix) in enumerate(hosts, 1):
-            file = group.folder / f"n{number}.toml"
+            file = group.folder / ("dynamo.toml" if nodes == 1 else f"n{number}.toml")
             text = file.read_text("utf-8")
             for default, address in zip(defaults, addresses, strict=True):
                 text = text.replace(f"{HOST}:{default}", address)
