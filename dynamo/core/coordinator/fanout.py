@@ -317,10 +317,13 @@ class Fanout:
         receiving = [name for name, due_ms in due_times.items() if due_ms > now_ms]
         if receiving and not op.done:
             self._forwarding.report_progress(op)
-        if not self._unused_fallbacks(op):  # a hint on this node is not urgent
+        has_fallback = bool(self._unused_fallbacks(op))
+        if op.done or not has_fallback or op.quorum.is_met_by(state.acked_by.keys() | receiving):
+            # No hint is needed for W, and one for a node that has only paused would be costly.
             first_ms = state.stored_ms + STALL_TIMEOUTS * self._config.replica_timeout_ms
-            due_times = {name: max(due_ms, first_ms) for name, due_ms in due_times.items()}
-        elif len(receiving) == 1 and not op.done and not op.waiting[receiving[0]]:
+            for name in [name for name in due_times if self._detector.any_up([name])]:
+                due_times[name] = max(due_times[name], first_ms)
+        if has_fallback and len(receiving) == 1 and not op.done and not op.waiting[receiving[0]]:
             is_local = receiving[0] not in op.local.remote
             if is_local and streams.is_too_slow(receiving[0], op.req, state.respond_by_ms):
                 del due_times[receiving[0]]

@@ -91,6 +91,16 @@ def test_a_silent_replica_is_replaced_after_the_usual_timeout():
     assert hand.copies_to(hand.last) < 1.5, "the first transfer was abandoned"
 
 
+def test_a_short_pause_of_a_replica_that_w_does_not_need_creates_no_hint():
+    hand = LargeRing()
+    hand.hold_chunks(hand.last)
+    assert type(hand.put_large(ms=2 * hand.config.replica_timeout_ms)) is m.PutOk
+    hand.release()
+    hand.run(50)
+    assert hand.has_value(hand.last)
+    assert not hand.total("hints_created")
+
+
 def test_a_replica_that_stops_receiving_is_replaced():
     hand = LargeRing()
     hand.hold_chunks(hand.last)
