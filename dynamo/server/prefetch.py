@@ -43,6 +43,9 @@ HELD_MAX, HELD_BYTES_MAX = 4_096, 128 << 20  # clients may use half of each
 BEHIND_MS = 150
 CLIENT_RESERVE = 4  # requests that a client may have held even then, so that none is starved
 READS_PER_MESSAGE = 8  # at a time, so that a page of a repair leaves threads for requests
+# Peers are told only of reads this slow. Those whose rows are cached have nothing to compare with,
+# so they would otherwise avoid a node with a healthy hard disk.
+FAILING_READ_US = 25_000
 
 KEYED: m.Kinds = frozenset((m.Put, m.Get, m.Replicate, m.Fetch, m.AskId, m.AskIdUnlessSame))
 UNORDERED: m.Kinds = frozenset(
@@ -145,7 +148,7 @@ class Prefetcher:
         """Update the statistics, and let peers notice a disk that is much slower than theirs."""
         stats, speed = self._node.stats, self._speed
         stats["background_reads"] = self._store.prefetched.reads
-        if self._blocked_reads != speed.blocked_reads and speed.is_slow:
+        if self._blocked_reads != speed.blocked_reads and speed.read_us >= FAILING_READ_US:
             self._blocked_reads = speed.blocked_reads
             self._node.step_times.record_slow_read(speed.read_us, now_ms)
 

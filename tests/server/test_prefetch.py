@@ -216,10 +216,10 @@ def test_stopping_node_holds_nothing(rig):
     assert rig.turn(second) == [first, second]
 
 
-def test_peers_learn_of_a_disk_whose_reads_stay_slow(rig):
-    for _ in range(4):
+def test_peers_learn_of_a_disk_whose_reads_stay_very_slow(rig):
+    for seconds in [0.01] * 4 + [0.05] * 4:
         assert rig.node.step_times.speed(0).sync_us == 0
-        rig.disk.slow_down(rig.store, 0.05)
+        rig.disk.slow_down(rig.store, seconds)
         rig.turn()
     assert rig.node.step_times.speed(0).sync_us == pytest.approx(50_000, abs=1)
     assert rig.node.step_times.speed(60_000).sync_us == 0
