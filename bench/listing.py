@@ -31,6 +31,11 @@ GOALS = (
         "cold-reads",
     ),
     Goal(
+        "a cached get beside scans, the scrub and repair, 10 ms per disk read",
+        "waits for at most two disk reads at the median",
+        "slow-scans",
+    ),
+    Goal(
         "bytes that nodes send per large put, N=3",
         "at most 2.3 copies, with no failed small call",
         "large",
