@@ -55,6 +55,15 @@ def test_a_delay_that_is_not_its_own_queue_does_not_starve_a_transfer():
         assert ring.now - began < 1.5
 
 
+def test_a_stopping_coordinator_still_replaces_a_replica_that_receives_nothing():
+    with server_ring(nodes=5) as ring:
+        first, second, _ = sorted(ring.client().put("large", 1, w="all").acked_by)
+        ring.pause(second)
+        world, kv = ring.world, ring.client(via=first)
+        world.at(world.now_ms + 100, lambda: world.hosts[first].node.cluster.drain(True))
+        assert len(kv.put("large", VALUE, w=3).acked_by) == 3
+
+
 def test_a_large_get_is_neither_hedged_nor_retried():
     with server_ring() as ring:
         kv = ring.client()

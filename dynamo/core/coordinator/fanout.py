@@ -342,7 +342,11 @@ class Fanout:
             is_late = ahead_bytes and streams.is_too_slow(
                 name, op.req, (now_ms + op.deadline_ms) // 2
             )
-            if self._cluster.draining or is_late or ahead_bytes > bytes_max:
+            # An unanswered put may need a fallback node for a peer that is not receiving.
+            is_stopping = self._cluster.draining and (
+                op.done or streams.due_ms(name, op.req) > now_ms
+            )
+            if is_stopping or is_late or ahead_bytes > bytes_max:
                 self._store_own_hint(op, hint_target or name)
                 if op.done:
                     del op.waiting[name]
