@@ -287,8 +287,7 @@ class Forwarding:
     def report_progress(self, op: Operation) -> None:
         """Ask the client, or the node that forwarded its request, to keep waiting."""
         if type(op.client) is bytes or self.routing.streams.supports(op.client[0]):
-            wait_ms = STALL_TIMEOUTS * self.config.replica_timeout_ms
-            self.replies.reply(op.client, m.InProgress(op.client_req, wait_ms), 0)
+            self.replies.ask_to_wait(op, STALL_TIMEOUTS * self.config.replica_timeout_ms)
 
     def on_forwarded(self, sender: str, message: m.Forwarded, sent_at_ms: int) -> None:
         op = self.operations.pending.get(message.req)

@@ -48,6 +48,11 @@ class Replies:
         """Respond FAILED to a request that has no operation."""
         self.reply(client, Rejected(code, text).response(client_req))
 
+    def ask_to_wait(self, op: Operation, wait_ms: int) -> None:
+        """Send IN_PROGRESS, which may be repeated, but never follows the operation's response."""
+        if not op.done:
+            self.reply(op.client, m.InProgress(op.client_req, wait_ms), 0)
+
     def succeed(self, op: Operation, response: Message, step: int = -1, key: bytes = b"") -> None:
         """Send an operation's result. It stays open, because replication or repair may continue."""
         if not op.done:

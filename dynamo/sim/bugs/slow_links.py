@@ -28,7 +28,11 @@ def replica_timeout_ignores_round_trip(patcher: Patcher) -> None:
 @bug("I9: a slow link is not a failure", "I9", trigger=_distant)
 def forwarding_ignores_round_trip(patcher: Patcher) -> None:
     """A request is forwarded again before a distant replica can respond."""
-    patcher.set(ForwardOperation, "due_ms", lambda self, sent_ms, timeout_ms, round_trip_ms: 0)
+    patcher.set(
+        ForwardOperation,
+        "due_ms",
+        lambda self, sent_ms, timeout_ms, round_trip_ms, deadline_ms=0: 0,
+    )
 
 
 @bug("H1: later puts replicate themselves", "I9", trigger=_distant)

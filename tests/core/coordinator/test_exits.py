@@ -44,7 +44,8 @@ def test_only_the_two_exits_set_done():
 def test_only_the_two_exits_respond_to_the_client_of_an_operation():
     # A draining node closes a put and leaves its rejection to `Shutdown`.
     expected = {"replies.succeed", "replies.fail", "writes._hand_over"}
-    assert functions_with(responds_to_an_operation) == expected
+    interim = {"replies.ask_to_wait"}  # it can send only IN_PROGRESS
+    assert functions_with(responds_to_an_operation) == expected | interim
 
 
 @pytest.mark.parametrize("first", [SUCCESS, FAILURE])
@@ -60,3 +61,5 @@ def test_only_the_first_outcome_is_sent_and_a_failure_closes_the_operation(first
         end(op, response)
     assert [message for to, message in node.replies.outbox if to == b"client"] == [first]
     assert op.open == (first is second is SUCCESS)
+    node.replies.ask_to_wait(op, 100)
+    assert not [to for to, _ in node.replies.ahead if to == b"client"]
