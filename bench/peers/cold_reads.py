@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
+from bench.common.checkouts import run_in
 from bench.common.machine import ROOT
 from bench.common.stores import store
 from bench.compare import stats
@@ -100,28 +99,8 @@ def _slowed(name: str, checkout: Path, config: Config) -> Iterator[Callable[[], 
 @contextmanager
 def _side(prefix: list[str], checkout: Path, given: Json) -> Iterator[Callable[[], Json]]:
     script = Path(__file__).with_name("cold_reads_side.py")
-    with subprocess.Popen(
-        [*prefix, sys.executable, "-P", script, json.dumps(given)],
-        env=os.environ | {"PYTHONPATH": str(checkout)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        bufsize=0,
-        process_group=0,  # Ctrl-C must not interrupt its cleanup; it exits at the end of its input
-    ) as process:
-
-        def request(line: bytes = b"\n") -> Json:
-            with suppress(BrokenPipeError):
-                process.stdin.write(line)
-            if not (reply := process.stdout.readline()):
-                raise ValueError(f"could not measure {given['store']}: its process exited")
-            return json.loads(reply)
-
-        try:
-            if not Path(request(b"")["module"]).is_relative_to(checkout):
-                raise ValueError(f"{checkout} is not a checkout of dynamo")
-            yield request
-        finally:
-            process.communicate()
+    with run_in(checkout, script, json.dumps(given), prefix=prefix) as (request, _):
+        yield lambda: request("measure")
 
 
 def _reads_per_get(rounds: list[Json]) -> float:

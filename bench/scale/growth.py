@@ -8,16 +8,13 @@ rings from another checkout.
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean, median
-from typing import Any
 
+from bench.common.checkouts import Request, run_in
 from bench.common.cpu_limits import CpuLimits
 from bench.common.machine import ROOT
 from bench.compare import stats
@@ -31,7 +28,6 @@ KINDS = ("put", "get")
 GOAL = 0.875  # of linear growth: 3.5 times the throughput from 4 times the nodes
 # A valid result was limited by the nodes, and neither by the generator nor by the machine.
 GENERATOR_CORES_MAX, IDLE_SHARE_MIN, QUOTA_USED_MIN = 0.8, 0.1, 0.9
-Request = Callable[[str], Any]
 
 
 @dataclass(frozen=True)
@@ -89,34 +85,13 @@ def _ring(checkout: Path, nodes: int, config: Config, limits: CpuLimits) -> Iter
     given = vars(config) | {"nodes": nodes, "keys": config.keys[0], "options": options}
     given["in_flight"] *= nodes
     script = Path(__file__).with_name("growth_side.py")
-    with subprocess.Popen(
-        [sys.executable, "-P", script, json.dumps(given)],
-        cwd=checkout,
-        env=os.environ | {"PYTHONPATH": str(checkout)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        bufsize=0,
-        start_new_session=True,  # Ctrl-C must not interrupt it; it exits at the end of its input
-    ) as process:
-
-        def request(what: str) -> Any:
-            if what:
-                with suppress(BrokenPipeError):
-                    process.stdin.write(f"{what}\n".encode())
-            if not (reply := process.stdout.readline()):
-                raise ValueError(f"could not measure {checkout}: its process exited")
-            return json.loads(reply)
-
+    with run_in(checkout, script, json.dumps(given)) as (request, started):
         try:
-            started = request("")
-            if not Path(started["module"]).is_relative_to(checkout):
-                raise ValueError(f"Python imported {started['module']}, which is not in {checkout}")
             for pid in started["pids"]:
                 limits.add(pid)
             yield request
         finally:
             limits.lift()
-            process.communicate()
 
 
 def judge(rings: list[Json], cap: float) -> Json:

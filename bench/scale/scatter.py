@@ -8,17 +8,14 @@ from __future__ import annotations
 
 import json
 import math
-import os
-import subprocess
-import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from itertools import combinations
 from pathlib import Path
 from statistics import median
-from typing import Any
 
+from bench.common.checkouts import Request, run_in
 from bench.common.machine import ROOT
 from bench.compare import stats
 from dynamo.admin.connection import AdminConnection
@@ -31,7 +28,6 @@ from dynamo.core.cluster.copyset_search import peer_counts
 from dynamo.core.cluster.copysets import layout_of
 
 FAILURES = 3
-Request = Callable[[str], Any]
 
 
 @dataclass(frozen=True)
@@ -83,29 +79,8 @@ def _ring(checkout: Path, config: Config, width: int) -> Iterator[tuple[Request,
     options = {"durability": config.durability, "transfer_bytes_per_s": config.transfer_kib_s << 10}
     given = vars(config) | {"options": PRODUCTION | options}
     script = Path(__file__).with_name("scatter_side.py")
-    with subprocess.Popen(
-        [sys.executable, "-P", script, json.dumps(given), str(width)],
-        cwd=checkout,
-        env=os.environ | {"PYTHONPATH": str(checkout)},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        bufsize=0,
-    ) as process:
-
-        def request(what: str) -> Any:
-            if what:
-                process.stdin.write(f"{what}\n".encode())
-            if not (reply := process.stdout.readline()):
-                raise ValueError(f"could not measure {checkout}: its process exited")
-            return json.loads(reply)
-
-        try:
-            started = request("")
-            if not Path(started["module"]).is_relative_to(checkout):
-                raise ValueError(f"Python imported {started['module']}, which is not in {checkout}")
-            yield request, started["url"]
-        finally:
-            process.communicate()
+    with run_in(checkout, script, json.dumps(given), str(width)) as (request, started):
+        yield request, started["url"]
 
 
 def _owners(url: str) -> list[tuple[str, ...]]:
