@@ -173,7 +173,7 @@ def test_table_from_an_earlier_release_is_repaired(
     options = database._table_options
     usual = database.BlockBasedOptions
 
-    def earlier() -> Any:
+    def earlier(cache_bytes: int | None) -> Any:
         table = usual()
         table.set_bloom_filter(10, False)
         return table
