@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
@@ -13,6 +14,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
+from tests.support.pages import DOCS
 
 OVERWRITTEN, BOTH_KEPT = ["mine"], ["mine", "theirs"]
 
@@ -48,6 +50,127 @@ def in_task(call: Callable[..., Any], *arguments: Any) -> None:
         call(*arguments)
 
     asyncio.run(main())
+
+
+Situation = Callable[[dynamo.sim.Ring, dynamo.Bucket[Any]], None]
+SITUATIONS: dict[str, Situation] = {}
+PAGE = (DOCS / "developing/conflicts.md").read_text("utf-8")
+ROWS = dict(re.findall(r"^\| (.*) \| \**(kept|replaced)\b.* \|$", PAGE, re.MULTILINE))
+
+
+def situation(row: str) -> Callable[[Situation], Situation]:
+    """Register a function that acts out this row of the page's tables."""
+
+    def register(function: Situation) -> Situation:
+        SITUATIONS[row] = function
+        return function
+
+    return register
+
+
+@situation("You never read the key. This is a *plain put*")
+def no_read(ring: Any, kv: Any) -> None:
+    write_elsewhere(ring)
+    kv["k"] = "mine"
+
+
+@situation("You read the key after the other client wrote it")
+def later_read(ring: Any, kv: Any) -> None:
+    write_elsewhere(ring)
+    kv.get("k")
+    kv["k"] = "mine"
+
+
+@situation("You read it before that, in the same thread or task")
+def earlier_read(ring: Any, kv: Any) -> None:
+    kv.get("k")
+    write_elsewhere(ring)
+    kv["k"] = "mine"
+
+
+@situation("You read it before that, in the same web request")
+def same_request(ring: Any, kv: Any) -> None:
+    with dynamo.request():
+        earlier_read(ring, kv)
+
+
+@situation("You read it before that, in another request of the same [session](sessions.md)")
+def same_session(ring: Any, kv: Any) -> None:
+    another_request(ring, kv.with_session(dynamo.Session()))
+
+
+@situation("You read it before that, in another request without a session")
+def another_request(ring: Any, kv: Any) -> None:
+    with dynamo.request():
+        kv.get("k")
+    write_elsewhere(ring)
+    with dynamo.request():
+        kv["k"] = "mine"
+
+
+@situation("You read it before that, with another client")
+def another_client(ring: Any, kv: Any) -> None:
+    ring.client().group("g").get("k")
+    no_read(ring, kv)
+
+
+@situation("You read it before that, anywhere, and pass `context=entry.context`")
+def explicit_context(ring: Any, kv: Any) -> None:
+    with dynamo.request():
+        entry = ring.client().group("g").read("k")
+    write_elsewhere(ring)
+    kv.put("k", "mine", context=entry.context)
+
+
+@situation("You pass `context=None`, which replaces nothing")
+def no_context(ring: Any, kv: Any) -> None:
+    write_elsewhere(ring)
+    kv.put("k", "mine", context=None)
+
+
+@situation("Thread B puts, without a read of its own")
+def another_thread_puts(ring: Any, kv: Any) -> None:
+    kv.get("k")
+    write_elsewhere(ring)
+    in_thread(kv.put, "k", "mine")
+
+
+@situation("A puts minutes later, and no other thread has used the key")
+def late_put(ring: Any, kv: Any) -> None:
+    kv.get("k")
+    write_elsewhere(ring)
+    ring.advance(120)
+    kv["k"] = "mine"
+
+
+@situation("B reads the key, and A puts within 30 seconds of its own read")
+def another_thread_reads(ring: Any, kv: Any, seconds: int = 29) -> None:
+    kv.get("k")
+    write_elsewhere(ring)
+    in_thread(kv.get, "k")
+    ring.advance(seconds)
+    kv["k"] = "mine"
+
+
+@situation("B reads the key, and A puts later than that")
+def late_put_after_another_thread_reads(ring: Any, kv: Any) -> None:
+    another_thread_reads(ring, kv, seconds=31)
+
+
+@situation("The same, but A reads and puts inside `with dynamo.request():`")
+def late_put_in_a_request(ring: Any, kv: Any) -> None:
+    with dynamo.request():
+        late_put_after_another_thread_reads(ring, kv)
+
+
+@pytest.mark.parametrize("row", SITUATIONS, ids=lambda row: SITUATIONS[row].__name__)
+def test_a_situation_has_the_outcome_in_the_table(ring: Any, kv: Any, row: str) -> None:
+    SITUATIONS[row](ring, kv)
+    assert stored(ring) == {"kept": BOTH_KEPT, "replaced": OVERWRITTEN}[ROWS[row]]
+
+
+def test_every_situation_in_the_tables_is_tested() -> None:
+    assert [*ROWS] == [*SITUATIONS]
 
 
 EARLIER_CALLS = {

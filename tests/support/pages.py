@@ -158,6 +158,11 @@ def _fixed_ports() -> Iterator[None]:
         yield
 
 
+def _checked(block: Block) -> str:
+    """Return a block's commands. `set -e` ignores a list of `&&` that stops early, so test it."""
+    return f"{block.text}test $? = 0\n" if "&&\n" in block.text else block.text
+
+
 @_fixed_ports()
 def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     """Run the command blocks in one shell in the empty `folder`, and return their output.
@@ -166,7 +171,7 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
     """
     lines = "set -euxo pipefail\n"
     lines += "trap 'kill $(jobs -p) 2> /dev/null || true; wait || true' EXIT\n"
-    lines += stand_in_hosts.on_loopback("".join(block.text for block in shown), folder)
+    lines += stand_in_hosts.on_loopback("".join(map(_checked, shown)), folder)
     shell = subprocess.Popen(
         ["bash", "-c", lines],
         cwd=folder,

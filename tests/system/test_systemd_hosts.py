@@ -171,7 +171,8 @@ def rotate_the_secret(operator: Operator) -> None:
     operator.type_in(rotation.replace(" shop.key", " shop.key backup.key"))
     operator.run("cmp prod/cluster.secret retired.secret", code=1)
     for number in MEMBERS:
-        operator.type_in(for_host(number, text_of(OPERATE, "Restart a node"), shown=2))
+        restart = for_host(number, text_of(OPERATE, "Restart a node"), shown=2)
+        assert "HEALTHY" in operator.type_in(restart)
     operator.follow(steps(RECOVERY, "The admin key is lost"))  # the spare missed the rotation
 
 

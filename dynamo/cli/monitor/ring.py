@@ -46,6 +46,9 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
 
     PRIMARY is the share of keys for which a node is the first replica, and REPLICA the share that
     it stores. OF TARGET compares REPLICA with the node's ideal share, given weights and zones.
+
+    A primary is not a leader: if it fails, clients use the next replica. In a ring with no more
+    nodes than replicas, one node is the primary of every key.
     """
     if key is None and shell.group is not None:
         key = 0  # all keys of a group have the same replicas

@@ -68,6 +68,9 @@ def status(shell: Shell) -> None:
     PRIMARY is the share of keys for which the node is the first replica, and REPLICA the share that
     it stores. HINTS HELD counts the writes that it holds for each unavailable node.
 
+    A primary is not a leader: if it fails, clients use the next replica. In a ring with no more
+    nodes than replicas, one node is the primary of every key.
+
     Exits with 0 even if the ring is unhealthy. In scripts, use `dynamo health`. For warnings and a
     fix for each problem, use `dynamo doctor`.
     """
