@@ -1,4 +1,4 @@
-"""Keeps the module paths and top-level names of earlier releases importable.
+"""Keeps the module paths and top-level names of releases up to 0.6.0 importable.
 
     moved.toml   the table of old and current paths
     moved        resolves an old path, using that table

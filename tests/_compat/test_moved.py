@@ -1,10 +1,11 @@
-"""Modules and top-level names of earlier releases can be imported by their original paths."""
+"""Modules and top-level names of releases up to 0.6.0 can be imported by their original paths."""
 
 from __future__ import annotations
 
 import pickle
 import subprocess
 import sys
+import tomllib
 from dataclasses import replace
 from importlib import import_module
 from unittest.mock import Mock
@@ -15,7 +16,7 @@ import dynamo
 from dynamo._compat import moved
 from tests.compatibility import update_moved
 from tests.support import ROOT
-from tests.support.releases import RELEASES
+from tests.support.releases import RELEASES, WITH_STABLE_INTERNALS, code_of
 
 NO_TABLE = {"modules": {}, "names": {}}
 
@@ -44,9 +45,24 @@ def test_the_table_is_current():
     assert update_moved.text_of(table) == update_moved.TABLE.read_text("utf-8")
 
 
+@pytest.mark.thorough
+def test_the_table_has_every_alias_of_0_6_0_and_no_later_name():
+    released, table = update_moved.released(), moved.table()
+    aliases = tomllib.loads(
+        (code_of(RELEASES["0.6.0"]) / "dynamo/_compat/moved.toml").read_text("utf-8")
+    )
+    assert {*aliases["modules"]} <= {*table["modules"]} <= {*aliases["modules"], *released}
+    paths = [f"{module}.{name}" for module, names in released.items() for name in names]
+    allowed = set()
+    for path in (*paths, *aliases["names"]):
+        module, _, name = path.rpartition(".")
+        allowed.add(f"{table['modules'].get(module, module)}.{name}")
+    assert {*table["names"]} - allowed == set()
+
+
 @pytest.mark.rocksdb
 @pytest.mark.thorough
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", WITH_STABLE_INTERNALS)
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release):
     paths = [
         (module, name)

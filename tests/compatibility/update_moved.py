@@ -7,6 +7,7 @@ order. A definition that has moved under the same name needs no argument, unless
 ambiguous. The script lists the released names that it cannot find and exits with 1; give each a
 successor, or move its definition to `dynamo/_compat/legacy.py`.
 
+Only the paths and names of releases up to 0.6.0 are kept. Later internal names need no entry.
 Private names are kept if an argument names their successor, because pickles refer to some of them.
 """
 
@@ -21,7 +22,7 @@ from importlib import import_module
 from pathlib import Path
 
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of
+from tests.support.releases import RELEASES, WITH_STABLE_INTERNALS, code_of
 
 TABLE = ROOT / "dynamo" / "_compat" / "moved.toml"
 HEADER = """\
@@ -80,10 +81,10 @@ def names_of(revision: str) -> dict[str, list[str]]:
 
 
 def released() -> Inventory:
-    """List the modules of all releases, each with its `own_names`."""
+    """List the modules of the releases up to 0.6.0, each with its `own_names`."""
     modules: Inventory = {}
-    for revision in RELEASES.values():
-        for module, names in names_of(revision).items():
+    for release in WITH_STABLE_INTERNALS:
+        for module, names in names_of(RELEASES[release]).items():
             modules.setdefault(module, {}).update(dict.fromkeys(names, ""))
     return modules
 

@@ -25,6 +25,8 @@ RELEASES = {
 BEFORE_0_4 = ("0.1.0", "0.3.0")
 # The releases without sites, SQLite, `always_available` and `WrongRing`.
 BEFORE_0_5 = (*BEFORE_0_4, "0.4.0")
+# The releases whose internal module paths and names stay importable. Do not add later ones.
+WITH_STABLE_INTERNALS = (*BEFORE_0_5, "0.5.0", "0.6.0")
 
 
 def unpack(archive: tarfile.TarFile, folder: Path) -> None:
