@@ -19,6 +19,7 @@ import dynamo
 from dynamo.server.exit_codes import REFUSED, exit_code
 from dynamo.storage import StoreUnusable, open_store
 from tests.support import ROOT
+from tests.support.links import links
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 # Of the text at apache.org, as every distribution has it.
@@ -47,6 +48,13 @@ def test_the_licence_that_the_metadata_names_is_there_word_for_word() -> None:
     (text,) = (ROOT / name for name in PROJECT["project"]["license-files"])
     assert PROJECT["project"]["license"] == "Apache-2.0"
     assert hashlib.sha256(text.read_bytes()).hexdigest() == APACHE_2
+
+
+def test_the_description_links_the_licence_the_contributing_guide_and_the_release_notes() -> None:
+    pages = "dynamo/docs/internals/contributing.md", "dynamo/docs/operating/release-notes.md"
+    linked = links(ROOT / PROJECT["project"]["readme"])
+    assert {*PROJECT["project"]["license-files"], *pages} <= {*linked}
+    assert (ROOT / pages[1]).read_text("utf-8").splitlines()[0].endswith(dynamo.__version__)
 
 
 @pytest.mark.thorough
