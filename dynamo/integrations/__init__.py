@@ -5,7 +5,6 @@
     limits                          rate limit storage for Flask-Limiter and slowapi
     sessions, session_records       the session implementation, and its reads and writes
     cache, cache_errors             the cache implementation, and IGNORE_EXCEPTIONS
-    patterns                        Redis's key patterns
     connections                     one client per process and location
     threads                         blocking calls from coroutines
 

@@ -42,11 +42,11 @@ from dynamo.client.errors import (
     Overtaken,
     QuorumUnavailable,
 )
+from dynamo.client.patterns import Pattern
 from dynamo.core.base.messages import VALUE_PAYLOAD, WITH_EDITS
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
-from dynamo.integrations.patterns import Pattern
 
 log = logging.getLogger("dynamo.integrations")
 

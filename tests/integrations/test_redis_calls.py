@@ -5,9 +5,9 @@ from datetime import timedelta
 import pytest
 
 import dynamo
+from dynamo.client.patterns import Pattern, escape
 from dynamo.integrations.cache import KEY_BYTES_MAX, Cache
 from dynamo.integrations.django.cache import DynamoCache
-from dynamo.integrations.patterns import Pattern, escape
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 

@@ -41,8 +41,9 @@ from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
 Match = Entry[Any] | Written | str  # the result of a read or a write, or its `etag`
-# Given the result of a read, returns the payload to write, or None to write nothing.
-Decide = Callable[[m.GetOk], bytes | None]
+# Given the result of a read, returns the payload to write, or the whole put's parameters, or None
+# to write nothing.
+Decide = Callable[[m.GetOk], bytes | PutParams | None]
 
 REAPPLY = "Read the key again and reapply your change"
 UNKNOWN = "Read the key to see if the write was applied: if it was, a retry can fail its condition"
@@ -62,7 +63,7 @@ def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bo
     target = Target(
         calls.full_key(key), calls.put_params(options), calls.deadline_ms(options.timeout)
     )
-    op = yield from _write_if(calls, target, lambda read: None if read.values else payload)
+    op = yield from write_if(calls, target, lambda read: None if read.values else payload)
     if op is not None:
         writing.record_write(calls, key, op.key, op, response_of(op), contexts, False)
     return op is not None
@@ -95,7 +96,7 @@ def replace(
     if isinstance(match, Written) and match._full not in (b"", target.full):
         raise BadContext(f"if_match is a write of another key than {key!r}", op=verb, key=key)
     etag = match if isinstance(match, str) else match.etag
-    op = yield from _write_if(calls, target, lambda read: payload if _matches(read, etag) else None)
+    op = yield from write_if(calls, target, lambda read: payload if _matches(read, etag) else None)
     if op is None:
         raise PreconditionFailed(
             f"{key!r} has been written, been deleted or expired since the version in if_match; "
@@ -130,7 +131,7 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
         merged = writing.single_value(calls, key, values, read.context, merge, None, False)
         return bytes(calls.coder.encode(key, merged))
 
-    op = yield from _write_if(calls, target, current)
+    op = yield from write_if(calls, target, current)
     if op is None:
         return False
     # The caller's next put may replace the new version only if it had seen the previous one.
@@ -194,7 +195,7 @@ def put_if_same(
     return op
 
 
-def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | None]:
+def write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | None]:
     """Return the acknowledged put, or None if `decide` declined and nothing was written."""
     full, ticket, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
     release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
@@ -207,13 +208,15 @@ def _write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | N
             op.ticket = ticket
             yield op
             read: m.GetOk = response_of((yield from calls.fresh(full, op)))
-            payload = decide(read)
-            if payload is None:
+            change = decide(read)
+            if change is None:
                 yield release
                 return None
             if out_of_time:
                 raise overtaken(full, False)
-            op = yield from put_if_same(calls, target, payload, read.context, ticket)
+            if isinstance(change, PutParams):
+                target, change = target._replace(params=change.with_flags(flags)), change.payload
+            op = yield from put_if_same(calls, target, change, read.context, ticket)
             if _is_stored(op):
                 return op
             out_of_time = is_last_round(op, began_ms)

@@ -15,12 +15,12 @@ from django.utils.module_loading import import_string
 from dynamo.client.encoding.pickling import decode, encode
 from dynamo.client.errors import ConfigurationError, NoSuchCall
 from dynamo.client.options import CACHE_OPTIONS, Options, with_keywords
+from dynamo.client.patterns import escape
 from dynamo.integrations.cache import Cache, Ttl, pickled_integer
 from dynamo.integrations.cache_errors import OPTION, IgnoredErrors
 from dynamo.integrations.connections import ClientOptions, Store, joined
 from dynamo.integrations.django import checks, sentry
 from dynamo.integrations.django.async_methods import threaded
-from dynamo.integrations.patterns import escape
 
 Version = int | None
 
