@@ -110,7 +110,7 @@ SECTIONS = {
         "version": "Show the versions of this program and of reachable nodes",
     },
     "Tools": {
-        "gateway": "Serve the ring over HTTP, for programs in any language",
+        "gateway": "Serve the ring over HTTP or to Redis clients",
         "bench": "Test a ring against a throughput and latency goal",
         "sim": "Search for protocol bugs with the simulator",
         "completion": "Print a shell completion script",

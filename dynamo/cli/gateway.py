@@ -1,10 +1,10 @@
-"""`dynamo gateway`: serve the HTTP API."""
+"""`dynamo gateway`: serve the HTTP API, and optionally Redis clients."""
 
 from __future__ import annotations
 
 import os
 import sys
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -39,6 +39,7 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     examples="""
     dynamo gateway --url dynamo://db1:7001 --port 8098
     dynamo gateway --host 0.0.0.0 --tokens tokens.txt --tls-cert kv.pem --workers 4
+    dynamo gateway --redis-port 6379 --redis-db 0=sessions
     """
 )
 @click.option(
@@ -55,6 +56,24 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     help=f"Port to listen on, or 0 for a free one. Default: {DEFAULT_PORT}.",
 )
 @click.option(
+    "--redis-port",
+    type=click.IntRange(0, 65_535),
+    metavar="PORT",
+    help="Also serve Redis clients on this port, or with 0 on a free one.",
+)
+@click.option(
+    "--redis-db",
+    multiple=True,
+    metavar="N=BUCKET",
+    help="Store Redis database N in this bucket instead of redisN. Can be repeated.",
+)
+@click.option(
+    "--redis-allow-nx",
+    is_flag=True,
+    help="Accept SET NX and SETNX, although several clients can succeed during failures or in "
+    "different sites.",
+)
+@click.option(
     "--workers",
     type=click.IntRange(1, WORKERS_MAX),
     default=1,
@@ -65,7 +84,8 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     "--tokens",
     "tokens_file",
     type=FILE,
-    help="Require bearer tokens. Each line of the file has a token and its access key file.",
+    help="Require bearer tokens, or Redis passwords. Each line of the file has a token and its "
+    "access key file.",
 )
 @click.option(
     "--allow-host",
@@ -81,7 +101,7 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     help="How long to keep an idle connection open. It must exceed the idle timeout of a load "
     f"balancer. Default: {KEEP_ALIVE_S:.0f}s.",
 )
-@click.option("--tls-cert", type=FILE, help="Serve HTTPS with this PEM certificate chain.")
+@click.option("--tls-cert", type=FILE, help="Require TLS, with this PEM certificate chain.")
 @click.option("--tls-key", type=FILE, help="PEM private key, unless it is in --tls-cert.")
 @ALWAYS_AVAILABLE
 def gateway(
@@ -94,15 +114,20 @@ def gateway(
     keep_alive: float,
     tls_cert: Path | None,
     tls_key: Path | None,
+    redis_port: int | None = None,
+    redis_db: tuple[str, ...] = (),
+    redis_allow_nx: bool = False,
 ) -> None:
     """Serve the ring over HTTP, for programs in any language.
 
-    The routes are described at /openapi.json. Health checks can use /livez and /readyz. Requires
+    The routes are described at /openapi.json. Health checks can use /livez and /readyz. With
+    --redis-port, Redis clients can store web sessions and caches: see `dynamo docs redis`. Requires
     dynamo-ring[web].
     """
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens
     from dynamo.gateway.app import GatewaySettings
+    from dynamo.gateway.redis.listener import RedisSettings
     from dynamo.web.guard import is_loopback
     from dynamo.web.serving import listen, url_of
     from dynamo.web.workers import run_workers
@@ -112,23 +137,54 @@ def gateway(
         raise click.UsageError(f"{flag} exposes the gateway to other machines: add --tokens FILE")
     tokens = None if tokens_file is None else read_tokens(tokens_file)
     hosts, tls = _hosts(host, allow_host), _tls(tls_cert, tls_key)
-    with listen(host, port) as listener, suppress(KeyboardInterrupt):
+    if redis_port is None and (redis_db or redis_allow_nx):
+        raise click.UsageError("--redis-db and --redis-allow-nx require --redis-port")
+    if redis_port is not None and tokens is None and shell.connection.options().key:
+        raise click.UsageError(
+            "the ring uses authentication, so Redis clients need a password: add --tokens FILE"
+        )
+    buckets = _redis_buckets(redis_db)
+    with ExitStack() as sockets, suppress(KeyboardInterrupt):
+        listener, redis = sockets.enter_context(listen(host, port)), None
+        urls = {"url": url_of(listener, "https" if tls else "http")}
+        if redis_port is not None:
+            redis_listener = sockets.enter_context(listen(host, redis_port, "--redis-port"))
+            redis = RedisSettings(redis_listener, buckets, redis_allow_nx, tls)
+            urls["redis_url"] = url_of(redis_listener, "rediss" if tls else "redis")
         _check_ring(shell, tokens)
         if not tls and not is_loopback(host):
             shell.notify(
                 "Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy."
             )
-        url = url_of(listener, "https" if tls else "http")
-        shell.notify(f"The API is described at {url}/openapi.json. Press Ctrl-C to stop.")
+        shell.notify(f"The API is described at {urls['url']}/openapi.json. Press Ctrl-C to stop.")
         if shell.json:
-            shell.emit({"url": url, "workers": workers})
+            shell.emit({**urls, "workers": workers})
         else:
-            shell.print(url)
+            shell.print("\n".join(urls.values()))
             sys.stdout.flush()
         settings = GatewaySettings(
-            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive
+            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
         )
-        run_workers(settings.run, listener, workers)
+        run_workers(settings.run, listener, workers, [redis.listener] if redis else [])
+
+
+def _redis_buckets(assignments: tuple[str, ...]) -> dict[int, str]:
+    """Return the bucket of each database. No two may share one, because of FLUSHDB."""
+    from dynamo.client.options import bucket_name
+    from dynamo.gateway.limits import DATABASES
+
+    buckets = {str(number): f"redis{number}" for number in range(DATABASES)}
+    for assignment in assignments:
+        number, _, name = assignment.partition("=")
+        if number not in buckets or not name:
+            raise click.UsageError(
+                f"--redis-db takes N=BUCKET, with N from 0 to {DATABASES - 1}: {assignment!r}"
+            )
+        buckets[number] = bucket_name("the bucket of --redis-db", name)
+    numbers = {assignment.partition("=")[0] for assignment in assignments}
+    if len(numbers) < len(assignments) or len({*buckets.values()}) < DATABASES:
+        raise click.UsageError("--redis-db must give each database one bucket of its own")
+    return {int(number): name for number, name in buckets.items()}
 
 
 def _hosts(host: str, allowed: tuple[str, ...]) -> list[str]:

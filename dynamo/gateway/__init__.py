@@ -1,4 +1,4 @@
-"""The HTTP API of `dynamo gateway` (see `dynamo docs gateway`). It requires the `web` extra.
+"""The servers of `dynamo gateway` (see `dynamo docs gateway`). They require the `web` extra.
 
     app          the ASGI application: authenticates, routes and reports errors
     openapi      builds /openapi.json from the routes
@@ -9,6 +9,7 @@
     parameters, fields, conditions, values, schemas    the formats of queries, headers and bodies
     access       bearer tokens and their clients
     errors, limits
+    redis        the listener for Redis clients
 
 Handlers use the asyncio client, and exchange stored payloads with it instead of Python values.
 """

@@ -66,16 +66,25 @@ class Clients:
         keys: set[str | None] = {None} if tokens is None else {*tokens.values()}
         self._clients = {key: _undecoded(connect(key)) for key in keys}
 
-    def authenticate(self, token: bytes) -> AsyncClient:
-        """Return the client for a request's bearer token."""
+    @property
+    def has_tokens(self) -> bool:
+        return self._tokens is not None
+
+    def find(self, token: bytes) -> AsyncClient | None:
+        """Return the client for a token, or None if it is invalid."""
         if self._tokens is None:
             return self._clients[None]
         # Digests are compared, so the time that the lookup takes reveals nothing about a token.
         key = self._tokens.get(sha256(token).digest())
-        if key is None:
+        return None if key is None else self._clients[key]
+
+    def authenticate(self, token: bytes) -> AsyncClient:
+        """Return the client for a request's bearer token."""
+        client = self.find(token)
+        if client is None:
             message = "the bearer token is missing or invalid: send Authorization: Bearer TOKEN"
             raise HttpError(401, message, headers={"WWW-Authenticate": "Bearer"})
-        return self._clients[key]
+        return client
 
     def all(self) -> list[AsyncClient]:
         return [*self._clients.values()]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from socket import socket
 from typing import Any
@@ -23,6 +23,7 @@ from dynamo.gateway import fields, health, offload, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
+from dynamo.gateway.redis.listener import RedisSettings, serve_redis
 from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.web.application import application, bearer_token
 from dynamo.web.responses import HttpError, json_response
@@ -38,9 +39,14 @@ class Gateway(BaseRoute):
     """A route that receives every request. `app` is the application to serve."""
 
     def __init__(
-        self, connect: Connect, tokens: Tokens | None = None, hosts: Collection[str] = ()
+        self,
+        connect: Connect,
+        tokens: Tokens | None = None,
+        hosts: Collection[str] = (),
+        redis: RedisSettings | None = None,
     ) -> None:
         self.worker = WorkerState()
+        self._redis = redis
         self._clients = Clients(connect, tokens)
         self._authenticated = tokens is not None
         self._document = openapi.document(self._authenticated)
@@ -62,7 +68,9 @@ class Gateway(BaseRoute):
 
     @asynccontextmanager
     async def _lifespan(self, app: Starlette) -> AsyncIterator[None]:
-        yield
+        redis = self._redis
+        async with serve_redis(redis, self.worker, self._clients) if redis else nullcontext():
+            yield
         await self._clients.aclose()
 
     def matches(self, scope: Scope) -> tuple[Match, Scope]:
@@ -115,6 +123,7 @@ class GatewaySettings:
     tls: dict[str, Any]
     always_available: bool | None = None
     keep_alive: float = 5
+    redis: RedisSettings | None = None
 
     def run(self, listener: socket) -> None:
         """Serve until SIGINT or SIGTERM."""
@@ -123,6 +132,7 @@ class GatewaySettings:
             lambda key: connect_async(self.url, key=key, **options),
             self.tokens,
             self.hosts,
+            self.redis,
         )
         raise_descriptor_limit(1 << 20)  # each waiting request holds one
         # Requests free what they allocate, so frequent collections would find almost nothing.

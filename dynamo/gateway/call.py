@@ -25,7 +25,7 @@ class WorkerState:
     def __init__(self) -> None:
         self.requests = Budget(limits.REQUESTS_MAX, "requests in flight")
         self.waits = Budget(limits.WAITS_MAX, "waiting requests")
-        self.buffered = Budget(limits.BUFFERED_BYTES_MAX, "bytes of request bodies")
+        self.buffered = Budget(limits.BUFFERED_BYTES_MAX, "buffered bytes")
         self.rights = RightsCache()
         self.stopping = asyncio.Event()
 

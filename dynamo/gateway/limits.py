@@ -20,6 +20,16 @@ REQUESTS_MAX = 2_000
 WAITS_MAX = 2_000
 BUFFERED_BYTES_MAX = 256 << 20
 
+# The Redis listener. The limits on a request's body apply to its commands too.
+DATABASES = 16
+CONNECTIONS_MAX = 10_000
+ANONYMOUS_BYTES_MAX = 16 << 10  # of a request before AUTH
+PIPELINE_MAX = 32  # commands in flight per connection, and keys in flight per command
+PIPELINED_REQUESTS_MAX = 256  # with more requests in flight, connections run one command at a time
+OUTPUT_BYTES_MAX = 64 << 20  # of one reply, and of the unsent replies of a connection
+PATTERN_BYTES_MAX = 4_096
+REFUSED_TRANSACTION_S_MAX = 5
+
 
 class Budget:
     """A resource that requests share. A request that would exceed it is rejected at once."""
@@ -27,12 +37,16 @@ class Budget:
     def __init__(self, limit: int, what: str) -> None:
         self.used = 0
         self._limit = limit
-        self._what = what
+        self.exhausted_message = f"the gateway has reached its limit of {limit:,} {what}"
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.used >= self._limit
 
     def take(self, amount: int = 1) -> None:
         if amount and self.used + amount > self._limit:
-            message = f"the gateway has reached its limit of {self._limit:,} {self._what}"
-            raise HttpError(429, message, error="Overloaded", headers={"Retry-After": "1"})
+            headers = {"Retry-After": "1"}
+            raise HttpError(429, self.exhausted_message, error="Overloaded", headers=headers)
         self.used += amount
 
     def release(self, amount: int = 1) -> None:

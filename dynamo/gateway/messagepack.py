@@ -210,6 +210,11 @@ def _piece_json(data: bytes) -> bytes:
     return text
 
 
+def is_text(data: bytes) -> bool:
+    """Return whether the value is a `str` object."""
+    return b"\xa0" <= data[:1] <= b"\xbf" or data[:1] in (b"\xd9", b"\xda", b"\xdb")
+
+
 def is_bytes(data: bytes) -> bool:
     """Return whether the value is a `bytes` object."""
     return data[:1] in (b"\xc4", b"\xc5", b"\xc6")

@@ -31,8 +31,8 @@ class ServerError(DynamoError):
     """The HTTP server could not start."""
 
 
-def listen(host: str, port: int) -> socket.socket:
-    """Return a listening socket. Port 0 selects a free port."""
+def listen(host: str, port: int, option: str = "--port") -> socket.socket:
+    """Return a listening socket. Port 0 selects a free port. An error suggests `option`."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     # asyncio disables Nagle's algorithm only on sockets that name their protocol.
     listener = socket.socket(family, socket.SOCK_STREAM, socket.IPPROTO_TCP)
@@ -45,7 +45,7 @@ def listen(host: str, port: int) -> socket.socket:
         taken = error.errno in (errno.EADDRINUSE, errno.EACCES)
         raise ServerError(
             f"cannot listen on {host}:{port}: {(error.strerror or str(error)).lower()}",
-            hint="Choose another port with --port, or any free one with --port 0"
+            hint=f"Choose another port with {option}, or any free one with {option} 0"
             if taken
             else None,
         ) from error

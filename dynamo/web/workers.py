@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from socket import socket
@@ -28,10 +28,11 @@ Serve = Callable[[socket], None]
 log = logging.getLogger("dynamo.web")
 
 
-def run_workers(serve: Serve, listener: socket, count: int) -> None:
+def run_workers(serve: Serve, listener: socket, count: int, others: Iterable[socket] = ()) -> None:
     """Run `serve(listener)` in `count` processes until SIGINT or SIGTERM, restarting any that exit.
 
-    `serve` must be picklable. A single worker runs in this process.
+    `serve` must be picklable. It may contain `others`, further listening sockets. A single worker
+    runs in this process.
     """
     if count == 1:
         serve(listener)
@@ -45,7 +46,8 @@ def run_workers(serve: Serve, listener: socket, count: int) -> None:
                 worker.keep_running()
             time.sleep(CHECK_S)
     finally:
-        listener.close()
+        for listening in (listener, *others):
+            listening.close()
         _stop([worker.process for worker in workers if worker.process is not None])
         for number, handler in previous.items():
             signal.signal(number, handler)

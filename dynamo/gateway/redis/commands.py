@@ -1,0 +1,404 @@
+"""The commands on keys. Their options, replies and errors are those of Redis 7.0."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import NamedTuple, TypeVar
+
+from dynamo.client.errors import DynamoError
+from dynamo.gateway import limits
+from dynamo.gateway.offload import convert
+from dynamo.gateway.redis import scanning, strings
+from dynamo.gateway.redis.database import DEFAULT_EXPIRY, NEVER, Database, Expiry, Item, wall_ms
+from dynamo.gateway.redis.parser import ARGUMENT_OVERHEAD
+from dynamo.gateway.redis.replies import (
+    OK,
+    Reply,
+    ReplyError,
+    shown,
+    syntax_error,
+    wrong_arity,
+    wrong_type,
+)
+
+T = TypeVar("T")
+Outcome = tuple[Reply, Item | None]  # see `database.Change`
+
+# The options that set an expiry: their unit in milliseconds, and whether they are Unix times.
+EXPIRY_OPTIONS = {
+    b"EX": (1000, False),
+    b"PX": (1, False),
+    b"EXAT": (1000, True),
+    b"PXAT": (1, True),
+}
+EXPIRY_CHOICES = {*EXPIRY_OPTIONS, b"KEEPTTL", b"PERSIST"}
+SET_FLAGS = {b"NX", b"XX", b"GET", b"KEEPTTL"}
+OTHER_TYPE = "dynamo"  # the TYPE of a value that is not a string
+
+
+# --- arguments ------------------------------------------------------------------------------------
+
+
+def _milliseconds(name: str, option: bytes, argument: bytes, is_positive: bool) -> int:
+    unit_ms, is_absolute = EXPIRY_OPTIONS[option]
+    time_ms = strings.integer(argument) * unit_ms
+    earliest_ms = 1 if is_positive else strings.INTEGER_MIN
+    if not earliest_ms <= time_ms <= strings.INTEGER_MAX - (0 if is_absolute else wall_ms()):
+        raise ReplyError(f"invalid expire time in '{name}' command")
+    return time_ms
+
+
+def _expiry(name: str, options: dict[bytes, bytes], is_positive: bool = True) -> Expiry | None:
+    """Return the expiry that a command's options set, if any."""
+    for option in options.keys() & EXPIRY_OPTIONS:
+        time_ms = _milliseconds(name, option, options[option], is_positive)
+        return Expiry.at(time_ms) if EXPIRY_OPTIONS[option][1] else Expiry.after(time_ms)
+    return None
+
+
+def _options(arguments: Iterable[bytes], flags: set[bytes]) -> dict[bytes, bytes]:
+    """Parse the options of SET or GETEX: `flags`, and expiry options with their arguments."""
+    options, words = {}, iter(arguments)
+    for name in map(bytes.upper, words):
+        argument = next(words, None) if name in EXPIRY_OPTIONS else b"" if name in flags else None
+        if argument is None:
+            raise syntax_error()
+        options[name] = argument
+    if len(options.keys() & EXPIRY_CHOICES) > 1 or options.keys() >= {b"NX", b"XX"}:
+        raise syntax_error()
+    return options
+
+
+def sets_if_absent(name: bytes, request: list[bytes]) -> bool:
+    """Whether a request is one that callers use as a lock."""
+    return name == b"setnx" or (name == b"set" and b"NX" in map(bytes.upper, request[3:]))
+
+
+def _with_expiry(payload: bytes, expiry: Expiry) -> Item | None:
+    """Return the state of a key with a new expiry, which may be in the past."""
+    return None if 0 < expiry.expires_ms <= wall_ms() else Item(payload, expiry)
+
+
+# --- strings --------------------------------------------------------------------------------------
+
+
+async def _string(item: Item) -> bytes | None:
+    if not strings.needs_conversion(item.payload):
+        return strings.from_payload(item.payload)
+    return await convert([item.payload], partial(strings.from_payload, item.payload))
+
+
+async def get(database: Database, key: bytes) -> Reply:
+    item = await database.get(key)
+    string = item and await _string(item)
+    if item is not None and string is None:
+        raise wrong_type()
+    return string
+
+
+async def strlen(database: Database, key: bytes) -> Reply:
+    string = await get(database, key)
+    return len(string) if isinstance(string, bytes) else 0
+
+
+async def type_(database: Database, key: bytes) -> Reply:
+    item = await database.get(key)
+    return "none" if item is None else OTHER_TYPE if await _string(item) is None else "string"
+
+
+async def set_(database: Database, key: bytes, value: bytes, *arguments: bytes) -> Reply:
+    options = _options(arguments, SET_FLAGS)
+    payload, expiry = strings.to_payload(value), _expiry("set", options) or DEFAULT_EXPIRY
+    if not options.keys() & SET_FLAGS:
+        await database.set(key, Item(payload, expiry))
+        return OK
+
+    def change(item: Item | None) -> Outcome:
+        is_declined = (b"XX" if item is None else b"NX") in options
+        reply: Reply = None if is_declined else OK
+        if b"GET" in options:
+            reply = item and strings.required(item.payload)
+        if is_declined:
+            return reply, item
+        if item is not None and b"KEEPTTL" in options:
+            return reply, Item(payload, item.expiry)
+        return reply, _with_expiry(payload, expiry)
+
+    return await database.update(key, change, is_exclusive=bool(options.keys() & {b"NX", b"GET"}))
+
+
+async def setex(
+    name: str, option: bytes, database: Database, key: bytes, time: bytes, value: bytes
+) -> Reply:
+    expiry = Expiry.after(_milliseconds(name, option, time, is_positive=True))
+    await database.set(key, Item(strings.to_payload(value), expiry))
+    return OK
+
+
+async def setnx(database: Database, key: bytes, value: bytes) -> Reply:
+    return await set_(database, key, value, b"NX") == OK
+
+
+async def getset(database: Database, key: bytes, value: bytes) -> Reply:
+    return await set_(database, key, value, b"GET")
+
+
+async def getdel(database: Database, key: bytes) -> Reply:
+    def change(item: Item | None) -> Outcome:
+        return item and strings.required(item.payload), None
+
+    return await database.update(key, change, is_exclusive=True)
+
+
+async def getex(database: Database, key: bytes, *arguments: bytes) -> Reply:
+    options = _options(arguments, {b"PERSIST"})
+
+    def change(item: Item | None) -> Outcome:
+        if item is None:
+            return None, None
+        string, expiry = strings.required(item.payload), _expiry("getex", options) or NEVER
+        return string, item if expiry == item.expiry else _with_expiry(item.payload, expiry)
+
+    return await database.update(key, change) if options else await get(database, key)
+
+
+# --- numbers --------------------------------------------------------------------------------------
+
+
+async def _add(database: Database, key: bytes, add: Callable[[bytes], int | bytes]) -> Reply:
+    def change(item: Item | None) -> Outcome:
+        payload, expiry = item or (strings.to_payload(b"0"), DEFAULT_EXPIRY)
+        total = add(strings.required(payload))
+        number = total if isinstance(total, bytes) else b"%d" % total
+        return total, Item(strings.number_like(payload, number), expiry)
+
+    return await database.update(key, change, is_exclusive=True)
+
+
+async def incrby(sign: int, database: Database, key: bytes, amount: bytes = b"1") -> Reply:
+    delta = sign * strings.integer(amount)
+    if delta > strings.INTEGER_MAX:
+        raise ReplyError("decrement would overflow")
+    return await _add(database, key, lambda string: strings.add_integers(string, delta))
+
+
+async def incrbyfloat(database: Database, key: bytes, amount: bytes) -> Reply:
+    return await _add(database, key, lambda string: strings.add_floats(string, amount))
+
+
+# --- expiry ---------------------------------------------------------------------------------------
+
+
+async def expire(
+    name: str, option: bytes, database: Database, key: bytes, time: bytes, *arguments: bytes
+) -> Reply:
+    conditions = {*map(bytes.upper, arguments)}
+    for argument in arguments:
+        if argument.upper() not in (b"NX", b"XX", b"GT", b"LT"):
+            raise ReplyError(f"Unsupported option {shown(argument)}")
+    if conditions > {b"NX"}:
+        raise ReplyError("NX and XX, GT or LT options at the same time are not compatible")
+    if conditions >= {b"GT", b"LT"}:
+        raise ReplyError("GT and LT options at the same time are not compatible")
+    expiry = _expiry(name, {option: time}, is_positive=False) or NEVER
+
+    def change(item: Item | None) -> Outcome:
+        if item is None:
+            return 0, None
+        old_ms, new_ms = item.expiry.end_ms(), expiry.end_ms() or 0
+        holds = {
+            b"NX": old_ms is None,
+            b"XX": old_ms is not None,
+            b"GT": old_ms is not None and new_ms > old_ms,
+            b"LT": old_ms is None or new_ms < old_ms,
+        }
+        if not all(holds[condition] for condition in conditions):
+            return 0, item
+        return 1, _with_expiry(item.payload, expiry)
+
+    return await database.update(key, change)
+
+
+async def persist(database: Database, key: bytes) -> Reply:
+    def change(item: Item | None) -> Outcome:
+        return (1, Item(item.payload, NEVER)) if item and item.expiry.ttl_ms else (0, item)
+
+    return await database.update(key, change)
+
+
+async def ttl(option: bytes, database: Database, key: bytes) -> Reply:
+    """Return the expiry in the form that an option of SET has."""
+    item = await database.get(key)
+    if item is None or not item.expiry.ttl_ms:
+        return -2 if item is None else -1
+    unit_ms, is_absolute = EXPIRY_OPTIONS[option]
+    time_ms = item.expiry.expires_ms if is_absolute else item.expiry.left_ms()
+    return (time_ms + unit_ms // 2) // unit_ms
+
+
+# --- several keys ---------------------------------------------------------------------------------
+
+
+async def _for_each(
+    database: Database, keys: Iterable[bytes], action: Callable[[bytes], Awaitable[T]], writes: bool
+) -> dict[bytes, T]:
+    """Run an action once for each key, several at a time, and stop after the first failure."""
+    unique = [*dict.fromkeys(keys)]
+    for key in unique:
+        database.view._calls.full_key(key)  # rejects an invalid key before anything is written
+    if len(unique) == 1:
+        return {unique[0]: await action(unique[0])}
+    results: dict[bytes, T] = {}
+    for start in range(0, len(unique), limits.PIPELINE_MAX):
+        chunk, errors = unique[start : start + limits.PIPELINE_MAX], []
+        outcomes = await asyncio.gather(*map(action, chunk), return_exceptions=True)
+        for key, outcome in zip(chunk, outcomes, strict=True):
+            if isinstance(outcome, BaseException):
+                errors.append(outcome)
+            else:
+                results[key] = outcome
+        if errors:
+            error = max(errors, key=lambda error: getattr(error, "maybe_applied", False))
+            if writes and results and isinstance(error, DynamoError):
+                text = f"{len(results):,} of {len(unique):,} keys succeeded, and then: {error}"
+                raise DynamoError(text, maybe_applied=True)
+            raise error
+    return results
+
+
+def _check_reply_size(size: int, advice: str) -> None:
+    if size > limits.OUTPUT_BYTES_MAX:
+        raise ReplyError(f"the reply would exceed {limits.OUTPUT_BYTES_MAX:,} bytes: {advice}")
+
+
+async def mget(database: Database, *keys: bytes) -> Reply:
+    size, repeats = 0, Counter(keys)
+
+    async def read(key: bytes) -> bytes | None:
+        nonlocal size
+        item = await database.get(key)
+        string = item and await _string(item)
+        size += repeats[key] * len(string or b"")
+        _check_reply_size(size, "ask for fewer keys")
+        return string
+
+    found = await _for_each(database, keys, read, writes=False)
+    return [found[key] for key in keys]
+
+
+async def mset(database: Database, *pairs: bytes) -> Reply:
+    if len(pairs) % 2:
+        raise wrong_arity("mset")
+    values = dict(zip(pairs[::2], pairs[1::2], strict=True))
+    await _for_each(database, values, lambda key: set_(database, key, values[key]), writes=True)
+    return OK
+
+
+async def exists(database: Database, *keys: bytes) -> Reply:
+    async def has_value(key: bytes) -> bool:
+        return await database.get(key) is not None
+
+    found = await _for_each(database, keys, has_value, writes=False)
+    return sum(found[key] for key in keys)
+
+
+async def delete(database: Database, *keys: bytes) -> Reply:
+    remove = partial(database.update, change=lambda item: (item is not None, None))
+    return sum(map(bool, (await _for_each(database, keys, remove, writes=True)).values()))
+
+
+# --- the whole database ---------------------------------------------------------------------------
+
+
+async def scan(database: Database, cursor: bytes, *arguments: bytes) -> Reply:
+    if not cursor.isdigit() or len(cursor) > 20 or int(cursor) >= 1 << 64:
+        raise ReplyError("invalid cursor")
+    options, words = {b"MATCH": b"*", b"COUNT": b"10"}, iter(arguments)
+    for name in map(bytes.upper, words):
+        argument = next(words, None)
+        if argument is None or name not in (b"MATCH", b"COUNT", b"TYPE"):
+            raise syntax_error()
+        if name == b"COUNT" and strings.integer(argument) < 1:
+            raise syntax_error()
+        options[name] = argument
+
+    def has_type(payload: bytes) -> bool:
+        name = OTHER_TYPE if strings.from_payload(payload) is None else "string"
+        return name == shown(options[b"TYPE"]).lower()
+
+    pattern, count = options[b"MATCH"], int(options[b"COUNT"])
+    selects = has_type if b"TYPE" in options else None
+    following, found = await scanning.page(database, int(cursor), pattern, count, selects)
+    return [b"%d" % following, [*found]]
+
+
+async def keys(database: Database, pattern: bytes) -> Reply:
+    cursor, size = 0, 0
+    matches: list[Reply] = []
+    while True:
+        cursor, found = await scanning.page(database, cursor, pattern, scanning.PAGE_KEYS_MAX)
+        matches += found
+        size += sum(len(key) + ARGUMENT_OVERHEAD for key in found)
+        _check_reply_size(size, "use SCAN")
+        if not cursor:
+            return matches
+
+
+async def flushdb(database: Database, *mode: bytes) -> Reply:
+    if [*map(bytes.upper, mode)] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise syntax_error()
+    await scanning.flush(database)
+    return OK
+
+
+# --- the table ------------------------------------------------------------------------------------
+
+ONE_KEY, ALL_KEYS, KEY_VALUE_PAIRS = slice(1, 2, 1), slice(1, None, 1), slice(1, None, 2)
+
+
+class Command(NamedTuple):
+    """`arity` counts the name too, and is a minimum if negative. `keys` selects arguments."""
+
+    run: Callable[..., Awaitable[Reply]]
+    arity: int
+    keys: slice | None = ONE_KEY  # None stands for the whole database
+    writes: bool = True
+
+
+COMMANDS = {
+    b"get": Command(get, 2, writes=False),
+    b"strlen": Command(strlen, 2, writes=False),
+    b"type": Command(type_, 2, writes=False),
+    b"set": Command(set_, -3),
+    b"setex": Command(partial(setex, "setex", b"EX"), 4),
+    b"psetex": Command(partial(setex, "psetex", b"PX"), 4),
+    b"setnx": Command(setnx, 3),
+    b"getset": Command(getset, 3),
+    b"getdel": Command(getdel, 2),
+    b"getex": Command(getex, -2),
+    b"incr": Command(partial(incrby, 1), 2),
+    b"decr": Command(partial(incrby, -1), 2),
+    b"incrby": Command(partial(incrby, 1), 3),
+    b"decrby": Command(partial(incrby, -1), 3),
+    b"incrbyfloat": Command(incrbyfloat, 3),
+    b"expire": Command(partial(expire, "expire", b"EX"), -3),
+    b"pexpire": Command(partial(expire, "pexpire", b"PX"), -3),
+    b"expireat": Command(partial(expire, "expireat", b"EXAT"), -3),
+    b"pexpireat": Command(partial(expire, "pexpireat", b"PXAT"), -3),
+    b"persist": Command(persist, 2),
+    b"ttl": Command(partial(ttl, b"EX"), 2, writes=False),
+    b"pttl": Command(partial(ttl, b"PX"), 2, writes=False),
+    b"expiretime": Command(partial(ttl, b"EXAT"), 2, writes=False),
+    b"pexpiretime": Command(partial(ttl, b"PXAT"), 2, writes=False),
+    b"mget": Command(mget, -2, ALL_KEYS, writes=False),
+    b"exists": Command(exists, -2, ALL_KEYS, writes=False),
+    b"mset": Command(mset, -3, KEY_VALUE_PAIRS),
+    b"del": Command(delete, -2, ALL_KEYS),
+    b"unlink": Command(delete, -2, ALL_KEYS),
+    b"scan": Command(scan, -2, None, writes=False),
+    b"keys": Command(keys, 2, None, writes=False),
+    b"flushdb": Command(flushdb, -1, None),
+}

@@ -1,0 +1,199 @@
+"""The reads and writes of a Redis database, which is one bucket. The newest sibling wins.
+
+Every command that depends on a key's state is an *update*: a function of that state, whose result
+is written on the condition that the key has not changed. Updates that arrive while one is in
+progress share the next read and write, so a counter does not slow down under contention.
+
+The Python client's `modify` does not fit. When it cannot tell whether its put was stored, it writes
+a sibling, which would lose an increment without an error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from dynamo.client import merge
+from dynamo.client.api.aio import AsyncBucket, AsyncClient
+from dynamo.client.calls import conditional, deleting, writing
+from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.responses import response_of
+from dynamo.client.causality.context import AUTO
+from dynamo.client.causality.context_cache import ContextCache, SharedContexts
+from dynamo.client.deadlines import SystemClock
+from dynamo.client.errors import DynamoError, Overtaken
+from dynamo.client.protocol.params import PutParams
+from dynamo.core.base import messages as m
+from dynamo.gateway import limits
+from dynamo.gateway.redis.replies import Reply, ReplyError
+
+wall_ms = SystemClock.wall_ms
+
+
+class Expiry(NamedTuple):
+    """When a value expires, as the fields of a put. By default, the bucket's TTL applies."""
+
+    ttl_ms: int = 0
+    expires_ms: int = 0  # if 0, the TTL starts at the write, on the ring's clock
+    flags: int = 0
+
+    @classmethod
+    def after(cls, ttl_ms: int) -> Expiry:
+        return cls(min(ttl_ms, 1000 * limits.TTL_S_MAX)) if ttl_ms > 0 else cls.at(0)
+
+    @classmethod
+    def at(cls, unix_ms: int) -> Expiry:
+        unix_ms = max(1, min(unix_ms, 1000 * limits.TTL_S_MAX))
+        return cls(max(1, unix_ms - wall_ms()), unix_ms)
+
+    def end_ms(self) -> int | None:
+        """Return the Unix time of the expiry, or None if there is none."""
+        return (self.expires_ms or wall_ms() + self.ttl_ms) if self.ttl_ms else None
+
+    def left_ms(self) -> int:
+        """Return the remaining time. A wrong local clock cannot take it beyond the TTL."""
+        return max(0, min(self.ttl_ms, (self.end_ms() or 0) - wall_ms()))
+
+
+DEFAULT_EXPIRY, NEVER = Expiry(), Expiry(flags=m.NO_TTL)
+
+
+class Item(NamedTuple):
+    """A key's value and its expiry."""
+
+    payload: bytes
+    expiry: Expiry
+
+
+# Returns a command's reply and the key's next state. Returning the given state writes nothing.
+Change = Callable[[Item | None], tuple[Reply, Item | None]]
+
+
+class _Update(NamedTuple):
+    change: Change
+    is_exclusive: bool  # whether a concurrent write would make its reply wrong
+    reply: asyncio.Future[Reply]
+
+
+class _WithoutReads:
+    """The contexts of a caller that remembers no read, so that its puts always overwrite."""
+
+    def __init__(self, shared: SharedContexts) -> None:
+        self.shared = shared
+        self._cache = ContextCache(limit=0)
+
+    def current_cache(self) -> ContextCache:
+        return self._cache
+
+
+class Database:
+    """One bucket, accessed with the rights of one ring client."""
+
+    def __init__(self, client: AsyncClient, bucket: str) -> None:
+        self.view: AsyncBucket[bytes] = client._derived(merge=merge.newest, name=bucket)
+        self._calls = calls = self.view._calls
+        calls.callers = _WithoutReads(calls.callers.shared)
+        calls.conditional_availability = calls.availability  # as in the web caches
+        self._run = self.view._driver.run
+        self._waiting: dict[bytes, list[_Update]] = {}  # for the keys with an update in progress
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def get(self, key: bytes) -> Item | None:
+        calls = self._calls
+        op = calls.get_op(calls.full_key(key), calls.deadline_ms(), flags=calls.availability)
+        read: m.GetOk = response_of(await self.view._driver.run_op(op))
+        calls.classify_read(op)
+        calls.callers.shared.record_context(op.key, read.context, len(read.values))
+        if len(read.values) > 1 and _hides_longer_lived(read.values) and not read.degraded:
+            with suppress(DynamoError):  # the older sibling must not reappear
+                await self.update(key, lambda item: (None, item and Item(*item)))
+        return _item(read.values[0]) if read.values else None
+
+    async def set(self, key: bytes, item: Item) -> None:
+        calls = self._calls
+        full, params, until = calls.full_key(key), _put_params(calls, item), calls.deadline_ms()
+        await self._run(writing.put(calls, key, full, item.payload, AUTO, params, until))
+
+    async def update(self, key: bytes, change: Change, is_exclusive: bool = False) -> Reply:
+        """Apply `change` to a key and return its reply. It may be called several times."""
+        update = _Update(change, is_exclusive, asyncio.get_running_loop().create_future())
+        if key not in self._waiting:
+            self._waiting[key] = []
+            task = asyncio.create_task(self._apply_waiting(key))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+        self._waiting[key].append(update)
+        return await update.reply
+
+    async def _apply_waiting(self, key: bytes) -> None:
+        while updates := self._waiting[key]:
+            self._waiting[key] = []
+            outcomes: list[Reply] | list[Exception]
+            try:
+                outcomes = await self._run(_apply(self._calls, key, updates))
+            except Exception as error:
+                outcomes = [error] * len(updates)
+            for update, outcome in zip(updates, outcomes, strict=True):
+                if update.reply.cancelled():
+                    continue
+                if isinstance(outcome, Exception):
+                    update.reply.set_exception(outcome)
+                else:
+                    update.reply.set_result(outcome)
+        del self._waiting[key]
+
+
+def _apply(calls: CallContext, key: bytes, updates: list[_Update]) -> Flow[list[Reply]]:
+    """Apply updates in order with one conditional write, and return their replies."""
+    replies: list[Reply] = []
+
+    def decide(read: m.GetOk) -> PutParams | None:
+        item = stored = _item(read.values[0]) if read.values else None
+        replies.clear()
+        for update in updates:
+            try:
+                reply, item = update.change(item)
+            except ReplyError as error:
+                reply = error
+            replies.append(reply)
+        return None if item is stored else _put_params(calls, item).with_flags(m.RESERVE)
+
+    target = conditional.Target(calls.full_key(key), calls.put_params(), calls.deadline_ms())
+    op = yield from conditional.write_if(calls, target, decide)
+    if op is None:
+        return replies
+    if op.flags & m.DELETE:
+        op = yield from deleting.finish_conditional(calls, key, op)
+    written: m.PutOk = response_of(op)
+    calls.callers.shared.record_context(op.key, written.context, len(written.values))
+    if written.values and any(update.is_exclusive for update in updates):
+        text = f"another node accepted a concurrent write of {key!r}, and only the newest counts"
+        raise Overtaken(text, op="put", key=key, maybe_applied=True)
+    if written.values and op.flags & m.DELETE:
+        yield from deleting.delete_survivors(op)  # a concurrent EXPIRE would undo a logout
+    return replies
+
+
+def _item(value: list[Any]) -> Item:
+    """Convert one value of a response."""
+    stamp_ms, payload, *ends = value
+    return Item(payload, Expiry(max(1, ends[0] - stamp_ms), ends[0]) if any(ends) else NEVER)
+
+
+def _hides_longer_lived(values: list[Any]) -> bool:
+    """Whether the newest of several siblings expires before another one."""
+    newest, *others = (_item(value).expiry.end_ms() for value in values)
+    return newest is not None and any(end is None or end > newest for end in others)
+
+
+def _put_params(calls: CallContext, item: Item | None) -> PutParams:
+    if item is None:
+        return calls.put_params(flags=m.DELETE)
+    ttl_ms, expires_ms, flags = item.expiry
+    params = calls.put_params(payload=item.payload, flags=flags)
+    return replace(params, ttl_ms=ttl_ms, expires_ms=expires_ms) if ttl_ms else params

@@ -1,0 +1,78 @@
+"""Encodes replies in RESP2 and RESP3, and translates the client's exceptions to error replies.
+
+Clients act on the first word of an error. The listener's own codes are unknown to them, so they
+raise these errors and do not retry. phpredis, for example, turns `ERR` into a return value.
+"""
+
+from __future__ import annotations
+
+from typing import TypeAlias
+
+from dynamo.client import errors
+from dynamo.client.protocol.outcomes import rename_option
+
+UNSUPPORTED, UNAVAILABLE, MAYBE_APPLIED = "UNSUPPORTED", "UNAVAILABLE", "MAYBEAPPLIED"
+MESSAGE_CHARS_MAX = 1_000
+OK = "OK"
+
+
+class ReplyError(Exception):
+    """An error reply. The messages that Redis also has are worded like its own."""
+
+    def __init__(self, message: str, code: str = "ERR") -> None:
+        super().__init__(message)
+        self.code = code
+
+
+# A str is a status, such as OK, and bytes are a bulk string.
+Reply: TypeAlias = "bytes | str | int | list[Reply] | dict[bytes, Reply] | ReplyError | None"
+
+
+def encode(reply: Reply, version: int) -> bytes:
+    """Return a reply in version 2 or 3 of the protocol."""
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)
+    if isinstance(reply, str):
+        return b"+%b\r\n" % reply.encode()
+    if reply is None:
+        return b"_\r\n" if version == 3 else b"$-1\r\n"
+    if isinstance(reply, int):
+        return b":%d\r\n" % reply
+    if isinstance(reply, ReplyError):
+        message = str(reply)[:MESSAGE_CHARS_MAX].replace("\r", " ").replace("\n", " ")
+        return f"-{reply.code} {message}\r\n".encode(errors="replace")
+    if isinstance(reply, list):
+        header, items = b"*%d\r\n" % len(reply), reply
+    else:
+        items = [item for pair in reply.items() for item in pair]
+        header = b"%%%d\r\n" % len(reply) if version == 3 else b"*%d\r\n" % len(items)
+    return b"".join([header, *(encode(item, version) for item in items)])
+
+
+def shown(argument: bytes) -> str:
+    """Return the start of a client's argument, for an error message."""
+    return argument[:128].decode(errors="replace")
+
+
+def syntax_error() -> ReplyError:
+    return ReplyError("syntax error")
+
+
+def wrong_arity(name: str) -> ReplyError:
+    return ReplyError(f"wrong number of arguments for '{name}' command")
+
+
+def wrong_type() -> ReplyError:
+    return ReplyError("Operation against a key holding the wrong kind of value", "WRONGTYPE")
+
+
+def from_client_error(error: errors.DynamoError) -> ReplyError:
+    """Return the reply for a failed call: MAYBEAPPLIED exactly if it may have changed a key."""
+    rename_option(error, "--always-available")
+    if error.maybe_applied:
+        return ReplyError(str(error), MAYBE_APPLIED)
+    if isinstance(error, errors.AccessDenied):
+        return ReplyError(str(error), "NOPERM")
+    if isinstance(error, errors.WrongType):
+        return wrong_type()
+    return ReplyError(str(error), "ERR" if isinstance(error, ValueError) else UNAVAILABLE)

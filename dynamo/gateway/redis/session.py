@@ -1,0 +1,290 @@
+"""One connection's state, and the commands that do not use the ring."""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from itertools import count
+from typing import NamedTuple
+
+from dynamo.client.api.aio import AsyncClient
+from dynamo.core.version import VERSION
+from dynamo.gateway import limits
+from dynamo.gateway.access import Clients
+from dynamo.gateway.redis import commands, refusals, strings
+from dynamo.gateway.redis.commands import COMMANDS, Command
+from dynamo.gateway.redis.database import Database
+from dynamo.gateway.redis.parser import InvalidRequest
+from dynamo.gateway.redis.replies import OK, Reply, ReplyError, shown, syntax_error, wrong_arity
+
+REDIS_VERSION = "7.0.0"  # clients choose their commands by it
+NAME = re.compile(rb"[!-~]{0,1024}")
+CONFIG: dict[bytes, Reply] = {
+    b"appendonly": b"no",
+    b"databases": b"%d" % limits.DATABASES,
+    b"maxmemory-policy": b"noeviction",
+    b"save": b"",
+}
+
+
+@dataclass
+class Stats:
+    """What INFO reports about one worker."""
+
+    started_s: float = field(default_factory=time.monotonic)
+    connected_clients: int = 0
+    total_connections_received: int = 0
+    rejected_connections: int = 0
+    total_commands_processed: int = 0
+    errors: Counter[str] = field(default_factory=Counter)  # by code
+
+
+class Shared:
+    """What the sessions of one worker have in common."""
+
+    def __init__(self, clients: Clients, buckets: Mapping[int, str], allows_nx: bool) -> None:
+        self.clients = clients
+        self.allows_nx = allows_nx
+        self.stats = Stats()
+        self.ids = count(1)
+        self.database: Callable[[AsyncClient, int], Database] = cache(
+            lambda client, number: Database(client, buckets.get(number, f"redis{number}"))
+        )
+
+
+class RingCall(NamedTuple):
+    """A valid command on keys, which the connection runs."""
+
+    command: Command
+    database: Database
+
+
+class Session:
+    """The methods that are named after commands take their arguments and return their replies."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared = shared
+        self._id = next(shared.ids)
+        self.has_quit = False
+        self.reset()
+
+    def execute(self, request: list[bytes]) -> Reply | RingCall:
+        """Run a command, or return it if it uses the ring. Raises ReplyError."""
+        name = request[0].lower()
+        if name in (b"post", b"host:"):  # a web page could put commands in the body
+            raise InvalidRequest("this port serves the Redis protocol, not HTTP")
+        if self.client is None and name not in (b"auth", b"hello", b"quit"):
+            raise ReplyError("Authentication required.", "NOAUTH")
+        if self.transaction_age_s is not None and name not in _IN_TRANSACTIONS:
+            raise refusals.in_transaction()
+        if name in _LOCAL:
+            method, arity = _LOCAL[name]
+            _check_arity(name, arity, len(request))
+            return method(self, *request[1:])
+        command = COMMANDS.get(name)
+        if command is None or self.client is None:
+            raise refusals.refusal(request)
+        _check_arity(name, command.arity, len(request))
+        if not self._shared.allows_nx and commands.sets_if_absent(name, request):
+            raise refusals.not_a_lock()
+        return RingCall(command, self._shared.database(self.client, self._database_number))
+
+    def reset(self) -> Reply:
+        self.client = self._shared.clients.find(b"")
+        self.version = 2
+        self.transaction_age_s: int | None = None  # since a refused MULTI
+        self._database_number = 0
+        self._name = b""
+        return "RESET"
+
+    def auth(self, *credentials: bytes) -> Reply:
+        """The password is a token of the gateway, and the user name is ignored."""
+        if len(credentials) > 2:
+            raise syntax_error()
+        if len(credentials) == 1 and not self._shared.clients.has_tokens:
+            raise ReplyError(
+                "AUTH <password> called without any password configured for the default user. "
+                "Are you sure your configuration is correct?"
+            )
+        client = self._shared.clients.find(credentials[-1])
+        if client is None:
+            raise ReplyError("invalid username-password pair or user is disabled.", "WRONGPASS")
+        self.client = client
+        return OK
+
+    def hello(self, *arguments: bytes) -> Reply:
+        try:
+            version = strings.integer(arguments[0]) if arguments else self.version
+        except ReplyError:
+            raise ReplyError("Protocol version is not an integer or out of range") from None
+        if version not in (2, 3):
+            raise ReplyError("unsupported protocol version", "NOPROTO")
+        options, rest = {}, arguments[1:]
+        while rest:
+            length = {b"auth": 3, b"setname": 2}.get(rest[0].lower(), 0)
+            if not 0 < length <= len(rest) or rest[0].lower() in options:
+                raise ReplyError(f"Syntax error in HELLO option '{shown(rest[0])}'")
+            options[rest[0].lower()], rest = rest[1:length], rest[length:]
+        if b"auth" in options:
+            self.auth(*options[b"auth"])
+        if self.client is None:
+            text = "HELLO must be called with the client already authenticated, or with AUTH"
+            raise ReplyError(text, "NOAUTH")
+        if b"setname" in options:
+            self.client_command(b"setname", *options[b"setname"])
+        self.version = version
+        return {
+            b"server": b"redis",
+            b"version": REDIS_VERSION.encode(),
+            b"proto": version,
+            b"id": self._id,
+            b"mode": b"standalone",
+            b"role": b"master",
+            b"modules": [],
+        }
+
+    def select(self, number: bytes) -> Reply:
+        if not 0 <= strings.integer(number) < limits.DATABASES:
+            raise ReplyError("DB index is out of range")
+        self._database_number = int(number)
+        return OK
+
+    def ping(self, *message: bytes) -> Reply:
+        if len(message) > 1:
+            raise wrong_arity("ping")
+        return message[0] if message else "PONG"
+
+    def echo(self, message: bytes) -> Reply:
+        return message
+
+    def quit(self, *ignored: bytes) -> Reply:
+        self.has_quit = True
+        return OK
+
+    def multi(self) -> Reply:
+        """Clients send a transaction without waiting for this reply, so refuse all of it."""
+        self.transaction_age_s = 0
+        raise refusals.refusal([b"multi"])
+
+    def exec(self) -> Reply:
+        if self.transaction_age_s is None:
+            raise ReplyError("EXEC without MULTI")
+        self.transaction_age_s = None
+        raise ReplyError(f"nothing was run. {refusals.refusal([b'multi'])}", "EXECABORT")
+
+    def discard(self) -> Reply:
+        if self.transaction_age_s is None:
+            raise ReplyError("DISCARD without MULTI")
+        self.transaction_age_s = None
+        return OK
+
+    def client_command(self, subcommand: bytes, *arguments: bytes) -> Reply:
+        match subcommand.lower(), *arguments:
+            case (b"id",):
+                return self._id
+            case (b"getname",):
+                return self._name or None
+            case b"setname", name:
+                if not NAME.fullmatch(name):
+                    text = "Client names cannot contain spaces, newlines or special characters."
+                    raise ReplyError(text)
+                self._name = name
+                return OK
+            case b"setinfo", _, _:
+                return OK
+        raise _unknown_subcommand(subcommand)
+
+    def command(self, subcommand: bytes = b"info", *names: bytes) -> Reply:
+        supported = [name for name in (*COMMANDS, *_LOCAL) if name not in refusals.REASONS]
+        match subcommand.lower(), *names[:1]:
+            case b"info", *_:
+                asked = map(bytes.lower, names or supported)
+                return [_description(name) if name in supported else None for name in asked]
+            case (b"count",):
+                return len(supported)
+            case (b"list",):
+                return [*supported]
+            case b"docs", *_:
+                return {}
+        raise _unknown_subcommand(subcommand)
+
+    def config(self, subcommand: bytes, *names: bytes) -> Reply:
+        if subcommand.lower() != b"get":
+            raise _unknown_subcommand(subcommand)
+        asked = {*map(bytes.lower, names)}
+        return {name: value for name, value in CONFIG.items() if asked & {name, b"*"}}
+
+    def info(self, *names: bytes) -> Reply:
+        stats = self._shared.stats
+        sections: dict[str, dict[str, object]] = {
+            "Server": {
+                "redis_version": REDIS_VERSION,
+                "redis_mode": "standalone",
+                "dynamo_version": VERSION,
+                "process_id": os.getpid(),
+                "uptime_in_seconds": int(time.monotonic() - stats.started_s),
+            },
+            "Clients": {
+                "connected_clients": stats.connected_clients,
+                "maxclients": limits.CONNECTIONS_MAX,
+            },
+            "Persistence": {"loading": 0},
+            "Stats": {
+                "total_connections_received": stats.total_connections_received,
+                "rejected_connections": stats.rejected_connections,
+                "total_commands_processed": stats.total_commands_processed,
+                "total_error_replies": stats.errors.total(),
+            },
+            "Replication": {"role": "master"},
+            "Errorstats": {f"errorstat_{code}": f"count={n}" for code, n in stats.errors.items()},
+            "Cluster": {"cluster_enabled": 0},
+        }
+        asked = {shown(name).lower() for name in names} or {"default"}
+        return "\r\n".join(
+            f"# {title}\r\n" + "".join(f"{name}:{value}\r\n" for name, value in fields.items())
+            for title, fields in sections.items()
+            if asked & {title.lower(), "default", "all", "everything"}
+        ).encode()
+
+
+# The method and the arity of each command.
+_LOCAL: dict[bytes, tuple[Callable[..., Reply], int]] = {
+    b"auth": (Session.auth, -2),
+    b"client": (Session.client_command, -2),
+    b"command": (Session.command, -1),
+    b"config": (Session.config, -2),
+    b"discard": (Session.discard, 1),
+    b"echo": (Session.echo, 2),
+    b"exec": (Session.exec, 1),
+    b"hello": (Session.hello, -1),
+    b"info": (Session.info, -1),
+    b"multi": (Session.multi, 1),
+    b"ping": (Session.ping, -1),
+    b"quit": (Session.quit, -1),
+    b"reset": (Session.reset, 1),
+    b"select": (Session.select, 2),
+}
+_IN_TRANSACTIONS = {b"exec", b"discard", b"reset", b"quit", b"ping"}
+
+
+def _check_arity(name: bytes, arity: int, length: int) -> None:
+    if length < -arity if arity < 0 else length != arity:
+        raise wrong_arity(name.decode())
+
+
+def _unknown_subcommand(name: bytes) -> ReplyError:
+    return ReplyError(f"unknown subcommand or wrong number of arguments for '{shown(name)}'")
+
+
+def _description(name: bytes) -> Reply:
+    """Return a command's name, arity, flags, first key, last key and the step between keys."""
+    if name in _LOCAL:
+        return [name, _LOCAL[name][1], [], 0, 0, 0, [], [], [], []]
+    _, arity, keys, writes = COMMANDS[name]
+    positions = (0, 0, 0) if keys is None else (keys.start, (keys.stop or 0) - 1, keys.step)
+    return [name, arity, ["write" if writes else "readonly"], *positions, [], [], [], []]
