@@ -22,13 +22,17 @@ Request = Callable[[str], Any]
 
 @contextmanager
 def run_in(
-    checkout: Path, script: Path, *arguments: str, prefix: Sequence[str] = ()
+    checkout: Path, script: Path, *arguments: str, prefix: Sequence[str] = (), extra_path: str = ""
 ) -> Iterator[tuple[Request, Json]]:
-    """Yield a function that sends a line and returns the answer, and the script's first line."""
+    """Yield a function that sends a line and returns the answer, and the script's first line.
+
+    `prefix` is a command that runs the script, and `extra_path` a further folder of modules.
+    """
+    path = os.pathsep.join(filter(None, (extra_path, str(checkout))))
     with subprocess.Popen(
         [*prefix, sys.executable, "-P", script, *arguments],
         cwd=checkout,
-        env=os.environ | {"PYTHONPATH": str(checkout)},
+        env=os.environ | {"PYTHONPATH": path},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         bufsize=0,

@@ -43,7 +43,7 @@ async def measure_ring(
     config = quick.Config(nodes, durability, in_flight, size, seconds / 2)
     with dynamo.local(nodes=nodes, durability=durability) as ring:
         async with ring.async_client() as kv:
-            send(dynamo.__file__)
+            send({"module": dynamo.__file__})
             turns = count()
             while await asyncio.to_thread(sys.stdin.readline):
                 phases = await quick.puts_and_gets(kv, config, f"turn-{next(turns)}")
@@ -61,7 +61,7 @@ def measure_calls(nodes: int, durability: str, size: int, seconds: float) -> Non
             ring = stack.enter_context(deployed(nodes, durability, secure))
             kv = stack.enter_context(dynamo.connect(ring.url, key=ring.key, timeout=10))
             callers[prefix] = SingleCalls(kv, size, ring.pids)
-        send(dynamo.__file__)
+        send({"module": dynamo.__file__})
         for _ in sys.stdin:
             metrics = {prefix: calls.measure(seconds / 2) for prefix, calls in callers.items()}
             send({p + name: value for p in metrics for name, value in metrics[p].items()})
@@ -73,7 +73,7 @@ def measure_increments(nodes: int, durability: str, in_flight: int, seconds: flo
 
     config = hot_keys.Config(nodes, durability, in_flight=in_flight, seconds=seconds, timeout_s=10)
     with hot_keys.ring_and_callers(config) as measure:
-        send(dynamo.__file__)
+        send({"module": dynamo.__file__})
         for _ in sys.stdin:
             result = measure("cache.incr", "hot")
             if result["errors"] or result["miscount"]:
@@ -84,7 +84,7 @@ def measure_increments(nodes: int, durability: str, in_flight: int, seconds: flo
 def measure_components(only: str, seconds: float) -> None:
     from bench.micro.components import all_cases, on_disk, timed
 
-    send(dynamo.__file__)
+    send({"module": dynamo.__file__})
     for _ in sys.stdin:
         chosen = [piece for piece in all_cases() if only in piece[0] and not on_disk(piece[0])]
         each_s = seconds / max(1, len(chosen))

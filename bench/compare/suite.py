@@ -7,15 +7,13 @@ their repeats, which is weaker, because any change in the machine counts as a di
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
+from bench.common.checkouts import run_in
 from bench.compare import slowdown, stats
 from bench.results import files
 from dynamo.bench.engine.pool import Progress
@@ -24,7 +22,6 @@ from dynamo.bench.results.report import Report, Table, compose, digits
 from dynamo.bench.results.summary import Json
 
 FAMILY_ALPHA = 0.05  # the false alarm rate of all metrics together
-STOP_S = 30.0
 Measure = Callable[[], dict[str, float]]
 Samples = list[dict[str, float]]
 
@@ -88,32 +85,9 @@ def alternate(a: Measure, b: Measure, pairs: int, progress: Progress) -> tuple[S
 @contextmanager
 def side(checkout: Path, config: Config, extra_path: str = "") -> Iterator[Measure]:
     """Start a process that measures a checkout on each call."""
-    process = subprocess.Popen(
-        [sys.executable, "-P", Path(__file__).with_name("side.py"), json.dumps(vars(config))],
-        cwd=checkout,
-        env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, (extra_path, str(checkout))))},
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        bufsize=0,
-        process_group=0,
-    )
-
-    def request(line: bytes = b"go\n") -> dict[str, float]:
-        process.stdin.write(line)
-        if not (reply := process.stdout.readline()):
-            raise ValueError(f"could not measure {checkout}: its process exited")
-        return json.loads(reply)
-
-    try:
-        if not (imported := Path(str(request(b"")))).is_relative_to(checkout):
-            raise ValueError(f"Python imported dynamo from {imported.parent}, not from {checkout}")
-        yield request
-    finally:
-        try:
-            process.communicate(timeout=STOP_S)
-        except subprocess.TimeoutExpired:
-            process.kill()
-            process.communicate()
+    script = Path(__file__).with_name("side.py")
+    with run_in(checkout, script, json.dumps(vars(config)), extra_path=extra_path) as (request, _):
+        yield lambda: request("measure")
 
 
 def _saved_samples(config: Config) -> list[Samples]:
