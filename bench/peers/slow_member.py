@@ -13,6 +13,7 @@ import time
 from contextlib import ExitStack
 from dataclasses import dataclass
 
+from bench.common.machine import Usage
 from bench.common.monitor import owners_of
 from bench.common.stores import RunningStore, store
 from bench.faults.impairments import OF_A_PROCESS, paused
@@ -71,8 +72,10 @@ async def _measure(running: RunningStore, pids: list[int], config: Config) -> Js
     spec = running.spec
     if running.ring is not None and config.fault == MAJORITY_DOWN:
         spec = spec | {"always_available": True}
+    before = Usage.now()
     async with connected(spec) as driver:
-        return await _scenario(driver, pids, config)
+        measured = await _scenario(driver, pids, config)
+    return measured | {"cpu": {"others_busy": Usage.now().since(before).others_busy}}
 
 
 def run(config: Config, progress: Progress) -> Json:
@@ -98,9 +101,10 @@ def report(result: Json) -> Report:
             row["role"],
             f"{row['faulty']['failed']:,} of {row['faulty']['failed'] + row['faulty']['ok']:,}",
             *(digits(row[phase]["p99_ms"]) for phase in ("healthy", "faulty")),
+            f"{row['cpu']['others_busy']:.2f}" if "cpu" in row else "",
         ]
         for row in result["rows"]
     ]
-    table = Table(["store", "slow member", "failed", "p99 before", "p99 during"], rows, 2)
+    names = ["store", "slow member", "failed", "p99 before", "p99 during", "cores of others"]
     skipped = [(None, f"{name} is {why}.") for name, why in result["missing"].items()]
-    return compose(result, [*skipped, *others_busy([result])], [table])
+    return compose(result, [*skipped, *others_busy(result["rows"])], [Table(names, rows, 2)])
