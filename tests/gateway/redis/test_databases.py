@@ -1,0 +1,150 @@
+"""What Redis commands store in a bucket, and how they treat the data of other clients."""
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+
+import pytest
+
+from dynamo.gateway.redis import scanning
+from tests.support.gateway import until
+from tests.support.redis_client import RedisClient, redis_listener
+
+pytestmark = pytest.mark.net
+
+
+def test_python_and_redis_clients_share_keys(redis, kv):
+    assert redis("SET", b"\xff\r\n", b"\0\x80", "EX", 1_000) == "OK"
+    assert kv[b"\xff\r\n"] == b"\0\x80"
+    assert 0 < kv.ttl(b"\xff\r\n") <= 1_000
+    for value, string in [
+        (b"\xff", b"\xff"),
+        (b"", b""),
+        ("é", "é".encode()),
+        ("x" * 20_000, b"x" * 20_000),
+        (-5, b"-5"),
+        ({"a": [1, None]}, b'{"a":[1,null]}'),
+    ]:
+        kv.put("k", value)
+        assert redis.pipeline(("GET", "k"), ("TYPE", "k")) == [string, "string"]
+
+
+@pytest.mark.parametrize(
+    ("codec", "before", "after"),
+    [("auto", 1, 2), ("auto", "1", "2"), ("auto", b"1", b"2"), ("json", 1, 2), ("utf8", "1", "2")],
+)
+def test_an_increment_keeps_the_python_type_and_the_expiry(redis, kv, codec, before, after):
+    kv.bucket(kv.name, codec=codec).put("n", before, ttl=1_000)
+    expires_at = kv.read("n").expires_at
+    assert redis("INCR", "n") == 2
+    entry = kv.read("n")
+    assert (entry.value, type(entry.value), entry.expires_at) == (after, type(after), expires_at)
+
+
+def test_other_types_are_not_strings_but_can_expire_and_be_deleted(redis, kv):
+    kv.counter("crdt").increment()
+    kv["date"] = datetime.now(UTC)
+    kv.bucket(kv.name, codec="pickle")["pickle"] = 1
+    assert redis("SCAN", 0, "TYPE", "string")[1] == []
+    for key in ("crdt", "date", "pickle"):
+        for command in ("GET", "GETDEL", "INCR", "STRLEN"):
+            assert redis(command, key).code == "WRONGTYPE"
+        commands = [("TYPE", key), ("MGET", key), ("EXPIRE", key, 1_000), ("DEL", key)]
+        assert redis.pipeline(*commands) == ["dynamo", [None], 1, 1]
+        assert key not in kv
+
+
+@pytest.mark.parametrize(
+    ("command", "reply", "after"),
+    [
+        ("GET k", b"2", [b"2", b"1"]),
+        ("SET k 5", "OK", [b"5"]),
+        ("INCR k", 3, [b"3"]),
+        ("EXPIRE k 1000", 1, [b"2"]),
+        ("GETDEL k", b"2", []),
+    ],
+)
+def test_the_newest_sibling_wins(redis, kv, command, reply, after):
+    put_siblings(kv, None)
+    assert redis(*command.split()) == reply
+    assert kv.read("k").siblings == after
+
+
+def put_siblings(kv, ttl):
+    def is_newest():
+        kv.put("k", b"2", context=None, ttl=ttl)
+        return kv.read("k").siblings == [b"2", b"1"]
+
+    def try_once():
+        kv.delete("k", context=kv.read("k").context)
+        kv.put("k", b"1", context=None)
+        return is_newest()  # false if both have the same timestamp
+
+    until(try_once)
+
+
+def test_an_older_sibling_does_not_outlive_the_value_that_was_served(redis, kv):
+    put_siblings(kv, 1_000)
+    assert redis("GET", "k") == b"2"
+    assert kv["k"] == b"2"
+    assert 0 < kv.ttl("k") <= 1_000
+
+
+def test_a_set_overwrites_what_changed_since_its_get(redis, kv):
+    assert redis("GET", "k") is None
+    kv["k"] = b"other"
+    assert redis("SET", "k", "mine") == "OK"
+    assert kv.read("k").siblings == [b"mine"]
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+def test_concurrent_increments_through_two_gateways_count_exactly(ring, kv, listening, conflicts):
+    kv.set_properties(conflicts=conflicts)
+
+    def increment(port):
+        with RedisClient(port) as redis:
+            return [(redis("INCR", "n"), redis("EXPIRE", "n", 1_000))[0] for _ in range(15)]
+
+    with redis_listener(ring.url, {0: kv.name}) as other, ThreadPoolExecutor(8) as pool:
+        totals = pool.map(increment, [listening.port, other.port] * 4)
+        assert sorted(total for each in totals for total in each) == [*range(1, 121)]
+
+
+def test_the_default_ttl_applies_to_new_values_and_persist_removes_it(redis, kv):
+    kv.set_properties(ttl=1_000)
+    until(lambda: redis("SET", "a", 1) and redis("TTL", "a") > 0)
+    assert redis.pipeline(("PERSIST", "a"), ("INCR", "a"), ("TTL", "a")) == [1, 2, -1]
+
+
+def test_an_invalid_key_writes_nothing(redis):
+    assert redis("MSET", "a", 1, "", 2).code == "ERR"
+    assert redis("EXISTS", "a") == 0
+
+
+def test_a_partly_applied_command_says_so(redis):
+    assert redis("MSET", "a", 1, "b", bytes(5 << 20)).code == "MAYBEAPPLIED"
+    assert redis("MSET", "b", bytes(5 << 20)).code == "ERR"
+    assert redis("MGET", "a", "b") == [b"1", None]
+
+
+@pytest.mark.parametrize("page_ms", [0, 60_000])
+def test_a_scan_can_continue_on_any_gateway(ring, kv, redis, monkeypatch, page_ms):
+    monkeypatch.setattr(scanning, "PAGE_MS", page_ms)
+    keys = [f"k{number}".encode() for number in range(400)]
+    kv.put_many(dict.fromkeys([*keys, "other"], 1)).check()
+    kv.group("k")["k"] = 1
+    cursor, pages = 0, []
+    with redis_listener(ring.url, {0: kv.name}) as other, RedisClient(other.port) as second:
+        while cursor != b"0":
+            cursor, page = (redis, second)[len(pages) % 2]("SCAN", cursor, "MATCH", "k*")
+            pages.append(page)
+    assert len(pages) > 1
+    assert sorted(key for page in pages for key in page) == sorted(keys)
+
+
+def test_flushdb_deletes_only_the_keys_of_its_database(redis, kv):
+    neighbour = kv.bucket(f"{kv.name}/1")
+    kv["k"], neighbour["k"], kv.group("g")["k"] = 1, 2, 3
+    assert redis.pipeline(("FLUSHDB",), ("KEYS", "*"), ("SELECT", 1), ("GET", "k")) == [
+        *("OK", [], "OK", b"2")
+    ]
+    assert kv.group("g")["k"] == 3
