@@ -21,19 +21,21 @@ class Listening(NamedTuple):
 
 @contextmanager
 def redis_listener(
-    url: str,
+    ring: Any,
     buckets: dict[int, str] | None = None,
     allows_nx: bool = False,
     tokens: Any = None,
     **options: Any,
 ) -> Iterator[Listening]:
-    """`options` are those of the ring's clients."""
+    """`ring` is a URL or a fake client. `options` are those of the ring's clients."""
     options = {"timeout": 10} | options
+
+    def connect(key: str | None) -> Any:
+        return dynamo.connect_async(ring, key=key, **options) if isinstance(ring, str) else ring
+
     with listen(LOOPBACK, 0) as listener:
         settings = RedisSettings(listener, buckets or {}, allows_nx)
-        gateway = Gateway(
-            lambda key: dynamo.connect_async(url, key=key, **options), tokens, redis=settings
-        )
+        gateway = Gateway(connect, tokens, redis=settings)
         with running(gateway):
             yield Listening(listener.getsockname()[1], gateway)
 

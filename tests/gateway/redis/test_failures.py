@@ -3,13 +3,15 @@
 import pytest
 
 import dynamo
-from tests.support.gateway import until
+from dynamo.client.calls import conditional
+from dynamo.testing import FakeAsyncClient
 from tests.support.lone_node import kill_all_but
 from tests.support.redis_client import RedisClient, redis_listener
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough]
+pytestmark = pytest.mark.net
 
 
+@pytest.mark.thorough
 def test_without_a_quorum_only_an_always_available_gateway_serves():
     with dynamo.local(nodes=3, partitions=4) as ring:
         with ring.client(timeout=10, w="all") as kv:
@@ -27,16 +29,64 @@ def test_without_a_quorum_only_an_always_available_gateway_serves():
             assert redis.pipeline(*map(str.split, commands)) == [b"ada", 1, 2, 1, "OK"]
 
 
-def test_a_write_with_an_unknown_outcome_has_its_own_error():
-    with dynamo.local(nodes=3, partitions=4, durability="memory") as ring:
-        options = {"via": ring.url_of("n1").partition("//")[2], "r": 1, "w": "all", "timeout": 1}
-        with redis_listener(ring.url, **options) as (port, _), RedisClient(port) as redis:
-            until(lambda: redis("SET", "n", 1) == "OK")
-            ring.pause("n3")
-            error = redis("INCR", "n")
-            ring.resume("n3")
-        with ring.client(timeout=10, r="all") as kv:
-            value = kv.bucket("redis0")["n"]
-        assert (error.code, value) in {
-            *(("MAYBEAPPLIED", b"2"), ("MAYBEAPPLIED", b"1"), ("UNAVAILABLE", b"1"))
-        }
+@pytest.fixture
+def fake():
+    return FakeAsyncClient(bucket="redis0")
+
+
+@pytest.fixture
+def redis(fake):
+    with redis_listener(fake) as (port, _), RedisClient(port) as client:
+        assert client("SET", "k", 1) == "OK"
+        yield client
+
+
+def test_each_failure_has_its_code(redis, fake):
+    for error, code in {
+        dynamo.QuorumUnavailable: "UNAVAILABLE",
+        dynamo.ConnectionFailed: "UNAVAILABLE",
+        dynamo.DiskFull: "UNAVAILABLE",
+        dynamo.Overloaded: "UNAVAILABLE",
+        dynamo.AccessDenied: "NOPERM",
+    }.items():
+        fake.fail("k", error, times=2)
+        assert (redis("SET", "k", 2).code, redis("INCR", "k").code) == (code, code)
+    fake.time_out("k", times=2, op="get")
+    assert (redis("GET", "k").code, redis("INCR", "k").code) == ("UNAVAILABLE", "UNAVAILABLE")
+    assert redis("GET", "k") == b"1"
+
+
+@pytest.mark.parametrize(("applied", "value"), [(True, b"2"), (False, b"1")])
+@pytest.mark.parametrize("command", ["SET k 2", "INCR k", "GETSET k 2", "MSET other 1 k 2"])
+def test_a_write_with_an_unknown_outcome_is_reported_and_not_repeated(
+    redis, fake, command, applied, value
+):
+    fake.time_out("k", applied=applied, op="put")
+    assert redis(*command.split()).code == "MAYBEAPPLIED"
+    assert redis("GET", "k") == value
+
+
+@pytest.fixture
+def concurrent_write(monkeypatch):
+    """Let another coordinator accept a write between a command's check and its own write."""
+    original = conditional.put_if_same
+
+    def put_beside_another(calls, target, payload, context, ticket):
+        monkeypatch.setattr(conditional, "put_if_same", original)
+        for params in (calls.put_params(payload=b"\x021"), target.params):
+            op = calls.put_op(target.full, target.until, params, context)
+            op.ticket = ticket if params is target.params else None
+            yield op
+        return op
+
+    monkeypatch.setattr(conditional, "put_if_same", put_beside_another)
+
+
+@pytest.mark.parametrize("command", ["INCR", "GETDEL"])
+def test_a_race_that_was_noticed_is_not_reported_as_a_success(redis, concurrent_write, command):
+    assert redis(command, "k").code == "MAYBEAPPLIED"
+
+
+def test_a_delete_removes_a_concurrent_rewrite_that_it_notices(redis, concurrent_write):
+    assert redis("DEL", "k") == 1
+    assert redis("GET", "k") is None
