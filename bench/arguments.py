@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from bench.compare import suite as compare
 from bench.faults import bad_node, impairments, outage, overload, reunion, slow_scans
+from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys
 from bench.load.measure import Setup
@@ -299,6 +300,9 @@ def parse(argv: list[str] | None) -> Namespace:
     about = "compare write throughput on one key with that on separate keys"
     add = command("hot", about, hot_keys.Config, f"{common} {OUTPUT}")
     add("--only", str, f"measure only these writes: {', '.join(hot_keys.WRITES)}")
+    about = "compare the Redis listener with the HTTP gateway, the native client and Redis"
+    common = f"--durability --keys --size --seconds --repeats {OUTPUT}"
+    command("gateway", about, gateway.Config, common)
     add = command("micro", "time individual components", components.Config, "--only --json")
     add("--seconds", number(0.001, 10), "time per component")
     add("--save", bool, "save the result as the new baseline")

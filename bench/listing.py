@@ -21,6 +21,11 @@ class Goal(NamedTuple):
 
 GOALS = (
     Goal(
+        "gets and sets through the Redis listener, 16 in flight",
+        "twice the HTTP gateway's requests per CPU second",
+        "gateway",
+    ),
+    Goal(
         "uncached gets, 32 in flight, 1 ms per disk read",
         "4 times the throughput of 0.6.0",
         "cold-reads --base BASE",

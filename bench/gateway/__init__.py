@@ -1,0 +1,1 @@
+"""The gateway's two protocols, compared with the native client and Redis."""
