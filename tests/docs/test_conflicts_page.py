@@ -81,7 +81,7 @@ def later_read(ring: Any, kv: Any) -> None:
     kv["k"] = "mine"
 
 
-@situation("You read it before that, in the same thread or task")
+@situation("You read it before that, in the same thread or task, outside requests")
 def earlier_read(ring: Any, kv: Any) -> None:
     kv.get("k")
     write_elsewhere(ring)
@@ -94,12 +94,12 @@ def same_request(ring: Any, kv: Any) -> None:
         earlier_read(ring, kv)
 
 
-@situation("You read it before that, in another request of the same [session](sessions.md)")
+@situation("You read it before that, in another request with the same [`Session`](sessions.md)")
 def same_session(ring: Any, kv: Any) -> None:
     another_request(ring, kv.with_session(dynamo.Session()))
 
 
-@situation("You read it before that, in another request without a session")
+@situation("You read it before that, in another request without a `Session`")
 def another_request(ring: Any, kv: Any) -> None:
     with dynamo.request():
         kv.get("k")
@@ -108,7 +108,7 @@ def another_request(ring: Any, kv: Any) -> None:
         kv["k"] = "mine"
 
 
-@situation("You read it before that, with another client")
+@situation("You read it before that, through a different client object")
 def another_client(ring: Any, kv: Any) -> None:
     ring.client().group("g").get("k")
     no_read(ring, kv)
