@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import re
 
-_TOKEN = re.compile(r"\\(?P<escaped>.)|\[(?P<negated>\^?)(?P<set>(?:\\.|[^]])*)\]?|.", re.DOTALL)
-_MEMBER = re.compile(r"\\(.)|(.)-([^\\])|(.)", re.DOTALL)
+# As in Redis, any character can end a range, even `]` or a backslash.
+_TOKEN = re.compile(
+    r"\\(?P<escaped>.)|\[(?P<negated>\^?)(?P<set>(?:\\.|[^]]-.|[^]])*)\]?|.", re.DOTALL
+)
+_MEMBER = re.compile(r"\\(.)|(.)-(.)|(.)", re.DOTALL)
 
 
 def escape(text: str) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from dynamo.gateway.redis.replies import ReplyError
+from dynamo.gateway.redis.replies import ReplyError, shown
 
 INLINE_BYTES_MAX = 64 << 10
 HEADER_BYTES_MAX = 24
@@ -19,7 +19,7 @@ ARGUMENT_OVERHEAD = 40  # the memory of an empty argument
 _ARRAY = re.compile(rb"\*(0|-?[1-9]\d*)\r\n")
 _BULK = re.compile(rb"\$(0|[1-9]\d*)\r\n")
 _WORD = re.compile(
-    rb"""(?P<bare>[^\s"']*+)
+    rb"""(?P<bare>[^ \t\r\n"']*+)
     (?: "(?P<double>(?:\\.|[^\\"])*+)" | '(?P<single>(?:\\'|[^'])*+)' )?
     (?: \s+ | $ )""",
     re.VERBOSE | re.DOTALL,
@@ -104,7 +104,7 @@ class Parser:
     def _read_argument(self, bytes_max: int) -> bool:
         buffer = self._buffer
         if not buffer.startswith(b"$"):
-            raise InvalidRequest(f"expected '$', got '{buffer[:1].decode('latin-1')}'")
+            raise InvalidRequest(f"expected '$', got '{shown(bytes(buffer[:1]))}'")
         header = self._header(_BULK, SKIPPED_BYTES_MAX, "invalid bulk length")
         if header is None:
             return False
@@ -142,7 +142,7 @@ class Parser:
 
 def split_inline(line: bytes) -> list[bytes]:
     """Split a line into words, with the quotes and escapes of redis-cli."""
-    words, line, position = [], line.strip(), 0
+    words, line, position = [], line.lstrip(), 0
     while position < len(line):
         word = _WORD.match(line, position)
         if word is None:

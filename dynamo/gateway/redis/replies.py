@@ -40,7 +40,7 @@ def encode(reply: Reply, version: int) -> bytes:
         return b":%d\r\n" % reply
     if isinstance(reply, ReplyError):
         message = str(reply)[:MESSAGE_CHARS_MAX].replace("\r", " ").replace("\n", " ")
-        return f"-{reply.code} {message}\r\n".encode(errors="replace")
+        return f"-{reply.code} {message}\r\n".encode(errors="surrogateescape")
     if isinstance(reply, list):
         header, items = b"*%d\r\n" % len(reply), reply
     else:
@@ -50,8 +50,8 @@ def encode(reply: Reply, version: int) -> bytes:
 
 
 def shown(argument: bytes) -> str:
-    """Return the start of a client's argument, for an error message."""
-    return argument[:128].decode(errors="replace")
+    """Return the start of a client's argument for an error message, as Redis shows it."""
+    return argument[:128].partition(b"\0")[0].decode("ascii", "surrogateescape")
 
 
 def syntax_error() -> ReplyError:

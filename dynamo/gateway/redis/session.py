@@ -78,7 +78,7 @@ class Session:
         name = request[0].lower()
         if name in (b"post", b"host:"):  # a web page could put commands in the body
             raise InvalidRequest("this port serves the Redis protocol, not HTTP")
-        if self.client is None and name not in (b"auth", b"hello", b"quit"):
+        if self.client is None and name not in (b"auth", b"hello", b"quit", b"reset"):
             raise ReplyError("Authentication required.", "NOAUTH")
         if self.transaction_age_s is not None and name not in _IN_TRANSACTIONS:
             raise refusals.in_transaction()
@@ -124,19 +124,24 @@ class Session:
             raise ReplyError("Protocol version is not an integer or out of range") from None
         if version not in (2, 3):
             raise ReplyError("unsupported protocol version", "NOPROTO")
-        options, rest = {}, arguments[1:]
-        while rest:
-            length = {b"auth": 3, b"setname": 2}.get(rest[0].lower(), 0)
-            if not 0 < length <= len(rest) or rest[0].lower() in options:
-                raise ReplyError(f"Syntax error in HELLO option '{shown(rest[0])}'")
-            options[rest[0].lower()], rest = rest[1:length], rest[length:]
-        if b"auth" in options:
-            self.auth(*options[b"auth"])
+        options = arguments[1:]
+        while options:
+            match options[0].lower(), *options[1:3]:
+                case b"auth", user, password:
+                    self.auth(user, password)
+                    options = options[3:]
+                case b"setname", name, *_:
+                    self.client_command(b"setname", name)
+                    options = options[2:]
+                case _:
+                    raise ReplyError(f"Syntax error in HELLO option '{shown(options[0])}'")
         if self.client is None:
-            text = "HELLO must be called with the client already authenticated, or with AUTH"
+            text = (
+                "HELLO must be called with the client already authenticated, otherwise the "
+                "HELLO AUTH <user> <pass> option can be used to authenticate the client and "
+                "select the RESP protocol version at the same time"
+            )
             raise ReplyError(text, "NOAUTH")
-        if b"setname" in options:
-            self.client_command(b"setname", *options[b"setname"])
         self.version = version
         return {
             b"server": b"redis",
@@ -149,7 +154,9 @@ class Session:
         }
 
     def select(self, number: bytes) -> Reply:
-        if not 0 <= strings.integer(number) < limits.DATABASES:
+        if not -(1 << 31) <= strings.integer(number) < 1 << 31:
+            raise ReplyError("value is out of range, value must between -2147483648 and 2147483647")
+        if not 0 <= int(number) < limits.DATABASES:
             raise ReplyError("DB index is out of range")
         self._database_number = int(number)
         return OK
@@ -197,7 +204,7 @@ class Session:
                 return OK
             case b"setinfo", _, _:
                 return OK
-        raise _unknown_subcommand(subcommand)
+        raise _subcommand_error("client", subcommand, "id getname setname setinfo")
 
     def command(self, subcommand: bytes = b"info", *names: bytes) -> Reply:
         supported = [name for name in (*COMMANDS, *_LOCAL) if name not in refusals.REASONS]
@@ -211,11 +218,11 @@ class Session:
                 return [*supported]
             case b"docs", *_:
                 return {}
-        raise _unknown_subcommand(subcommand)
+        raise _subcommand_error("command", subcommand, "count list")
 
     def config(self, subcommand: bytes, *names: bytes) -> Reply:
-        if subcommand.lower() != b"get":
-            raise _unknown_subcommand(subcommand)
+        if subcommand.lower() != b"get" or not names:
+            raise _subcommand_error("config", subcommand, "get")
         asked = {*map(bytes.lower, names)}
         return {name: value for name, value in CONFIG.items() if asked & {name, b"*"}}
 
@@ -277,8 +284,10 @@ def _check_arity(name: bytes, arity: int, length: int) -> None:
         raise wrong_arity(name.decode())
 
 
-def _unknown_subcommand(name: bytes) -> ReplyError:
-    return ReplyError(f"unknown subcommand or wrong number of arguments for '{shown(name)}'")
+def _subcommand_error(command: str, name: bytes, supported: str) -> ReplyError:
+    if name.lower() in supported.encode().split():
+        return wrong_arity(f"{command}|{name.lower().decode()}")
+    return ReplyError(f"unknown subcommand '{shown(name)}'.")
 
 
 def _description(name: bytes) -> Reply:

@@ -6,6 +6,7 @@ JSON if they have an exact JSON form. The rest, such as CRDTs and pickles, are n
 
 from __future__ import annotations
 
+import math
 import re
 from decimal import Context, Decimal
 
@@ -81,6 +82,6 @@ def add_floats(*terms: bytes) -> bytes:
         raise ReplyError("value is not a valid float")
     first, second = (Decimal(term.decode()) for term in terms)
     total = _EXACT.add(first, second) if first.is_finite() and second.is_finite() else None
-    if total is None or total.adjusted() >= 308:  # Python clients may read it as a float
+    if total is None or math.isinf(total):  # Python clients may read it as a float
         raise ReplyError("increment would produce NaN or Infinity")
     return f"{total:z.17f}".rstrip("0").rstrip(".").encode()
