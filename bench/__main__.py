@@ -15,6 +15,7 @@ from bench.faults import bad_node, outage, overload, reunion, slow_scans
 from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
+from bench.manual import suite as manual
 from bench.micro import client_overhead, components
 from bench.peers import cold_reads, slow_disk, slow_member
 from bench.peers import suite as peers
@@ -51,7 +52,8 @@ LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every oper
 
 def main(argv: list[str] | None = None) -> int:
     options = arguments.parse(argv)
-    command = {"list": _list, "report": _report, "verify": _verify}.get(options.command, _measure)
+    commands = {"list": _list, "manual": _manual, "report": _report, "verify": _verify}
+    command = commands.get(options.command, _measure)
     try:
         if getattr(options, "slow_disk", False):
             slow_disk.restart(sys.argv[1:] if argv is None else argv)
@@ -138,6 +140,12 @@ def _write_page(results: list[Json], folder: Path, png: bool) -> list[Path]:
     results = files.flatten(results)
     sections = zip(results, map(report_of, results), charts.of_results(results), strict=True)
     return page.write(list(sections), folder, png)
+
+
+def _manual(options: Namespace) -> int:
+    hdr.require("hdrh", "matplotlib")
+    outcome = manual.run(options.out.resolve(), options.only or (), options.fast)
+    return FAILED if outcome.failures else NOT_VALID if outcome.warnings else OK
 
 
 def _report(options: Namespace) -> int:

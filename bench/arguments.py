@@ -16,6 +16,7 @@ from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys
 from bench.load.measure import Setup
+from bench.manual.parts import PARTS
 from bench.micro import client_overhead, components
 from bench.peers import cold_reads, slow_member
 from bench.peers import suite as peers
@@ -311,6 +312,12 @@ def parse(argv: list[str] | None) -> Namespace:
     )
     add("--seconds", number(0.01, 60), "length of each measurement")
     add("--rounds", number(1, 100), "number of rounds")
+    add = command("manual", "measure every result in the manual, and update its pages", None, "")
+    about = "folder that keeps each finished part, so that a later run continues"
+    add("--out", Path, about, required=True)
+    part = pattern(f"({'|'.join(PARTS)})", "slow-disk", str)
+    add("--only", listed(part), f"measure these parts, even if finished: {', '.join(PARTS)}")
+    add("--fast", bool, "try the command with tiny runs, and write the pages to the --out folder")
     add = command("report", "print results and combine them in one HTML page", None, "--png")
     add("files", str, "result files or folders", nargs="+")
     add("--out", Path, "folder for report.html", default=".")

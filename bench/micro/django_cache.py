@@ -7,6 +7,7 @@ affects all of them. Redis needs `redis-server` and the `redis` package.
 from __future__ import annotations
 
 import argparse
+import json
 import socket
 import statistics
 import sys
@@ -81,11 +82,17 @@ def measure(name: str, value: str) -> tuple[list[float], list[float]]:
     return gets, sets
 
 
+def percentiles(seconds: list[float]) -> dict[str, float]:
+    cuts = statistics.quantiles(seconds, n=100)
+    return {f"p{percent}_ms": cuts[percent - 1] * 1000 for percent in (50, 99)}
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=10, help="rounds of 200 sets and 200 gets")
-    rounds = parser.parse_args().rounds
-    if rounds < 1:
+    parser.add_argument("--json", action="store_true", help="print the result as JSON")
+    options = parser.parse_args()
+    if (rounds := options.rounds) < 1:
         parser.error("--rounds must be at least 1")
     samples: dict[tuple[str, str], list[float]] = defaultdict(list)
     with ExitStack() as stack:
@@ -98,10 +105,15 @@ def main() -> None:
                 gets, sets = measure(name, f"{number:01024}")
                 samples[name, "get"] += gets
                 samples[name, "set"] += sets
+    result = {
+        name: {call: percentiles(samples[name, call]) for call in ("get", "set")} for name in names
+    }
+    if options.json:
+        print(json.dumps(result))
+        return
     print("| backend | get p50 | get p99 | set p50 | set p99 |\n|---|--:|--:|--:|--:|")
-    for name in names:
-        both = [statistics.quantiles(samples[name, call], n=100) for call in ("get", "set")]
-        cells = [f"{cuts[percent - 1] * 1000:.2f} ms" for cuts in both for percent in (50, 99)]
+    for name, calls in result.items():
+        cells = [f"{ms:.2f} ms" for call in calls.values() for ms in call.values()]
         print(f"| {name} | {' | '.join(cells)} |")
 
 

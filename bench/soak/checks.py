@@ -21,7 +21,7 @@ def _quarter(result: Json, name: str, number: int) -> list[Json]:
     return [x for x in result[name] if min(4, x["at_s"] // length_s + 1) == number]
 
 
-def _last_quarter(result: Json) -> list[Json]:
+def last_quarter(result: Json) -> list[Json]:
     return _quarter(result, "samples", 4) or result["samples"][-1:]
 
 
@@ -31,7 +31,7 @@ def growth(result: Json, name: str) -> float:
     Flushes and compactions make a sawtooth, and a single compaction raises only the peak. A leak
     raises both.
     """
-    last = [sample[name] for sample in _last_quarter(result)]
+    last = [sample[name] for sample in last_quarter(result)]
     third = [sample[name] for sample in _quarter(result, "samples", 3)] or last
     return min(max(last) - max(third), min(last) - min(third))
 
@@ -47,7 +47,7 @@ def costs(result: Json) -> dict[str, float | None]:
 
     return {
         "call_us": per_call(result["samples"], result["clears"]),
-        "last_quarter_call_us": per_call(_last_quarter(result), last_clears),
+        "last_quarter_call_us": per_call(last_quarter(result), last_clears),
         "clear_ms": _median_cpu_ms(last_clears),
         "quiet_clear_ms": _median_cpu_ms(result["quiet_clears"]),
     }
@@ -83,7 +83,7 @@ def _calls(result: Json) -> Verdict:
 
 
 def _level(result: Json, name: str) -> Verdict:
-    size, grown = median(x[name] for x in _last_quarter(result)), growth(result, name)
+    size, grown = median(x[name] for x in last_quarter(result)), growth(result, name)
     limit = max(LEVEL_MB[name], LEVEL_SHARE * size)
     subject = "Memory" if name == "memory_mb" else "Disk use"
     state = "is level" if grown <= limit else "GROWS"
@@ -93,7 +93,7 @@ def _level(result: Json, name: str) -> Verdict:
 
 def _purged(result: Json) -> Verdict:
     """Check the backlog that the nodes report, and the number of rows in case that is wrong."""
-    backlog = min(sample["tombstones"] + sample["hints"] for sample in _last_quarter(result))
+    backlog = min(sample["tombstones"] + sample["hints"] for sample in last_quarter(result))
     grown, limit = growth(result, "rows"), BACKLOG_S * result["expiries_per_s"]
     good = max(backlog, grown) <= limit
     counts = f"{backlog:,} tombstones and hints remain, and rows changed by {grown:+,.0f}"
@@ -101,7 +101,7 @@ def _purged(result: Json) -> Verdict:
 
 
 def _recovered(result: Json) -> Verdict:
-    outage, last = result["outage"], _last_quarter(result)
+    outage, last = result["outage"], last_quarter(result)
     if "caught_up_s" not in outage or last[0]["at_s"] < outage["caught_up_s"]:
         return False, "The restarted node had NOT caught up before the last quarter."
     if all(sample["current"] < NODES for sample in last[-3:]):
@@ -128,7 +128,7 @@ def report(result: Json) -> Report:
 
 def _rows(result: Json) -> list[tuple[str, str, str]]:
     """Return each measurement in the last quarter, and over the whole run."""
-    cost, samples, last = costs(result), result["samples"], _last_quarter(result)
+    cost, samples, last = costs(result), result["samples"], last_quarter(result)
     rows = [("CPU per call", f"{cost['last_quarter_call_us']:,} µs", f"{cost['call_us']:,} µs")]
     if cost["clear_ms"] is not None:
         for label, name in (("CPU per clear", "cpu_ms"), ("duration of a clear", "took_ms")):

@@ -1,0 +1,1 @@
+"""Measures every result in the manual, and writes it to the pages."""

@@ -1,0 +1,48 @@
+"""Finds what makes a suite's result unfit for the manual. Each function returns that, or "".
+
+A suite's exit code cannot decide this, because it is also 1 for a missed goal, which is a result
+like any other. The suites without a check here save no result if they read a wrong value.
+"""
+
+from __future__ import annotations
+
+from dynamo.bench.results.summary import Json, failed_of
+
+
+def all_stores(result: Json) -> str:
+    return f"not measured: {', '.join(result['missing'])}" if result["missing"] else ""
+
+
+def workload(result: Json) -> str:
+    return "" if result["good"] else "the data check found errors"
+
+
+def peers(result: Json) -> str:
+    failed = sum(map(failed_of, result["cells"]))
+    return all_stores(result) or workload(result) or _errors(failed, 0)
+
+
+def compiled_peers(result: Json) -> str:
+    return "dynamo was not compiled" if "not compiled" in result["about"] else peers(result)
+
+
+def cold_reads(result: Json) -> str:
+    rounds = result["rounds"]["dynamo"]
+    return _errors(*(sum(each[name] for each in rounds) for name in ("failed", "wrong")))
+
+
+def growth(result: Json) -> str:
+    return _errors(result["failed"], result["wrong"])
+
+
+def soak(result: Json) -> str:
+    if not result["converged"]:
+        return "the replicas differ after the run"
+    if result["calls"]["failed"] or result["errors"]:
+        return f"calls failed: {result['errors'] or result['calls']['failed']}"
+    return ""
+
+
+def _errors(failed: int, wrong: int) -> str:
+    text = f"{failed:,} operations failed, and {wrong:,} read a wrong value"
+    return text if failed or wrong else ""

@@ -1,0 +1,33 @@
+"""Replaces the measured results in the README and the manual.
+
+A line `<!-- measured: NAME -->` and an empty line precede each table or paragraph that is replaced.
+"""
+
+from __future__ import annotations
+
+import re
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+
+from bench.common.machine import ROOT
+from bench.manual.tables import Blocks
+
+PERFORMANCE = Path("dynamo/docs/reference/performance.md")
+PAGES = (Path("README.md"), PERFORMANCE, Path("dynamo/docs/internals/measurements.md"))
+MARKED = re.compile(r"^(<!-- measured: (\S+) -->\n\n)(?:.+\n)+", re.MULTILINE)
+
+
+def update(blocks: Blocks, plots: Iterable[Path], destination: Path) -> None:
+    """Write the pages and plots below `destination`. Raises ValueError if the marks differ."""
+    texts = {page: (ROOT / page).read_text("utf-8") for page in PAGES}
+    marks = {name for text in texts.values() for _, name in MARKED.findall(text)}
+    if unmatched := marks ^ blocks.keys():
+        raise ValueError(f"these have no mark in the pages, or no result: {sorted(unmatched)}")
+    folder = destination / PERFORMANCE.parent
+    folder.mkdir(parents=True, exist_ok=True)
+    for page, text in texts.items():
+        updated = MARKED.sub(lambda match: f"{match[1]}{blocks[match[2]]}\n", text)
+        (destination / page).write_text(updated, "utf-8")
+    for plot in plots:
+        shutil.copyfile(plot, folder / plot.name)

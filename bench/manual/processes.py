@@ -1,0 +1,95 @@
+"""Runs the commands of a part, and compiles the checkout for those that need it."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import zipfile
+from pathlib import Path
+
+from bench.common.machine import ROOT
+from bench.manual.parts import COMPILED, Run
+from bench.results import files
+from dynamo.bench.results.summary import Json
+
+# 1 is also the exit code for a missed goal, and 5 is that for an invalid result.
+EXIT_CODES_WITH_RESULT = (0, 1, 5)
+
+
+class RunFailed(ValueError):
+    """A command did not produce a usable result."""
+
+
+def measure(run: Run, is_fast: bool, is_compiled: bool, folder: Path, build: Path) -> Json:
+    """Return the checked result of a run. A suite also saves its report and plots in `folder`."""
+    words = run.words(is_fast)
+    if is_compiled or COMPILED in words:
+        _compile(build, is_fast)
+    words = [str(build) if word == COMPILED else word for word in words]
+    checkout = build if is_compiled else ROOT
+    environment = {"PYTHONPATH": str(checkout)}
+    if words[0] != "bench":
+        output = _python(words, checkout, environment, stdout=subprocess.PIPE)
+        return {"arguments": words[1:], "output": json.loads(output)}
+    shutil.rmtree(folder, ignore_errors=True)
+    _python([*words, "--out", str(folder), "--png"], checkout, environment, EXIT_CODES_WITH_RESULT)
+    if not files.locate(str(folder)).is_file():
+        raise RunFailed(f"{shlex.join(words)} saved no result")
+    result = files.read(str(folder))
+    if problem := run.check(result):
+        raise RunFailed(problem)
+    return result
+
+
+def _python(
+    words: list[str],
+    cwd: Path,
+    environment: dict[str, str],
+    exit_codes: tuple[int, ...] = (0,),
+    stdout: int = 2,
+) -> bytes:
+    """Run `python -m WORDS`. Its output is progress, and goes to standard error by default."""
+    print(f"$ python -m {shlex.join(words)}", file=sys.stderr, flush=True)
+    unwanted = ("DYNAMO_", "PYTHONDONTWRITEBYTECODE")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
+    with subprocess.Popen(
+        [sys.executable, "-m", *words],
+        cwd=cwd,
+        env=inherited | environment,
+        stdin=subprocess.DEVNULL,
+        stdout=stdout,
+        process_group=0,  # so that it gets exactly one signal, however this process is stopped
+    ) as process:
+        try:
+            output, _ = process.communicate()
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGINT)
+                process.wait()
+    if process.returncode not in exit_codes:
+        raise RunFailed(f"{shlex.join(words)} exited with {process.returncode}")
+    return output
+
+
+def _compile(build: Path, is_fast: bool) -> None:
+    """Make `build` a compiled copy of this checkout. The compilation is kept for later runs."""
+    digest = hashlib.sha256(f"{sys.version} {is_fast}".encode())
+    for source in sorted((ROOT / "dynamo").rglob("*.py")):
+        digest.update(source.read_bytes())
+    finished = build / f"{digest.hexdigest()}.finished"
+    if not finished.exists():
+        shutil.rmtree(build, ignore_errors=True)
+        environment = {"DYNAMO_COMPILED": "1"} | ({"CFLAGS": "-O0"} if is_fast else {})
+        with tempfile.TemporaryDirectory(prefix="bench-wheel-") as folder:
+            _python(["pip", "wheel", "--no-deps", "--wheel-dir", folder, "."], ROOT, environment)
+            with zipfile.ZipFile(next(Path(folder).glob("*.whl"))) as wheel:
+                wheel.extractall(build)
+        finished.touch()
+    shutil.copytree(ROOT / "bench", build / "bench", dirs_exist_ok=True)

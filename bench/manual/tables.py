@@ -1,0 +1,288 @@
+"""Formats results as the Markdown tables and paragraphs of the manual.
+
+Each function takes the results of one part, and returns text for the marks in the pages.
+"""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterable, Sequence
+from statistics import median
+
+from bench.compare.stats import ratio_and_range
+from bench.soak.checks import last_quarter
+from dynamo.bench.results.report import digits, latency, rate_and_latencies
+from dynamo.bench.results.summary import Json, failed_of
+
+Blocks = dict[str, str]  # Markdown by the name of its mark
+COLUMNS = 100
+STORES = {
+    "dynamo": "dynamo",
+    "dynamo-auth": "dynamo, authenticated",
+    "etcd": "etcd",
+    "nats": "NATS KV",
+    "redis": "Redis, `WAIT 1`",
+}
+WORKLOADS = {
+    "put": "puts",
+    "get": "gets",
+    "a": "YCSB A, 50% gets",
+    "b": "YCSB B, 95% gets",
+    "mixed": "50% puts",
+}
+COMPARED = ("dynamo", "etcd", "nats")
+
+
+def table(names: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    head, *body = (f"| {' | '.join(cells)} |" for cells in (names, *rows))
+    return "\n".join([head, "|---|" + "--:|" * (len(names) - 1), *body])
+
+
+def paragraph(text: str) -> str:
+    return textwrap.fill(text, COLUMNS, break_on_hyphens=False)
+
+
+def rounded(value: float) -> str:
+    """Format a time with two significant digits, or as a whole number if it has more."""
+    return f"{value:,.{0 if value >= 9.95 else 1 if value >= 0.995 else 2}f}"
+
+
+def _p50_and_p99(p50_ms: float, p99_ms: float) -> str:
+    return f"{rounded(p50_ms)} / {rounded(p99_ms)} ms"
+
+
+def conditions(measured: Json) -> Blocks:
+    machine = (
+        "All results are for dynamo {dynamo} on Python {python}. One machine ran every server and "
+        "client: {cpu}, with {cores} cores and {memory_gib:.0f} GiB of memory."
+    )
+    software = "The results were measured with pyzmq {pyzmq}, msgspec {msgspec} and rocksdict "
+    software += "{rocksdict}."
+    return {
+        "conditions": paragraph(machine.format(**measured)),
+        "environment": paragraph(software.format(**measured)),
+    }
+
+
+def _cells(peers: Json) -> dict[tuple[str, int], dict[str, Json]]:
+    """Index the cells by workload and number in flight, and then by store."""
+    names = {store["label"]: store["name"] for store in peers["stores"]}
+    cells: dict[tuple[str, int], dict[str, Json]] = {}
+    for cell in peers["cells"]:
+        row = cells.setdefault((WORKLOADS[cell["workload"]], cell["in_flight"]), {})
+        row[names[cell["store"]]] = cell
+    return cells
+
+
+def _ratios(row: dict[str, Json]) -> list[str]:
+    return [ratio_and_range(row[store]["ratio"]) for store in ("etcd", "nats")]
+
+
+def throughput(peers: Json) -> Blocks:
+    cells, most = _cells(peers), max(peers["config"]["in_flight"])
+    rates = [
+        [workload, *(digits(rate_and_latencies(row[store])["ops_s"]) for store in STORES)]
+        for (workload, in_flight), row in cells.items()
+        if in_flight == most
+    ]
+    ratios = [[workload, str(count), *_ratios(row)] for (workload, count), row in cells.items()]
+    etcd, nats, redis = (
+        re.findall(r"\d+\.\d+\.\d+", peers["peer_versions"][program])[0]
+        for program in ("etcd", "nats-server", "redis-server")
+    )
+    return {
+        "throughput": table(["operations/s", *STORES.values()], rates),
+        "ratios": table(["workload", "in flight", "over etcd", "over NATS"], ratios),
+        "versions": f"The other stores are etcd {etcd}, NATS {nats} and Redis {redis}.",
+    }
+
+
+def slow_disk(peers: Json) -> Blocks:
+    rows = []
+    for (workload, in_flight), row in _cells(peers).items():
+        p99 = [row[store]["get_p99_ms"] for store in COMPARED]
+        gets = " / ".join(map(rounded, p99)) + " ms" if all(p99) else "–"
+        rows.append([workload, str(in_flight), *_ratios(row), gets])
+    names = ["workload", "in flight", "over etcd", "over NATS", "get p99 of dynamo / etcd / NATS"]
+    return {"slow-disk": table(names, rows)}
+
+
+def compiled(comparison: Json) -> Blocks:
+    metrics = {row["name"]: row for row in comparison["figures"]}
+    puts, gets = (ratio_and_range(metrics[f"{kind} ops_s"]) for kind in ("put", "get"))
+    sentence = f"A compiled installation serves {puts} times the puts, and {gets} times the gets."
+    return {"compiled": paragraph(sentence)}
+
+
+def slow_reads(*results: Json) -> Blocks:
+    rocksdb, sqlite = (median(x["ops_s"] for x in each["rounds"]["dynamo"]) for each in results)
+    sentence = (
+        f"At {results[0]['config']['read_ms']:g} ms per disk read, a node serves "
+        f"{round(rocksdb, -2):,.0f} uncached gets a second with RocksDB, and "
+        f"{round(sqlite, -2):,.0f} with SQLite."
+    )
+    return {"slow-reads": paragraph(sentence)}
+
+
+def bulk(result: Json) -> Blocks:
+    tasks = {
+        "scan": "a scan whose prefix matches 0.1%",
+        "delete_all": "`delete_all` of 100 keys in another bucket",
+        "export": "export",
+        "import": "import",
+        "refill": "starting and refilling an empty node",
+    }
+    rows = [[text, f"{rounded(result['output'][task])} s"] for task, text in tasks.items()]
+    return {"bulk": table(["task", f"{_size(result)} keys"], rows)}
+
+
+def _size(result: Json) -> str:
+    """Return the size that a script got as its last argument."""
+    return f"{int(result['arguments'][-1]):,}"
+
+
+def scale(result: Json) -> Blocks:
+    costs, engines = [], []
+    for rocksdb, sqlite in zip(result["rings"][::2], result["rings"][1::2], strict=True):
+        keys = f"{rocksdb['keys']:,}"
+        cpu = " / ".join(rounded(rocksdb[kind]["cpu_us_nodes"]) for kind in ("put", "get"))
+        costs.append([keys, f"{cpu} µs", f"{rocksdb['memory_mb']:,.0f} MB"])
+        ratios = [sqlite[kind]["ops_s"] / rocksdb[kind]["ops_s"] for kind in ("put", "get")]
+        ratios.append(sqlite["memory_mb"] / rocksdb["memory_mb"])
+        engines.append([keys, *(f"{ratio:.2f}" for ratio in ratios)])
+    return {
+        "scaling": table(["keys", "CPU per put / get", "memory"], costs),
+        "engines": table(["keys", "put throughput", "get throughput", "memory"], engines),
+    }
+
+
+def growth(result: Json) -> Blocks:
+    smallest, largest = result["rings"]
+    puts, gets = (ratio_and_range(largest["growth"][kind]) for kind in ("put", "get"))
+    sentence = (
+        f"With each node limited to {result['config']['cap']:.0%} of a core, {largest['nodes']} "
+        f"nodes serve {puts} times the puts of {smallest['nodes']} nodes, and {gets} times the "
+        "gets."
+    )
+    return {"growth": paragraph(sentence)}
+
+
+def soak(result: Json) -> Blocks:
+    costs, outage, config = result["costs"], result["outage"], result["config"]
+    memory_mb = median(sample["memory_mb"] for sample in last_quarter(result))
+    disk_mb = max(sample["disk_mb"] for sample in result["samples"])
+    caught_up = "after the run"
+    if "caught_up_s" in outage:
+        caught_up = f"{rounded(outage['caught_up_s'] - outage['restarted_s'])} s"
+    rows = [
+        ["CPU per call, all nodes", f"{rounded(costs['last_quarter_call_us'] / 1000)} ms"],
+        ["CPU to clear 100 keys", f"{rounded(costs['quiet_clear_ms'])} ms"],
+        ["memory per node", f"{memory_mb:,.0f} MB"],
+        ["disk per node, peak", f"{disk_mb / 1000:.1f} GB"],
+        ["serving after SIGKILL", f"{rounded(outage['start_s'])} s"],
+        ["caught up", caught_up],
+    ]
+    return {"soak": table(["measurement", f"{config['keys']:,} keys of {config['size']} B"], rows)}
+
+
+def failures(run: Json, outage: Json) -> Blocks:
+    def counts(phase: Json) -> list[str]:
+        total = phase["ok"] + phase["failed"]
+        return [f"{phase['failed']:,} of {total:,}", f"{rounded(phase['p99_ms'])} ms"]
+
+    calls, config = run["median"]["all"], outage["config"]
+    p99 = latency(calls, rate_and_latencies(calls), "response.p99_ms")
+    rows = [
+        [
+            f"the primary is killed, at {run['config']['rate']:,.0f} calls/s",
+            f"{failed_of(calls):,} of {calls['due']:,}",
+            f"{p99} ms",
+        ],
+        [
+            f"one of {config['nodes']} nodes is down, at {config['rate']:,.0f} calls/s",
+            *counts(outage["dead"]),
+        ],
+        ["network partitions of that ring, with writes on both sides", *counts(outage["cut"])],
+    ]
+    healed = f"Replicas converged within {max(outage['heals_s']):g} s after each network partition."
+    return {"failures": table(["scenario", "failed calls", "p99"], rows), "convergence": healed}
+
+
+def slow_member(slow: Json, majority_down: Json) -> Blocks:
+    def cell(phase: Json) -> str:
+        failed = phase["failed"] / (phase["ok"] + phase["failed"])
+        shown = "<1%" if 0 < failed < 0.01 else f"{failed:.0%}"
+        return f"{shown}, " + ("timeouts" if failed > 0.01 else f"{rounded(phase['p99_ms'])} ms")
+
+    def cells(result: Json, role: str) -> list[str]:
+        phases = {row["store"]: row["faulty"] for row in result["rows"] if row["role"] == role}
+        return [cell(phases[store]) for store in COMPARED]
+
+    rows = [
+        ["a follower's disk is slow", *cells(slow, "follower")],
+        ["the leader's disk is slow (dynamo: the primary's)", *cells(slow, "leader")],
+        ["two of the three servers are unreachable", *cells(majority_down, "both followers")],
+    ]
+    names = ["fault", *(STORES[store] for store in COMPARED)]
+    return {"slow-member": table(names, rows), "faults": table(names, rows[1:])}
+
+
+def sites(result: Json) -> Blocks:
+    calls, rows = ("get", "put", "modify"), []
+    for phase, label in {"connected": "connected", "cut off": "cut", "healed": "healed"}.items():
+        both = [row for row in result["latency"] if row["phase"] == phase]
+        slower = [
+            [max(x[name][call] for x in both) for name in ("p50_ms", "p99_ms")] for call in calls
+        ]
+        failed = sum(sum(row["errors"].values()) for row in both)
+        rows.append([label, *(_p50_and_p99(*times) for times in slower), f"{failed:,}"])
+    (traffic,) = result["traffic"]
+    sentence = (
+        f"Adding the second site to {traffic['data_bytes'] / 1e6:,.0f} MB of data sent "
+        f"{traffic['link_bytes'] / 1e6:,.0f} MB in {traffic['seconds']:.0f} s."
+    )
+    names = ["link", "get", "put", "`modify`", "failed calls"]
+    return {"sites": table(names, rows), "site-traffic": sentence}
+
+
+def scatter(result: Json) -> Blocks:
+    rows = [
+        [
+            str(ring["width"] or "no limit"),
+            " / ".join(
+                rounded(median(turn[name] for turn in ring["puts"]))
+                for name in ("cpu_us_nodes", "cpu_us_busiest")
+            )
+            + " µs",
+            f"{ring['loss_chance']:.1%}",
+            f"{rounded(100 * ring['mean_loss'])}%",
+        ]
+        for ring in result["rings"]
+    ]
+    names = ["width", "CPU per put, all nodes / busiest"]
+    names += ["chance that losing three nodes loses data", "share of keys then lost"]
+    return {"scatter": table(names, rows)}
+
+
+def crdts(*results: Json) -> Blocks:
+    operations = {
+        "set: add one": "set: `add` one",
+        "set: add all": "set: `add` all at once",
+        "set: discard one": "set: `discard` one",
+        "set: read": "set: read",
+        "map: change one": "map: change one field",
+    }
+    rows = [
+        [text, *(" / ".join(map(rounded, each["output"][name][1:])) for each in results)]
+        for name, text in operations.items()
+    ]
+    return {"crdts": table(["entries", *map(_size, results)], rows)}
+
+
+def django_cache(result: Json) -> Blocks:
+    rows = [
+        [backend, *(_p50_and_p99(**times) for times in calls.values())]
+        for backend, calls in result["output"].items()
+    ]
+    return {"django": table(["backend", "get", "set"], rows)}
