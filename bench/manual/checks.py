@@ -31,6 +31,10 @@ def cold_reads(result: Json) -> str:
     return _errors(*(sum(each[name] for each in rounds) for name in ("failed", "wrong")))
 
 
+def gateway(result: Json) -> str:
+    return f"Redis is {result['no_redis']}" if result["no_redis"] else ""
+
+
 def growth(result: Json) -> str:
     return _errors(result["failed"], result["wrong"])
 

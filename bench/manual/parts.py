@@ -165,6 +165,18 @@ PARTS = {
         [Run("bench.crdts --json", f"{size}", f"{size // 100}") for size in (10_000, 100_000)],
         tables.crdts,
     ),
+    "gateway": Part(
+        1.4,
+        [
+            Run(
+                "bench gateway",
+                "--repeats 5",
+                "--keys 100 --seconds 0.1 --repeats 1",
+                checks.gateway,
+            )
+        ],
+        tables.gateway,
+    ),
     "django": Part(
         0.5,
         [Run("bench.micro.django_cache --json", "--rounds 10", "--rounds 1")],

@@ -66,6 +66,8 @@ def _python(
         stdin=subprocess.DEVNULL,
         stdout=stdout,
         process_group=0,  # so that it gets exactly one signal, however this process is stopped
+        # A shell that starts this process in the background makes it ignore SIGINT.
+        preexec_fn=lambda: signal.signal(signal.SIGINT, signal.SIG_DFL),
     ) as process:
         try:
             output, _ = process.communicate()

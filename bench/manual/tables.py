@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from statistics import median
 
 from bench.compare.stats import ratio_and_range
+from bench.gateway.suite import IN_FLIGHT, NAMES
 from bench.soak.checks import last_quarter
 from dynamo.bench.results.report import digits, latency, rate_and_latencies
 from dynamo.bench.results.summary import Json, failed_of
@@ -31,6 +32,7 @@ WORKLOADS = {
     "b": "YCSB B, 95% gets",
     "mixed": "50% puts",
 }
+CONTENDERS = {name: NAMES[name] for name in ("native", "http", "listener", "redis")}
 COMPARED = ("dynamo", "etcd", "nats")
 
 
@@ -278,6 +280,28 @@ def crdts(*results: Json) -> Blocks:
         for name, text in operations.items()
     ]
     return {"crdts": table(["entries", *map(_size, results)], rows)}
+
+
+def gateway(result: Json) -> Blocks:
+    cells = {(x["operation"], x["contender"], x["in_flight"]): x for x in result["cells"]}
+    rows = []
+    for operation in ("get", "set"):
+        for contender, name in CONTENDERS.items():
+            single, loaded = (cells[operation, contender, count] for count in (1, IN_FLIGHT))
+            cpu_us = [loaded["server_us"] or loaded["client_us"], loaded["nodes_us"]]
+            rows.append(
+                [
+                    f"{operation}, {name}",
+                    _p50_and_p99(single["p50_ms"], single["p99_ms"]),
+                    digits(loaded["requests_s"]),
+                    " / ".join(rounded(us) if us else "–" for us in cpu_us) + " µs",
+                ]
+            )
+    batches = digits(cells["batch", "http", IN_FLIGHT]["requests_s"])
+    return {
+        "gateway": table(["request", "p50 / p99", "requests/s", "CPU of server / nodes"], rows),
+        "batches": f"Over HTTP, one worker also serves {batches} batches of 100 gets a second.",
+    }
 
 
 def django_cache(result: Json) -> Blocks:
