@@ -38,7 +38,6 @@ def measure(run: Run, is_fast: bool, is_compiled: bool, folder: Path, build: Pat
     if words[0] != "bench":
         output = _python(words, checkout, environment, stdout=subprocess.PIPE)
         return {"arguments": words[1:], "output": json.loads(output)}
-    shutil.rmtree(folder, ignore_errors=True)
     _python([*words, "--out", str(folder), "--png"], checkout, environment, EXIT_CODES_WITH_RESULT)
     if not files.locate(str(folder)).is_file():
         raise RunFailed(f"{shlex.join(words)} saved no result")

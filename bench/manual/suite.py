@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import sys
 from collections.abc import Sequence
 from pathlib import Path
@@ -21,6 +22,8 @@ from bench.peers.servers import absent
 from dynamo.bench.results import document
 from dynamo.bench.results.report import OTHERS_BUSY_MAX
 from dynamo.bench.results.summary import Json
+
+RECORD = "part.json"
 
 
 class Outcome(NamedTuple):
@@ -82,21 +85,23 @@ def _identity(name: str, conditions: Json) -> Json:
 
 def _saved(out: Path, name: str, conditions: Json) -> Json | None:
     """Return a part's record, if the same commands measured it under the same conditions."""
-    if not (path := out / f"{name}.json").exists():
+    if not (path := out / name / RECORD).exists():
         return None
     record = json.loads(path.read_bytes())
     return record if record.items() >= _identity(name, conditions).items() else None
 
 
 def _measure(out: Path, name: str, conditions: Json) -> None:
-    part, path = PARTS[name], out / f"{name}.json"
-    path.unlink(missing_ok=True)  # its plots are about to be replaced
+    """Measure a part into its folder. An earlier result stays until the new one is complete."""
+    part, folder = PARTS[name], out / f"{name}.unfinished"
+    shutil.rmtree(folder, ignore_errors=True)
+    folder.mkdir()
     if not conditions["fast"]:
         os.sync()  # earlier writes that are still on their way to the disk would delay the syncs
     before = machine.Usage.now()
     results = [
         processes.measure(
-            run, conditions["fast"], part.is_compiled, out / f"{name}-{number}", out / "build"
+            run, conditions["fast"], part.is_compiled, folder / str(number), out / "build"
         )
         for number, run in enumerate(part.runs, 1)
     ]
@@ -107,9 +112,9 @@ def _measure(out: Path, name: str, conditions: Json) -> None:
         "others_busy": used.others_busy,
         "results": results,
     }
-    temporary = path.with_suffix(".tmp")
-    temporary.write_text(json.dumps(record), "utf-8")
-    temporary.replace(path)
+    (folder / RECORD).write_text(json.dumps(record), "utf-8")
+    shutil.rmtree(out / name, ignore_errors=True)
+    folder.rename(out / name)
 
 
 def _warning(record: Json) -> str:
@@ -132,7 +137,7 @@ def _publish(out: Path, records: dict[str, Json], conditions: Json) -> None:
     if missing := [name for name in PARTS if name not in records]:
         print(f"\nThe pages are unchanged. Not finished: {', '.join(missing)}", file=sys.stderr)
         return
-    plots = [out / f"{name}-1" / f"{x}.png" for name, part in PARTS.items() for x in part.plots]
+    plots = [out / name / "1" / f"{x}.png" for name, part in PARTS.items() for x in part.plots]
     destination = out / "pages" if conditions["fast"] else machine.ROOT
     pages.update(blocks, plots, destination)
     print(f"\nUpdated the pages and plots in {destination}.", file=sys.stderr)

@@ -98,6 +98,13 @@ def test_one_part_can_be_measured_again(measured, tmp_path):
     assert (blocks["bulk"], blocks["django"]) == ("Run 3.", "Run 2.")
 
 
+def test_an_interrupted_repeat_keeps_the_earlier_result(measured, tmp_path, monkeypatch):
+    manual(tmp_path)
+    fail_on_django(monkeypatch, KeyboardInterrupt)
+    assert manual(tmp_path, "--only", "django") == 130
+    assert manual(tmp_path) == 0
+
+
 def test_a_failed_part_leaves_the_pages_unchanged(measured, tmp_path, monkeypatch, capsys):
     fail_on_django(monkeypatch, processes.RunFailed("wrong data"))
     assert manual(tmp_path) == 1
@@ -107,9 +114,9 @@ def test_a_failed_part_leaves_the_pages_unchanged(measured, tmp_path, monkeypatc
 
 def test_a_part_from_another_release_is_measured_again(measured, tmp_path):
     manual(tmp_path)
-    record = json.loads((tmp_path / "bulk.json").read_text())
+    record = json.loads((tmp_path / "bulk/part.json").read_text())
     record["conditions"]["dynamo"] = "0.1.0"
-    (tmp_path / "bulk.json").write_text(json.dumps(record))
+    (tmp_path / "bulk/part.json").write_text(json.dumps(record))
     manual(tmp_path)
     assert measured == ["bulk", "django", "bulk"]
 
