@@ -27,6 +27,8 @@ ANONYMOUS_BYTES_MAX = 16 << 10  # of a request before AUTH
 PIPELINE_MAX = 32  # commands in flight per connection, and keys in flight per command
 PIPELINED_REQUESTS_MAX = 256  # with more requests in flight, connections run one command at a time
 OUTPUT_BYTES_MAX = 64 << 20  # of one reply, and of the unsent replies of a connection
+CONVERTED_BYTES_MAX = 256 << 10  # of a Python list or dict that is served as JSON
+LOCAL_ARGUMENTS_MAX = 100  # of a command that does not use the ring
 PATTERN_BYTES_MAX = 4_096
 REFUSED_TRANSACTION_S_MAX = 5
 

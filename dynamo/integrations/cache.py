@@ -43,7 +43,7 @@ from dynamo.client.errors import (
     QuorumUnavailable,
 )
 from dynamo.client.patterns import Pattern
-from dynamo.core.base.messages import VALUE_PAYLOAD, WITH_EDITS
+from dynamo.core.base.messages import VALUE_PAYLOAD
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.edits import INTEGER_MAX, Increment, pack_integer, unpack_integer
 from dynamo.integrations.connections import ClientOptions, Location, Store
@@ -99,7 +99,8 @@ class Cache:
             view = self._location.open().with_options(write_back=False)
             bucket = view.bucket(view.name, codec="raw", merge=self._choose)
             bucket._calls.conditional_availability = bucket._calls.availability
-            self._opened = os.getpid(), _with_one_coordinator(bucket)
+            bucket._calls.use_one_coordinator()
+            self._opened = os.getpid(), bucket
         return self._opened[1]
 
     def _key(self, key: str) -> bytes:
@@ -297,19 +298,13 @@ class Cache:
         self, prefix: bytes, selects: Callable[[ScannedKey], bool] | None, is_pickle: bool = True
     ) -> int:
         is_number = _is_number if is_pickle else lambda _: True
-        bucket = _with_one_coordinator(self._bucket.with_options(sites=1))
+        bucket = self._bucket.with_options(sites=1)
+        bucket._calls.use_one_coordinator()
         with request():
             delete = partial(clearing.invalidate, is_number=is_number)
             flow = clearing.delete_all(bucket._calls, prefix, clearing.RATE, None, selects, delete)
             deleted: int = bucket._driver.run_batch(flow)
         return deleted
-
-
-def _with_one_coordinator(bucket: Bucket[bytes]) -> Bucket[bytes]:
-    """Make a `via` node forward this view's writes to the replica that other clients use."""
-    if bucket._calls.options.via:
-        bucket._calls._default_put_flags |= WITH_EDITS
-    return bucket
 
 
 def _is_number(payload: bytes) -> bool:

@@ -172,6 +172,11 @@ class CallContext:
         engine = self.driver.engine  # a fake client has none
         return engine is not None and engine.discovery.switches > 0
 
+    def use_one_coordinator(self) -> None:
+        """Make a `via` node forward this view's writes to the replica that other clients use."""
+        if self.options.via:
+            self._default_put_flags |= m.WITH_EDITS
+
     # --- arguments ----------------------------------------------------------------------------
 
     def full_key(self, key: Key) -> bytes:

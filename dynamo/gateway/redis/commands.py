@@ -10,7 +10,6 @@ from typing import NamedTuple, TypeVar
 
 from dynamo.client.errors import DynamoError
 from dynamo.gateway import limits
-from dynamo.gateway.offload import convert
 from dynamo.gateway.redis import scanning, strings
 from dynamo.gateway.redis.database import DEFAULT_EXPIRY, NEVER, Database, Expiry, Item, wall_ms
 from dynamo.gateway.redis.parser import ARGUMENT_OVERHEAD
@@ -21,7 +20,6 @@ from dynamo.gateway.redis.replies import (
     shown,
     syntax_error,
     wrong_arity,
-    wrong_type,
 )
 
 T = TypeVar("T")
@@ -36,7 +34,6 @@ EXPIRY_OPTIONS = {
 }
 EXPIRY_CHOICES = {*EXPIRY_OPTIONS, b"KEEPTTL", b"PERSIST"}
 SET_FLAGS = {b"NX", b"XX", b"GET", b"KEEPTTL"}
-OTHER_TYPE = "dynamo"  # the TYPE of a value that is not a string
 
 
 # --- arguments ------------------------------------------------------------------------------------
@@ -85,18 +82,9 @@ def _with_expiry(payload: bytes, expiry: Expiry) -> Item | None:
 # --- strings --------------------------------------------------------------------------------------
 
 
-async def _string(item: Item) -> bytes | None:
-    if not strings.needs_conversion(item.payload):
-        return strings.from_payload(item.payload)
-    return await convert([item.payload], partial(strings.from_payload, item.payload))
-
-
 async def get(database: Database, key: bytes) -> Reply:
     item = await database.get(key)
-    string = item and await _string(item)
-    if item is not None and string is None:
-        raise wrong_type()
-    return string
+    return item and strings.required(item.payload)
 
 
 async def strlen(database: Database, key: bytes) -> Reply:
@@ -106,7 +94,11 @@ async def strlen(database: Database, key: bytes) -> Reply:
 
 async def type_(database: Database, key: bytes) -> Reply:
     item = await database.get(key)
-    return "none" if item is None else OTHER_TYPE if await _string(item) is None else "string"
+    return "none" if item is None else _type_name(item.payload)
+
+
+def _type_name(payload: bytes) -> str:
+    return "dynamo" if strings.from_payload(payload) is None else "string"
 
 
 async def set_(database: Database, key: bytes, value: bytes, *arguments: bytes) -> Reply:
@@ -248,7 +240,7 @@ async def _for_each(
     """Run an action once for each key, several at a time, and stop after the first failure."""
     unique = [*dict.fromkeys(keys)]
     for key in unique:
-        database.view._calls.full_key(key)  # rejects an invalid key before anything is written
+        database.view._calls.full_key(key)  # rejects an empty key before anything is written
     if len(unique) == 1:
         return {unique[0]: await action(unique[0])}
     results: dict[bytes, T] = {}
@@ -262,7 +254,7 @@ async def _for_each(
                 results[key] = outcome
         if errors:
             error = max(errors, key=lambda error: getattr(error, "maybe_applied", False))
-            if writes and results and isinstance(error, DynamoError):
+            if writes and any(results.values()) and isinstance(error, DynamoError):
                 text = f"{len(results):,} of {len(unique):,} keys succeeded, and then: {error}"
                 raise DynamoError(text, maybe_applied=True)
             raise error
@@ -280,7 +272,7 @@ async def mget(database: Database, *keys: bytes) -> Reply:
     async def read(key: bytes) -> bytes | None:
         nonlocal size
         item = await database.get(key)
-        string = item and await _string(item)
+        string = item and strings.from_payload(item.payload)
         size += repeats[key] * len(string or b"")
         _check_reply_size(size, "ask for fewer keys")
         return string
@@ -326,8 +318,7 @@ async def scan(database: Database, cursor: bytes, *arguments: bytes) -> Reply:
         options[name] = argument
 
     def has_type(payload: bytes) -> bool:
-        name = OTHER_TYPE if strings.from_payload(payload) is None else "string"
-        return name == shown(options[b"TYPE"]).lower()
+        return _type_name(payload) == shown(options[b"TYPE"]).lower()
 
     pattern, count = options[b"MATCH"], int(options[b"COUNT"])
     selects = has_type if b"TYPE" in options else None

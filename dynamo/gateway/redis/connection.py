@@ -40,7 +40,7 @@ class _Slot:
         self.version = version
         self.size = 0
         self.keys: Sequence[bytes | None] = ()  # None stands for the whole database
-        self.task: asyncio.Task[None] | None = None
+        self.task: asyncio.Task[bool] | None = None
         self.reply: bytes | None = None
 
 
@@ -100,11 +100,13 @@ class Connection(asyncio.Protocol):
         self._schedule()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Commands that have been started still finish."""
+        """Commands that have reached the ring still finish."""
         self._is_closed = True
         self._connections.discard(self)
         self._stats.connected_clients = len(self._connections)
         self._parser, self._output = Parser(), bytearray()
+        for slot in self._slots:
+            slot.reply = None
         self._worker.buffered.release(self.held_bytes)
         self.held_bytes = 0
 
@@ -212,12 +214,18 @@ class Connection(asyncio.Protocol):
         slot.task = self._loop.create_task(self._run(slot, call, request, tasks))
 
     async def _run(
-        self, slot: _Slot, call: RingCall, request: list[bytes], earlier: list[asyncio.Task[None]]
-    ) -> None:
+        self, slot: _Slot, call: RingCall, request: list[bytes], earlier: list[asyncio.Task[bool]]
+    ) -> bool:
+        """Return whether the ring has responded.
+
+        If it has not, the commands that wait for this one fail at once. Otherwise each would get a
+        new timeout, and could overwrite a newer value long after its client has given up.
+        """
         reply: Reply
         try:
-            if earlier:
-                await asyncio.wait(earlier)
+            if earlier and (not all([await task for task in earlier]) or self._is_closed):
+                text = "this command was not run, because an earlier one in its pipeline failed"
+                raise ReplyError(text, replies.UNAVAILABLE)
             reply = await call.command.run(call.database, *request[1:])
         except ReplyError as error:
             reply = error
@@ -231,11 +239,13 @@ class Connection(asyncio.Protocol):
         for key in slot.keys:
             if self._last.get(key) is slot:
                 del self._last[key]
-        self._set_reply(slot, reply)
-        if len(self._slots) == 1:
-            self._advance()
-        else:
-            self._schedule()  # replies that are ready together share a write
+        if not self._is_closed:
+            self._set_reply(slot, reply)
+            if len(self._slots) == 1 or slot.size > CHUNK_BYTES:
+                self._advance()
+            else:
+                self._schedule()  # small replies that are ready together share a write
+        return not isinstance(reply, ReplyError) or reply.code not in replies.RING_FAILURES
 
     def _set_reply(self, slot: _Slot, reply: Reply) -> None:
         self._stats.total_commands_processed += 1

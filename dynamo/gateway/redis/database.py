@@ -32,6 +32,8 @@ from dynamo.core.base import messages as m
 from dynamo.gateway import limits
 from dynamo.gateway.redis.replies import Reply, ReplyError
 
+REPEATS_MAX = 3
+
 wall_ms = SystemClock.wall_ms
 
 
@@ -76,7 +78,7 @@ Change = Callable[[Item | None], tuple[Reply, Item | None]]
 
 class _Update(NamedTuple):
     change: Change
-    is_exclusive: bool  # whether a concurrent write would make its reply wrong
+    is_exclusive: bool  # whether a concurrent write or a repeat would make its reply wrong
     reply: asyncio.Future[Reply]
 
 
@@ -99,6 +101,7 @@ class Database:
         self._calls = calls = self.view._calls
         calls.callers = _WithoutReads(calls.callers.shared)
         calls.conditional_availability = calls.availability  # as in the web caches
+        calls.use_one_coordinator()
         self._run = self.view._driver.run
         self._waiting: dict[bytes, list[_Update]] = {}  # for the keys with an update in progress
         self._tasks: set[asyncio.Task[None]] = set()
@@ -135,7 +138,7 @@ class Database:
             self._waiting[key] = []
             outcomes: list[Reply] | list[Exception]
             try:
-                outcomes = await self._run(_apply(self._calls, key, updates))
+                outcomes = await self._run(_apply_repeatedly(self._calls, key, updates))
             except Exception as error:
                 outcomes = [error] * len(updates)
             for update, outcome in zip(updates, outcomes, strict=True):
@@ -148,9 +151,34 @@ class Database:
         del self._waiting[key]
 
 
-def _apply(calls: CallContext, key: bytes, updates: list[_Update]) -> Flow[list[Reply]]:
-    """Apply updates in order with one conditional write, and return their replies."""
+def _apply_repeatedly(calls: CallContext, key: bytes, updates: list[_Update]) -> Flow[list[Reply]]:
+    """Apply updates and return their replies. Repeat them after an unknown outcome, if possible.
+
+    A put that is resent and then meets a concurrent write has one, even in a healthy ring.
+    """
+    target = conditional.Target(calls.full_key(key), calls.put_params(), calls.deadline_ms())
     replies: list[Reply] = []
+    try:
+        yield from _apply(calls, key, target, updates, replies)
+    except Overtaken as error:
+        if not error.maybe_applied or any(update.is_exclusive for update in updates):
+            raise
+        for _ in range(REPEATS_MAX):
+            with suppress(DynamoError):
+                yield from _apply(calls, key, target, updates, [])
+                return replies  # the repeat may have seen the effect of the first attempt
+        raise
+    return replies
+
+
+def _apply(
+    calls: CallContext,
+    key: bytes,
+    target: conditional.Target,
+    updates: list[_Update],
+    replies: list[Reply],
+) -> Flow[None]:
+    """Apply updates in order with one conditional write, and put their replies into `replies`."""
 
     def decide(read: m.GetOk) -> PutParams | None:
         item = stored = _item(read.values[0]) if read.values else None
@@ -163,10 +191,9 @@ def _apply(calls: CallContext, key: bytes, updates: list[_Update]) -> Flow[list[
             replies.append(reply)
         return None if item is stored else _put_params(calls, item).with_flags(m.RESERVE)
 
-    target = conditional.Target(calls.full_key(key), calls.put_params(), calls.deadline_ms())
     op = yield from conditional.write_if(calls, target, decide)
     if op is None:
-        return replies
+        return
     if op.flags & m.DELETE:
         op = yield from deleting.finish_conditional(calls, key, op)
     written: m.PutOk = response_of(op)
@@ -176,7 +203,6 @@ def _apply(calls: CallContext, key: bytes, updates: list[_Update]) -> Flow[list[
         raise Overtaken(text, op="put", key=key, maybe_applied=True)
     if written.values and op.flags & m.DELETE:
         yield from deleting.delete_survivors(op)  # a concurrent EXPIRE would undo a logout
-    return replies
 
 
 def _item(value: list[Any]) -> Item:

@@ -12,6 +12,7 @@ from dynamo.client import errors
 from dynamo.client.protocol.outcomes import rename_option
 
 UNSUPPORTED, UNAVAILABLE, MAYBE_APPLIED = "UNSUPPORTED", "UNAVAILABLE", "MAYBEAPPLIED"
+RING_FAILURES = (UNAVAILABLE, MAYBE_APPLIED)
 MESSAGE_CHARS_MAX = 1_000
 OK = "OK"
 
@@ -70,6 +71,7 @@ def from_client_error(error: errors.DynamoError) -> ReplyError:
     """Return the reply for a failed call: MAYBEAPPLIED exactly if it may have changed a key."""
     rename_option(error, "--always-available")
     if error.maybe_applied:
+        error.hint = None  # it describes the Python client
         return ReplyError(str(error), MAYBE_APPLIED)
     if isinstance(error, errors.AccessDenied):
         return ReplyError(str(error), "NOPERM")

@@ -85,6 +85,7 @@ def _fetch(walk: ScanWalk, is_finished: Callable[[], bool]) -> Fetch:
 async def flush(database: Database) -> None:
     """Delete every key, even one whose value an increment or a new expiry rewrites meanwhile."""
     view = database.view.with_options(sites=1)
+    view._calls.use_one_coordinator()
     delete = partial(clearing.invalidate, is_number=lambda payload: True)
     flow = clearing.delete_all(view._calls, "", clearing.RATE, None, _is_plain, delete)
     await view._driver.run_batch(Binding("delete_all").apply(flow))

@@ -85,6 +85,8 @@ class Session:
         if name in _LOCAL:
             method, arity = _LOCAL[name]
             _check_arity(name, arity, len(request))
+            if len(request) > limits.LOCAL_ARGUMENTS_MAX:
+                raise wrong_arity(name.decode())
             return method(self, *request[1:])
         command = COMMANDS.get(name)
         if command is None or self.client is None:

@@ -1,7 +1,8 @@
 """Converts between stored payloads and Redis strings, and parses the numbers in strings.
 
 A string is stored as bytes. Text from other clients is served in UTF-8, and their other values as
-JSON if they have an exact JSON form. The rest, such as CRDTs and pickles, are not strings.
+JSON if they have an exact JSON form and are small enough to convert in the event loop. The rest,
+such as CRDTs and pickles, are not strings.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import re
 from decimal import Context, Decimal
 
 from dynamo.client.encoding import codec
-from dynamo.gateway import messagepack, values
+from dynamo.gateway import limits, messagepack, values
 from dynamo.gateway.redis.replies import ReplyError, wrong_type
 
 INTEGER_MIN, INTEGER_MAX = -(1 << 63), (1 << 63) - 1
@@ -26,19 +27,18 @@ def to_payload(string: bytes) -> bytes:
     return _RAW + string
 
 
-def needs_conversion(payload: bytes) -> bool:
-    """Whether `from_payload` does more than remove the codec's tag."""
-    return payload.startswith(_AUTO)
-
-
 def from_payload(payload: bytes) -> bytes | None:
     """Return the string that a payload holds, or None if it holds another type."""
-    if needs_conversion(payload) and messagepack.is_text(payload[1:2]):
+    head = payload[1:2]
+    if payload.startswith(_AUTO) and messagepack.is_text(head):
         try:
             text: str = values.CODER.decode("", payload)
             return text.encode()
         except ValueError:
             return None
+    is_structured = payload.startswith(_AUTO) and not messagepack.is_bytes(head)
+    if is_structured and len(payload) > limits.CONVERTED_BYTES_MAX:
+        return None
     media, body = values.to_body(payload)
     return None if media == values.STORED else body
 
@@ -53,12 +53,11 @@ def required(payload: bytes) -> bytes:
 
 def number_like(payload: bytes, number: bytes) -> bytes:
     """Return the payload for a number that replaces another. Python clients get the same type."""
-    if not needs_conversion(payload):
+    if not payload.startswith(_AUTO):
         return payload[:1] + number
     old = values.CODER.decode("", payload)
     if isinstance(old, int | float):
-        is_integer = isinstance(old, int) and b"." not in number
-        return values.CODER.encode("", int(number) if is_integer else float(number))
+        return values.CODER.encode("", float(number) if b"." in number else int(number))
     return values.CODER.encode("", number.decode() if isinstance(old, str) else number)
 
 

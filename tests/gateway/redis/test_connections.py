@@ -1,6 +1,8 @@
 """Pipelines, refusals, authentication, limits and the graceful stop."""
 
 import asyncio
+import socket
+import struct
 import threading
 from contextlib import suppress
 from hashlib import sha256
@@ -167,6 +169,7 @@ def test_a_reply_is_limited(redis, monkeypatch):
     assert redis("MSET", "a", bytes(600), "k" * 999, "") == "OK"
     assert "fewer keys" in redis("MGET", "a", "a").text
     assert "use SCAN" in redis("KEYS", "*").text
+    assert redis("COMMAND", "INFO", *["get"] * limits.LOCAL_ARGUMENTS_MAX).code == "ERR"
     assert "pattern" in redis("KEYS", "*" * (limits.PATTERN_BYTES_MAX + 1)).text
 
 
@@ -231,11 +234,13 @@ def test_the_largest_connection_is_closed_when_memory_runs_out(ring, kv, monkeyp
         until(lambda: gateway.worker.buffered.used == 0)
 
 
-def test_a_lost_connection_releases_everything(listening, kv, slow_key):
+def test_a_lost_connection_starts_no_further_command(listening, kv, slow_key):
     worker = listening.gateway.worker
     with RedisClient(listening.port) as redis:
-        redis.send(request("SET", "slow", 1) + request("GET", "slow") * 100)
+        redis.send(request("SET", "slow", 1) + request("SET", "slow", 2) * 100)
         until(lambda: worker.requests.used == limits.PIPELINE_MAX)
+        redis.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    until(lambda: worker.buffered.used == 0)
     slow_key.set()
     until(lambda: worker.requests.used == worker.buffered.used == 0)
     assert kv["slow"] == b"1"

@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 
+from dynamo.gateway import limits
 from dynamo.gateway.redis import scanning
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener
@@ -20,7 +21,8 @@ def test_python_and_redis_clients_share_keys(redis, kv):
         (b"\xff", b"\xff"),
         (b"", b""),
         ("é", "é".encode()),
-        ("x" * 20_000, b"x" * 20_000),
+        ("x" * 300_000, b"x" * 300_000),
+        (b"x" * 300_000, b"x" * 300_000),
         (-5, b"-5"),
         ({"a": [1, None]}, b'{"a":[1,null]}'),
     ]:
@@ -44,8 +46,9 @@ def test_other_types_are_not_strings_but_can_expire_and_be_deleted(redis, kv):
     kv.counter("crdt").increment()
     kv["date"] = datetime.now(UTC)
     kv.bucket(kv.name, codec="pickle")["pickle"] = 1
+    kv["large"] = ["x" * limits.CONVERTED_BYTES_MAX]
     assert redis("SCAN", 0, "TYPE", "string")[1] == []
-    for key in ("crdt", "date", "pickle"):
+    for key in ("crdt", "date", "pickle", "large"):
         for command in ("GET", "GETDEL", "INCR", "STRLEN"):
             assert redis(command, key).code == "WRONGTYPE"
         commands = [("TYPE", key), ("MGET", key), ("EXPIRE", key, 1_000), ("DEL", key)]
@@ -97,15 +100,18 @@ def test_a_set_overwrites_what_changed_since_its_get(redis, kv):
 
 
 @pytest.mark.parametrize("conflicts", ["siblings", "newest"])
-def test_concurrent_increments_through_two_gateways_count_exactly(ring, kv, listening, conflicts):
+def test_concurrent_increments_through_two_gateways_count_exactly(ring, kv, conflicts):
     kv.set_properties(conflicts=conflicts)
 
     def increment(port):
         with RedisClient(port) as redis:
             return [(redis("INCR", "n"), redis("EXPIRE", "n", 1_000))[0] for _ in range(15)]
 
-    with redis_listener(ring.url, {0: kv.name}) as other, ThreadPoolExecutor(8) as pool:
-        totals = pool.map(increment, [listening.port, other.port] * 4)
+    def gateway_via(node):
+        return redis_listener(ring.url, {0: kv.name}, via=ring.url_of(node).partition("//")[2])
+
+    with gateway_via("n1") as first, gateway_via("n2") as second, ThreadPoolExecutor(8) as pool:
+        totals = pool.map(increment, [first.port, second.port] * 4)
         assert sorted(total for each in totals for total in each) == [*range(1, 121)]
 
 

@@ -66,6 +66,37 @@ def test_a_write_with_an_unknown_outcome_is_reported_and_not_repeated(
     assert redis("GET", "k") == value
 
 
+def test_commands_that_wait_for_a_failed_one_are_not_run(redis, fake):
+    fake.time_out("k", applied=False, op="put")
+    first, *waiting = redis.pipeline(("SET", "k", 2), ("SET", "k", 3), ("DEL", "k"))
+    assert [error.code for error in (first, *waiting)] == ["MAYBEAPPLIED", *["UNAVAILABLE"] * 2]
+    assert redis("GET", "k") == b"1"
+
+
+def test_a_denied_delete_of_several_keys_has_changed_nothing(redis, fake):
+    fake.fail("k", dynamo.AccessDenied)
+    assert redis("DEL", "absent", "k").code == "NOPERM"
+
+
+@pytest.mark.parametrize(
+    ("command", "reply", "value"),
+    [("EXPIRE k 1000 NX", 1, b"1"), ("DEL k", 1, None), ("INCR k", "MAYBEAPPLIED", b"2")],
+)
+def test_only_idempotent_updates_are_repeated_after_a_resent_put_has_met_a_conflict(
+    redis, monkeypatch, command, reply, value
+):
+    original = conditional.write_if
+
+    def store_and_report_a_conflict(calls, target, decide):
+        monkeypatch.setattr(conditional, "write_if", original)
+        yield from original(calls, target, decide)
+        raise conditional.overtaken(target.full, True)
+
+    monkeypatch.setattr(conditional, "write_if", store_and_report_a_conflict)
+    result = redis(*command.split())
+    assert (getattr(result, "code", result), redis("GET", "k")) == (reply, value)
+
+
 @pytest.fixture
 def concurrent_write(monkeypatch):
     """Let another coordinator accept a write between a command's check and its own write."""
