@@ -36,9 +36,9 @@ class Part(NamedTuple):
 FAST_PEERS = "--repeats 1 --seconds 0.2 --warm-up 0 --keys 100"
 PARTS = {
     "slow-member": Part(
-        3.7,
+        4.9,
         [
-            Run("bench slow-member", "--seconds 9", "--seconds 1 --rate 50", checks.all_stores),
+            Run("bench slow-member", "--seconds 15", "--seconds 1 --rate 50", checks.all_stores),
             Run(
                 "bench slow-member --fault 'majority down'",
                 "--seconds 9",

@@ -58,7 +58,9 @@ async def _scenario(driver: StoreDriver, pids: list[int], config: Config) -> Jso
             for pid in pids:
                 faults.enter_context(OF_A_PROCESS.get(config.fault, paused)(pid))
             await asyncio.sleep(DETECTION_S + config.seconds * 2 / 3)
-        ended_s = traffic.mark("recovered")
+            ended_s = time.monotonic() - traffic.began
+            await asyncio.sleep(config.timeout_s)  # or the recovery would save the last calls
+        traffic.mark("recovered")
         await asyncio.sleep(config.seconds * 2 / 3)
     return {
         "healthy": traffic.between(min(1.0, began_s / 2), began_s)[0],
