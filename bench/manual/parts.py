@@ -140,7 +140,9 @@ PARTS = {
                 "--rate 50 --seconds 2 --repeats 1",
                 checks.workload,
             ),
-            Run("bench outage", "--seconds 10 --cuts 5", "--seconds 1 --cuts 1 --keys 100"),
+            Run(
+                "bench outage", "--seconds 10 --cuts 5", "--seconds 1 --cuts 1 --keys 100 --rate 20"
+            ),
         ],
         tables.failures,
     ),
