@@ -2,7 +2,8 @@
 
 The slow tests need these, and skip what is missing:
 
-    apt-get install php-cli php-redis redis-tools ruby-actionpack ruby-railties ruby-redis nodejs
+    apt-get install php-cli php-redis redis-tools nodejs
+    apt-get install ruby-actionpack ruby-railties ruby-redis ruby-webrick
     npm install --prefix DIR @keyv/redis connect-redis express express-session ioredis keyv redis
     pip install flask-session
     NODE_PATH=DIR/node_modules python -m pytest -m slow tests/gateway/redis/libraries
@@ -28,9 +29,10 @@ def shared_port(ring):
 
 @pytest.fixture
 def redis(shared_port):
-    """A connection that shows what a library has stored in database 0, which starts empty."""
+    """A connection that shows what a library has stored. Databases 0 and 1 start empty."""
     with RedisClient(shared_port) as client:
-        assert client("FLUSHDB") == "OK"
+        for number in (1, 0):
+            assert client("SELECT", number) == client("FLUSHDB") == "OK"
         yield client
 
 

@@ -54,7 +54,7 @@ def test_a_failed_command_fails_the_request_and_keeps_the_session(name, proxy, t
 
 @pytest.mark.parametrize("name", ["php", "express", "rails"])
 def test_a_session_expires_and_a_logout_ends_it(name, port, redis, tmp_path):
-    assert redis("SELECT", int(name == "rails")) == redis("FLUSHDB") == "OK"
+    assert redis("SELECT", int(name == "rails")) == "OK"
     with web_application(name, tmp_path, port) as web_port:
         browser = logged_in(web_port)
         (key,) = redis("KEYS", "*")
@@ -127,7 +127,7 @@ def test_each_call_of_the_rails_cache_works_except_unless_exist(port, tmp_path):
 
 
 def test_with_nx_allowed_the_rails_cache_writes_a_key_unless_it_exists(nx_port, tmp_path):
-    code = 'Rails.cache.clear; print [1, 2].map { Rails.cache.write("k", _1, unless_exist: true) }'
+    code = 'print [1, 2].map { Rails.cache.write("k", _1, unless_exist: true) }'
     assert run(*rails(tmp_path, nx_port), "-e", code) == "[true, false]"
 
 
