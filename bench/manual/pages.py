@@ -24,10 +24,9 @@ def update(blocks: Blocks, plots: Iterable[Path], destination: Path) -> None:
     marks = {name for text in texts.values() for _, name in MARKED.findall(text)}
     if unmatched := marks ^ blocks.keys():
         raise ValueError(f"these have no mark in the pages, or no result: {sorted(unmatched)}")
-    folder = destination / PERFORMANCE.parent
-    folder.mkdir(parents=True, exist_ok=True)
     for page, text in texts.items():
         updated = MARKED.sub(lambda match: f"{match[1]}{blocks[match[2]]}\n", text)
+        (destination / page).parent.mkdir(parents=True, exist_ok=True)
         (destination / page).write_text(updated, "utf-8")
     for plot in plots:
-        shutil.copyfile(plot, folder / plot.name)
+        shutil.copyfile(plot, destination / PERFORMANCE.parent / plot.name)

@@ -128,6 +128,13 @@ def test_a_doubtful_result_is_reported(measured, tmp_path, monkeypatch, result):
     assert manual(tmp_path) == 5
 
 
+def test_the_current_results_reproduce_the_pages(tmp_path):
+    (plot := tmp_path / "plot.png").write_bytes(b"plot")
+    pages.update(marked(), [plot], tmp_path)
+    assert [x for x in pages.PAGES if (tmp_path / x).read_bytes() != (ROOT / x).read_bytes()] == []
+    assert (tmp_path / pages.PERFORMANCE).with_name("plot.png").read_bytes() == b"plot"
+
+
 def test_a_mark_without_a_result_is_an_error(tmp_path):
     with pytest.raises(ValueError, match="'throughput'"):
         pages.update({name: "" for name in marked() if name != "throughput"}, [], tmp_path)
