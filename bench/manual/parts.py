@@ -136,7 +136,7 @@ PARTS = {
         [
             Run(
                 "bench run a --keys 1000 --processes 1 --warm-up 0.5 --faults 'kill n1 @ 1s'",
-                "--rate 500 --seconds 5 --repeats 2",
+                "--rate 200 --seconds 8 --repeats 2",
                 "--rate 50 --seconds 2 --repeats 1",
                 checks.workload,
             ),
