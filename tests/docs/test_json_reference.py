@@ -291,9 +291,10 @@ def test_real_output_matches_the_reference(
         monkeypatch.setenv("DYNAMO_KEY", "ring/admin.key")
         session.start(*(f"node start -c ring/n{number}.toml" for number in (1, 2, 3)))
         run("health --wait 60s")
-        for process in session.start(
-            "console", "gateway --port 0 --redis-port 0", "watch -g g --mark-initial"
-        ):
+        Path("tokens").touch(0o600)
+        Path("tokens").write_text(f"{'t' * 32} ring/admin.key")
+        gateway = "gateway --port 0 --redis-port 0 --tokens tokens"
+        for process in session.start("console", gateway, "watch -g g --mark-initial"):
             process.terminate()
         use_keys(run)
         monitor(run)

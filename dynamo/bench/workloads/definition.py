@@ -23,7 +23,7 @@ class WorkloadError(ValueError):
 
 @dataclass(frozen=True)
 class Workload:
-    """The fields are described in `dynamo docs benchmark`. Construction raises WorkloadError."""
+    """The fields are described in `dynamo docs workloads`. Construction raises WorkloadError."""
 
     name: str
     title: str
