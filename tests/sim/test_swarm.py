@@ -9,6 +9,8 @@ from dynamo.sim import bugs, draw, run
 from dynamo.sim.bugs import combinations as combined_bugs
 from dynamo.sim.campaigns.jobs import Outcome
 from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
+from dynamo.sim.failures import force
+from dynamo.sim.failures.faults import KINDS, ON_REQUEST
 from dynamo.sim.runs import regressions
 from dynamo.sim.runs.features import CALLERS, FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
@@ -22,12 +24,20 @@ ADDED_FEATURES = {
     "finite disks": 46_000,
     **dict.fromkeys(("batches", "scripts", *CALLERS), 110_000),
     "lagging nodes": 111_000,
+    **dict.fromkeys(("chunked values", "read-ahead", "busy nodes"), 112_000),
 }
 
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:
     drawn = {pair for seed in range(500) for pair in combinations(choose(seed), 2)}
     assert drawn == set(legal_pairs())
+
+
+def test_swarm_seeds_force_every_branch_and_inject_every_kind_of_fault() -> None:
+    scenarios = [draw(seed, "swarm") for seed in range(500)]
+    assert {name for x in scenarios for name, _ in x.forced} == set(force.ALL_POINTS)
+    # A restore from a backup is an operator's procedure, which `test_backups` runs.
+    assert {kind for x in scenarios for kind in x.kinds} == {*KINDS, *ON_REQUEST} - {"restore"}
 
 
 def test_feature_counts_only_if_it_took_effect() -> None:

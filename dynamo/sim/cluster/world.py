@@ -509,6 +509,8 @@ class World:
             self._step_ms = capacity.finish_step(node, has_synced, now_ms)
             if self.reports_long_steps and self._step_ms >= LONG_STEP_MS:
                 node.step_times.record_long_step(self._step_ms, clock_ms)
+                if node.step_times.long_step_ms(clock_ms):
+                    self.mark("node was busy")
         if outbox or host.doom:
             self._send(host, node, outbox, clock_ms)
         self._step_ms = 0

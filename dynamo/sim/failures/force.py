@@ -361,11 +361,12 @@ OF_PURGES: dict[str, Point] = {
 OF_RESTARTS: dict[str, Point] = {
     "hints counted slowly": Point(hints, "COUNT_ROWS", _few_rows, 1.0),
 }
-# Only in the profile "slow-pages".
+# The feature "read-ahead".
 OF_SLOW_PAGES: dict[str, Point] = {
     "pages uncached": Point(ReadAhead, "_is_trusted", _pages_uncached, 0.6),
     "loads end early": Point(read_ahead, "LOAD_MS", _short_loads, 1.0),
 }
+ALL_POINTS = POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES
 Chances = Sequence[tuple[str, float]]
 
 
@@ -384,7 +385,7 @@ class ForcedBranches:
 
     def __enter__(self) -> ForcedBranches:
         for name, chance in self._chances:
-            point = (POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES)[name]
+            point = ALL_POINTS[name]
             real = getattr(point.owner, point.method)
             self._replace(point.owner, point.method, point.wrap(real, self._roll(name, chance)))
             if point.around:

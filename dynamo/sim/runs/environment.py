@@ -115,6 +115,12 @@ def slow_links(scenario: Draw, rng: random.Random) -> Draw:
     return replace(scenario, weather=replace(scenario.weather, delay_ms=rng.randrange(10, 31)))
 
 
+def read_ahead(scenario: Draw, rng: random.Random) -> Draw:
+    """Make scans and background work read their pages ahead. Some pages end early."""
+    chances = force.draw_chances(rng, force.OF_SLOW_PAGES, 1.0)[: rng.choice((1, 2))]
+    return replace(scenario, forced=tuple((dict(scenario.forced) | dict(chances)).items()))
+
+
 def with_feasible_deadlines(scenario: Draw) -> Draw:
     """Raise deadlines that are too short for the slowest link, where no request could finish."""
     config = scenario.config
@@ -158,6 +164,7 @@ def forced_branches(scenario: Draw, rng: random.Random) -> Draw:
     points = force.POINTS | force.OF_TREES | (force.OF_PURGES if scenario.buries else {})
     forced = dict(force.draw_chances(rng, points)) | dict(rng.choice(((), LAGGING)))
     forced |= force.draw_chances(rng, force.OF_RESTARTS, 0.5)
+    forced |= force.draw_chances(rng, force.OF_MOVES if scenario.steps else {})
     return replace(scenario, forced=tuple((forced | dict(scenario.forced)).items()))
 
 

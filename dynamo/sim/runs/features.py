@@ -123,6 +123,9 @@ CALL_OPTIONS = {
     ),
     "chosen nodes": _feature(workloads.chosen_nodes, seen="put with a chosen node"),
     "large values": _feature(call_option(large=(0.05, 0.1)), seen="large value put", chance=0.25),
+    "chunked values": _feature(
+        call_option(large=(0.1, 0.15), large_scale=(4,)), seen="large_messages", chance=0.25
+    ),
     "only writer": _feature(workloads.only_writer),
 }
 CALLERS = {
@@ -138,6 +141,7 @@ CALLERS = {
 SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),
     "slow links": _feature(env.slow_links, chance=0.25),
+    "read-ahead": _feature(env.read_ahead, seen="forced pages uncached"),
 }
 # A return matters most if keys were deleted and purged during the absence.
 _PURGING = (env.shortest_deadlines, _INVALIDATING)
@@ -171,6 +175,11 @@ FAULTS = {
     "crashes": _faults("kill", "before", "after", "sending", "loop", "blackout"),
     "pauses": _faults("pause", "freeze", "slow", "swizzle"),
     "slow nodes": _faults("slow-disk", "slow-cpu", "lossy", "stall", chance=0.3),
+    "busy nodes": _feature(
+        env.faults("slow-disk", "slow-cpu"),
+        option(reports_long_steps=(True,)),
+        seen="node was busy",
+    ),
     "lagging nodes": _feature(env.faults("lag"), _SCRIPTS, seen="fault lag", chance=0.25),
     "thin links": _faults("thin", chance=0.25),
     "network partitions": _faults(*CUTS, chance=0.5),

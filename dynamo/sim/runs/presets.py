@@ -15,9 +15,8 @@ sites       two or more sites that are cut off, added, resized, retired, wiped a
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.environment import lagging_replicas, option, quick_failure_detection
@@ -49,12 +48,6 @@ class Preset:
         chances = {name: FEATURES[name].chance for name in self.sometimes}
         chances |= dict.fromkeys(self.often, OFTEN) | dict.fromkeys(self.always, 1.0)
         return generate(seed, choose(seed, chances), self.name, self.nodes, self.changes)
-
-
-def _chunked_values(scenario: Draw, rng: random.Random) -> Draw:
-    """Make a third of the large values exceed `LARGE_BYTES`."""
-    habits = tuple(x and replace(x, large=0.15, large_scale=4) for x in scenario.habits)
-    return replace(scenario, habits=habits, reports_long_steps=True)
 
 
 _LOSSLESS_FAULTS = ("crashes", "pauses", "network partitions", "unreliable network")
@@ -113,10 +106,9 @@ hot = Preset(
 )
 large = Preset(
     "large",
-    ("large values", "plain puts"),
+    ("chunked values", "busy nodes", "plain puts"),
     ("thin links", "slow nodes", "chosen nodes"),
     (*_CLIENTS, *_MEMBERSHIP, *_LOSSLESS_FAULTS, "sites", "disk loss"),
-    changes=(_chunked_values,),
 )
 replicas = Preset(
     "replicas",

@@ -32,6 +32,7 @@ from dynamo.sim.failures.faults import KINDS, LOSSES
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs import partial, presets, ring_changes
 from dynamo.sim.runs.environment import broken, extreme, network
+from dynamo.sim.runs.features import FEATURES
 from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.swarm import choose, generate
 
@@ -254,10 +255,9 @@ def swarm(seed: int) -> Draw:
 
 def slow_pages(seed: int) -> Draw:
     """A swarm scenario in which scans and background work must read their pages ahead."""
-    scenario = swarm(seed)
-    chances = force.draw_chances(random.Random(f"{seed}/slow-pages"), force.OF_SLOW_PAGES, 1.0)
-    forced = scenario.forced + chances[: 1 + seed % 2]
-    return replace(scenario, forced=forced, profile="slow-pages")
+    chosen = {*choose(seed), "read-ahead"}
+    features = tuple(name for name in FEATURES if name in chosen)
+    return replace(generate(seed, features, "slow-pages"), drills=True)
 
 
 PROFILES: dict[str, Callable[[int], Draw]] = {
