@@ -36,7 +36,7 @@ def test_five_hundred_seeds_draw_every_legal_pair() -> None:
 def test_swarm_seeds_force_every_branch_and_inject_every_kind_of_fault() -> None:
     scenarios = [draw(seed, "swarm") for seed in range(500)]
     assert {name for x in scenarios for name, _ in x.forced} == set(force.ALL_POINTS)
-    # A restore from a backup is an operator's procedure, which `test_backups` runs.
+    # "restore" is a rollback that nodes cannot detect, which the guarantees exclude.
     assert {kind for x in scenarios for kind in x.kinds} == {*KINDS, *ON_REQUEST} - {"restore"}
 
 
