@@ -108,6 +108,18 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "keys",
     ),
     "hint corrupt": (WARNING, "dropped a corrupt hint", "key"),
+    "put ids evicted": (
+        WARNING,
+        "evicting put ids that may still be needed, except those of puts known to have been "
+        "resent. Restart or remove any node that is down, or increase ids_max",
+        "ids_max",
+    ),
+    "resent put ids evicted": (
+        WARNING,
+        "evicting the ids of resent puts, so replaced or deleted values may reappear. Restart or "
+        "remove any node that is down, or increase ids_max",
+        "ids_max",
+    ),
     "rows lost": (
         WARNING,
         "some rows were unreadable on disk and have been dropped; the node will look for them on "

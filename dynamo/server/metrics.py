@@ -71,6 +71,11 @@ COUNTERS = {
         "hints_refused",
         "Hints refused because the hint window or size limit was reached",
     ),
+    "put_ids_evicted": ("ids_evicted", "Put ids evicted at ids_max while they may be needed"),
+    "resent_put_ids_evicted": (
+        "resent_ids_evicted",
+        "Ids of resent puts evicted at ids_max, whose replaced values may reappear",
+    ),
     "read_repairs": ("read_repairs", "Stale replicas updated by read repair"),
     "repair_bytes": ("exchange_bytes", "Bytes of rows sent or received by anti-entropy"),
     "transfer_bytes": ("copied_bytes", "Bytes of rows received during rebalancing"),

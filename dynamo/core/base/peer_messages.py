@@ -21,7 +21,7 @@ class Replicate(Request, tag=32):
     needed: int  # 0: a hint may be refused
     durable: int  # 0, SYNCED or SYNCED_IF_KEPT
     actor: bytes
-    dead: list[Any]  # ids of the puts that `obj` superseded
+    dead: list[Any]  # ids of the puts that `obj` superseded, and markers (see `put_ids`)
     obj: bytes
 
 
@@ -145,6 +145,7 @@ class Pong(Message, tag=42):
     wall_ms: int = 0  # 0 if the sender does not report its clock
     slow: dict[str, tuple[str, int]] = {}  # as in `Ping`
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
+    has_hints: bool = False  # for any node (see `put_ids`); False before 0.8.0
 
 
 class Busy(Message, tag=94):

@@ -43,6 +43,8 @@ Source: Dynamo §4.5-4.6.
 
 from __future__ import annotations
 
+from collections import deque
+
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
@@ -58,7 +60,7 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
@@ -71,12 +73,14 @@ from dynamo.core.coordinator.requests import Operations, Rejected, response_valu
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.identity import PREFIX_BYTES
+from dynamo.core.rows.put_ids import marker_of
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal_context
 from dynamo.core.values.records import CHECKSUM_BYTES
 
 BACKLOG_SHARE = 16  # answered puts that wait for one peer may hold this part of `pending_bytes_max`
+FORWARDED_MAX = 256  # the latest puts that are remembered per forwarding node
 
 
 class Fanout:
@@ -100,6 +104,8 @@ class Fanout:
         self._visibility = context.component(Visibility)
         self._table = context.component(OwnershipTable)
         self.copy = context.component(LocalCopy)
+        # Forwarding node -> the id and partition of its latest puts.
+        self._forwarded: dict[str, deque[tuple[bytes, int]]] = {}
 
     def begin(self, op: PutOperation) -> None:
         """Start replicating a put that was just stored locally."""
@@ -108,8 +114,37 @@ class Fanout:
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
         if len(op.replication.obj) > LARGE_BYTES:
             self._begin_large(op)
+        if op.request.attempt or op.maybe_applied:
+            self._mark_resent(op)
+        elif isinstance(op.client, tuple):
+            self._record_forwarded(op.client[0], op)
         self.replicate(op)
         self.progress(op)
+
+    def _mark_resent(self, op: PutOperation) -> None:
+        """Record, here and on every receiver, that another node may have a second dot (D5)."""
+        if op.at_most_once:
+            return
+        state, marker = op.replication, marker_of(op.value[dvv.PUT_ID])
+        self._replica.ids.remember(marker, op.partition)
+        state.superseded = [marker, *state.superseded]
+        if state.obj and not op.is_owner:
+            wall_ms = self._turn.wall_ms
+            self.copy.hints.add(op.storage_key, op.owners[0], state.obj, True, wall_ms, [marker])
+
+    def _record_forwarded(self, sender: str, op: PutOperation) -> None:
+        if sender not in self._forwarded:
+            self._forwarded[sender] = deque(maxlen=min(FORWARDED_MAX, self._config.ids_max // 8))
+        self._forwarded[sender].append((op.value[dvv.PUT_ID], op.partition))
+
+    def on_state_changes(self) -> None:
+        """Mark the latest puts that a node forwarded before it became unreachable as resent.
+
+        It may have missed the responses, and stored these puts again as a fallback node.
+        """
+        for name in [x for x in self._forwarded if self._detector.state(x) is not UP]:
+            for put_id, partition in self._forwarded.pop(name):
+                self._replica.ids.remember(marker_of(put_id), partition)
 
     def _begin_large(self, op: PutOperation) -> None:
         op.replication.respond_by_ms = op.deadline_ms

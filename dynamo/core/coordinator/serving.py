@@ -104,6 +104,7 @@ class Serving:
             result, seen = replica.accept(partition, storage_key, obj, superseded, message.actor)
             if not counts and req:
                 replica.hinted_ms = self._turn.now_ms
+                replica.ids.extend_retention()  # a node before 0.8.0 does not report its hints
         if message.durable and status == STORED and not self.store.slow_syncs:
             self._turn.sync = True
         if req:

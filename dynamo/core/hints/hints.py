@@ -47,9 +47,9 @@ from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, enc
 _encode = msgspec.msgpack.Encoder().encode
 
 ROW_OVERHEAD_BYTES = 64
-# A hint carries at most this many superseded put ids, the latest. They matter for twice the longest
-# deadline; if a key gets more writes in that time while the target is down, the oldest are lost.
-SUPERSEDED_IDS_MAX = 64
+# A hint carries at most this many superseded put ids: the latest, and up to RESENT_IDS_MAX older
+# ones of resent puts, including their markers. The other replicas keep the rest.
+SUPERSEDED_IDS_MAX, RESENT_IDS_MAX = 64, 32
 EMPTY_OBJECT = dvv.encode([])
 COUNT_ROWS, COUNT_BYTES = 1_024, 1 << 20  # the limits of one slice of the count
 
@@ -112,7 +112,7 @@ class Hints:
         lost: list[bytes] = []
         if not self._replica.retire_if_peer_ahead(HINT_PARTITION, mine, theirs):
             lost = self._replica.remember_superseded(storage_key, mine, merged)
-        stored_ids = _latest(stored_ids, [*superseded, *lost])
+        stored_ids = self._join_ids(stored_ids, [*superseded, *lost])
         self.write(
             storage_key,
             HintRow(
@@ -144,7 +144,7 @@ class Hints:
                 with_hint_target(hint_targets, hint_target),
                 since,
                 stored,
-                _latest(stored_ids, superseded),
+                self._join_ids(stored_ids, superseded),
             ),
         )
 
@@ -168,8 +168,20 @@ class Hints:
         for hint_target in owners:
             hint_targets = with_hint_target(hint_targets, hint_target)
         obj = dvv.encode(new)
-        self.write(storage_key, HintRow(hint_targets, since, obj, _latest(before, superseded)))
+        ids = self._join_ids(before, superseded)
+        self.write(storage_key, HintRow(hint_targets, since, obj, ids))
         return new, obj, actor, n, superseded
+
+    def _join_ids(self, stored_ids: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:
+        """Add to a hint's put ids, and drop the oldest beyond the limit."""
+        ids = list(dict.fromkeys((*stored_ids, *more)))
+        kept = 0
+        while len(ids) > SUPERSEDED_IDS_MAX:
+            if kept < RESENT_IDS_MAX and self._replica.ids.is_resent(ids[kept]):
+                kept += 1
+            else:
+                del ids[kept]
+        return tuple(ids)
 
     def peek(self, storage_key: bytes) -> bytes:
         """The hint's object, or b"" if there is none or it has only put ids (I6)."""
@@ -488,10 +500,6 @@ class Hints:
             assert index.partitions == self.pending[hint_target].partitions, "H4"
         for partition, summary in buckets.items():
             assert self._buckets[partition].covers(summary), "M4: a summary names every hint"
-
-
-def _latest(stored_ids: tuple[bytes, ...], more: Iterable[bytes]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys((*stored_ids, *more)))[-SUPERSEDED_IDS_MAX:]
 
 
 def with_hint_target(hint_targets: list[str], hint_target: str) -> list[str]:

@@ -1,19 +1,26 @@
 """Remembers superseded put ids, so that retries and duplicate dots do not restore old values (D5).
 
 An id is stored in the transaction of the row that superseded it. It is kept for twice the longest
-deadline, and longer while a node is down, hints are pending or a row still contains it.
+deadline, and for as long as a row still contains it. No id expires while a member is down or has
+hints, nor until the anti-entropy that follows has ended.
+
+Beyond `ids_max`, the oldest ids are evicted, but those of resent puts last: only these puts can
+have a second dot. A resent put is recorded by its *marker*, a second id that is derived from its
+own and belongs to no put. Markers are stored, replicated and counted like superseded ids, so nodes
+before 0.8.0 keep them and pass them on without knowing their meaning.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
-from itertools import islice
+from itertools import chain, islice
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import HINTS, IDS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key, partition_prefix_of
 from dynamo.core.values import dvv
+from dynamo.core.values.records import digest
 
 PUT_ID_BYTES = 16
 EXPIRE_DELAY_MS = 250  # delay that lets an idle node expire many ids in one wakeup
@@ -33,6 +40,22 @@ EXPIRE_BATCH_MIN = 32
 GROUP_IDS_MAX = 1_024  # per entry of `_by_expiry`, which is copied when some of its ids expire
 CHECKED_IDS_MAX = 1_000  # at an ordinary startup, see `load_ids`
 IDS_PER_RESPONSE_MAX = 50_000  # to a new replica; each partition's latest are sent
+MARKER_PREFIX = b"\xffresent\xff"
+SYNC_CHECK_MS = 1_000  # between checks whether the anti-entropy after an outage has ended
+EVENT_EVERY_MS = 600_000  # between log events about evictions
+
+# Ids grouped by expiry time, oldest first. May include ids that were already dropped.
+ExpiryQueue = deque[tuple[int, list[bytes]]]
+
+
+def marker_of(put_id: bytes) -> bytes:
+    """The id whose presence among the superseded ids means that this put was resent."""
+    return MARKER_PREFIX + digest(put_id)[: PUT_ID_BYTES - len(MARKER_PREFIX)]
+
+
+def is_marker(put_id: bytes) -> bool:
+    """Whether an id is the marker of a resent put."""
+    return put_id.startswith(MARKER_PREFIX)
 
 
 class PutIds:
@@ -42,17 +65,22 @@ class PutIds:
         self._config = context.config
         self._store = context.store
         self.stats = context.stats
+        self._events = context.events
+        self._next_event_ms: dict[str, int] = {}
         self._memory_ms = context.config.id_memory_ms
         self._read_object = read_object  # storage key -> the stored object, or b""
         self.now_ms = 0  # of the current step
         # put id -> expiry time << PARTITION_BITS | partition
         self.superseded_ids: dict[bytes, int] = {}
-        # The same ids grouped by expiry time, oldest first. May include ids already dropped.
-        self._by_expiry: deque[tuple[int, list[bytes]]] = deque()
+        # Each id is in one of these queues. Eviction moves those of resent puts to the second.
+        self._by_expiry: ExpiryQueue = deque()
+        self._resent: ExpiryQueue = deque()
         # Partition -> its ids, oldest first, possibly including dropped ones. Built on demand.
         self._by_partition: dict[int, list[bytes]] | None = None
         self._by_partition_ms = 0  # when `_by_partition` was built
         self._hold_ids_ms = 0  # no id expires before this time
+        self._awaits_sync = False  # `is_syncing` has not been false since retention was extended
+        self.is_syncing: Callable[[], bool] = lambda: False  # whether replicas are known to differ
         self.expire_due_ms = 0  # when `expire` is next due
         # Partition or ALL_PARTITIONS -> when its ids were last lost: with the disk, with a row, to
         # `ids_max`, or because a put went to another node. LOST is on disk while this is not empty.
@@ -109,13 +137,11 @@ class PutIds:
                 META, LISTED, wall_ms.to_bytes(8, "big") + b"".join(ids) if ids else b""
             )
 
-    def _index(self, put_id: bytes, partition: int, due_ms: int) -> None:
+    def _index(
+        self, put_id: bytes, partition: int, due_ms: int, queue: ExpiryQueue | None = None
+    ) -> None:
         self.superseded_ids[put_id] = due_ms << PARTITION_BITS | partition
-        by_expiry = self._by_expiry
-        if by_expiry and by_expiry[-1][0] == due_ms and len(by_expiry[-1][1]) < GROUP_IDS_MAX:
-            by_expiry[-1][1].append(put_id)
-        else:
-            by_expiry.append((due_ms, [put_id]))
+        _enqueue(self._by_expiry if queue is None else queue, put_id, due_ms)
         if self._by_partition is not None:
             self._by_partition.setdefault(partition, []).append(put_id)
 
@@ -161,6 +187,10 @@ class PutIds:
                 if len(superseded) > self._config.ids_max:
                     self.expire_due_ms = 0
 
+    def is_resent(self, put_id: bytes) -> bool:
+        """Whether an id belongs to a put that is known to have been resent, or is its marker."""
+        return is_marker(put_id) or marker_of(put_id) in self.superseded_ids
+
     def ids_of(self, partition_ids: Collection[int]) -> dict[int, list[bytes]]:
         """The superseded put ids that a new replica needs, per partition.
 
@@ -174,12 +204,16 @@ class PutIds:
             self._by_partition_ms = self.now_ms
             for put_id, due in superseded.items():
                 by_partition.setdefault(due & PARTITION_MASK, []).append(put_id)
+        resent: dict[int, list[bytes]] = {}  # the oldest ids, which eviction has spared
+        for _, ids in self._resent if partition_ids else ():
+            for put_id in ids:
+                resent.setdefault(superseded.get(put_id, 0) & PARTITION_MASK, []).append(put_id)
         latest = {
-            partition: islice(reversed(by_partition.get(partition, ())), most)
-            for partition in partition_ids
+            x: islice(chain(resent.get(x, ()), reversed(by_partition.get(x, ()))), most)
+            for x in partition_ids
         }
         return {
-            partition: [put_id for put_id in ids if put_id in superseded]
+            partition: [put_id for put_id in dict.fromkeys(ids) if put_id in superseded]
             for partition, ids in latest.items()
         }
 
@@ -241,57 +275,86 @@ class PutIds:
                 self._store.put(IDS, put_id, partition_prefix_of(storage_key) + storage_key)
 
     def extend_retention(self) -> None:
-        """Extend retention while a node is down or behind, since it may have a superseded put."""
+        """Extend retention while a node is down or has hints, which may hold a superseded put."""
         self._hold_ids_ms = self.now_ms + self._memory_ms
+        self._awaits_sync = True
 
     def expire(self) -> None:
         """Drop put ids that have expired or exceed `ids_max`. Call at `expire_due_ms`."""
         superseded, now = self.superseded_ids, self.now_ms
         surplus = len(superseded) - self._config.ids_max
         left = max(EXPIRE_BATCH_MIN, len(superseded) * EXPIRE_EVERY_MS // self._memory_ms, surplus)
-        self.expire_due_ms = now + self._memory_ms
         if self._lost and max(self._lost.values()) <= now - self._memory_ms:
             self._lost.clear()  # any retry from that time has timed out
             self._store.delete(META, LOST)
         if self._by_partition is not None and now - self._by_partition_ms >= self._memory_ms:
             self._by_partition = None
-        by_expiry, still_stored, without_row, delete = (
-            self._by_expiry,
-            self._still_stored,
-            self._without_row,
-            self._store.delete,
-        )
-        while by_expiry:
-            due_ms, ids = by_expiry[0]
-            is_old = now >= max(due_ms, self._hold_ids_ms)
-            if not is_old and surplus <= 0:
-                self.expire_due_ms = max(due_ms, self._hold_ids_ms)
-                break
-            if not left:
-                self.expire_due_ms = now + EXPIRE_EVERY_MS
-                break
-            share = left if is_old else min(left, surplus)
-            by_expiry.popleft()
-            if share < len(ids):
-                by_expiry.appendleft((due_ms, ids[share:]))
-            for put_id in ids[:share]:
-                due = superseded.get(put_id, 0)
-                if due >> PARTITION_BITS != due_ms:
-                    continue  # revived, and possibly superseded again since
-                left -= 1
-                surplus -= 1
-                if now < due_ms:
-                    self.mark_incomplete()
-                del superseded[put_id]
-                if without_row:
-                    without_row.pop(put_id, None)
-                if put_id in still_stored and self._is_still_stored(put_id):
-                    self.stats["ids_kept_for_a_row"] += 1
-                    self._index(put_id, due & PARTITION_MASK, now + self._memory_ms)
-                else:
-                    delete(IDS, put_id)
+        if self._awaits_sync and now >= self._hold_ids_ms:
+            self._awaits_sync = self.is_syncing()
+            if self._awaits_sync:
+                self._hold_ids_ms = now + SYNC_CHECK_MS
+        while left and (queue := self._next_queue(surplus)):
+            is_expired = now >= self._head_due_ms(queue)
+            dropped = self._drop_from(queue, left if is_expired else min(left, surplus), is_expired)
+            left -= dropped
+            surplus -= dropped
+        due_ms = self._first_due_ms() or now + self._memory_ms
+        self.expire_due_ms = due_ms if due_ms > now else now + EXPIRE_EVERY_MS
         if len(superseded) > self._config.ids_max:
             self.expire_due_ms = 0  # the excess consists of ids that rows still hold
+
+    def _head_due_ms(self, queue: ExpiryQueue) -> int:
+        return max(queue[0][0], self._hold_ids_ms)
+
+    def _first_due_ms(self) -> int:
+        """When the first id expires, or 0 if there is none."""
+        queues = self._by_expiry, self._resent
+        return min([self._head_due_ms(queue) for queue in queues if queue], default=0)
+
+    def _next_queue(self, surplus: int) -> ExpiryQueue | None:
+        """The queue to drop ids from: expired ones go first, and those of resent puts last."""
+        for queue in self._by_expiry, self._resent:
+            if queue and self.now_ms >= self._head_due_ms(queue):
+                return queue
+        return (self._by_expiry or self._resent) if surplus > 0 else None
+
+    def _drop_from(self, queue: ExpiryQueue, limit: int, is_expired: bool) -> int:
+        """Drop up to `limit` ids of the first group. Return how many, with those that rows hold."""
+        superseded, dropped = self.superseded_ids, 0
+        due_ms, ids = queue.popleft()
+        if limit < len(ids):
+            queue.appendleft((due_ms, ids[limit:]))
+        for put_id in ids[:limit]:
+            due = superseded.get(put_id, 0)
+            if due >> PARTITION_BITS != due_ms:
+                continue  # revived, and possibly superseded again since
+            if not is_expired and queue is self._by_expiry and self.is_resent(put_id):
+                _enqueue(self._resent, put_id, due_ms)
+                continue
+            dropped += 1
+            if self.now_ms < due_ms:
+                self.mark_incomplete()
+            del superseded[put_id]
+            if self._without_row:
+                self._without_row.pop(put_id, None)
+            if put_id in self._still_stored and self._is_still_stored(put_id):
+                self.stats["ids_kept_for_a_row"] += 1
+                renewed_ms = self.now_ms + self._memory_ms
+                self._index(put_id, due & PARTITION_MASK, renewed_ms, self._resent)
+                continue
+            self._store.delete(IDS, put_id)
+            if not is_expired and not is_marker(put_id):
+                self._report_eviction(queue is self._resent)
+        return dropped
+
+    def _report_eviction(self, is_resent: bool) -> None:
+        self.stats["ids_evicted"] += 1
+        if is_resent:
+            self.stats["resent_ids_evicted"] += 1
+        event = "resent put ids evicted" if is_resent else "put ids evicted"
+        if self.now_ms >= self._next_event_ms.get(event, 0):
+            self._next_event_ms[event] = self.now_ms + EVENT_EVERY_MS
+            self._events.append((event, str(self._config.ids_max)))
 
     def retain_while_stored(self, put_id: bytes, storage_key: bytes) -> None:
         """Retain a superseded put id for as long as a row contains it, to keep it hidden."""
@@ -315,5 +378,11 @@ class PutIds:
         """Return when the next batch of ids expires, or None if there are none."""
         if not self.superseded_ids:
             return None
-        due_ms = max(self._by_expiry[0][0], self._hold_ids_ms)
-        return max(due_ms + EXPIRE_DELAY_MS, self.expire_due_ms)
+        return max(self._first_due_ms() + EXPIRE_DELAY_MS, self.expire_due_ms)
+
+
+def _enqueue(queue: ExpiryQueue, put_id: bytes, due_ms: int) -> None:
+    if queue and queue[-1][0] == due_ms and len(queue[-1][1]) < GROUP_IDS_MAX:
+        queue[-1][1].append(put_id)
+    else:
+        queue.append((due_ms, [put_id]))

@@ -25,7 +25,7 @@ from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.forks import Forks
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.loss_ledger import LossLedger
-from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds
+from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds, is_marker
 from dynamo.core.rows.quarantine import EntryTest, clock_of, quarantine_row, split_outdated
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import MerkleTrees
@@ -478,7 +478,8 @@ class Replica:
             if seen:
                 self.stats["dots_used_twice"] += 1
                 return stored, seen
-            is_ahead = bool(superseded) and all(x in self.superseded_ids for x in superseded)
+            replaced = [x for x in superseded if not is_marker(x)]
+            is_ahead = bool(replaced) and all(x in self.superseded_ids for x in replaced)
             self.forks.record(mine, theirs, actor, is_ahead)
         elif mine:
             self.forks.record_repair(mine, theirs)
@@ -489,9 +490,11 @@ class Replica:
             merged = theirs if len(obj) > len(stored) else mine
         if not self.retire_if_peer_ahead(partition, mine, theirs):
             if late := dvv.newly_superseded(theirs, merged):
-                # The row may have superseded one dot of a put without seeing it, and hold another.
+                # The row may have superseded one dot of a put without seeing it. It may hold
+                # another, or receive one later if the put was resent.
                 held = dvv.ids_of(merged)
-                self.ids.remember_all([x for x in late if x in held], partition, storage_key)
+                late = [x for x in late if x in held or self.ids.is_resent(x)]
+                self.ids.remember_all(late, partition, storage_key)
             merged, _ = self.apply_superseded(storage_key, mine, merged)
         if merged == mine:
             return stored, 0
