@@ -41,7 +41,7 @@ above the longest tolerable pause; a health multiplier adds nothing to that.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
 from dynamo.core.base import messages as m
@@ -119,6 +119,8 @@ class FailureDetector:
         self.changed: dict[str, None] = {}  # peers whose state has changed; cleared by `outliers`
         self.locked_out: list[str] = []
         self.one_way: set[str] = set()
+        self.has_hints: Callable[[], bool] = lambda: False  # set by `hint_delivery`
+        self.peers_with_hints: set[str] = set()  # according to their latest PONG
         self.sync_ms: dict[str, int] = {}  # how long each peer reports that a write takes
         # Set by `outliers`: the peers that this node considers slow, the nodes that the site does,
         # and both together.
@@ -148,6 +150,7 @@ class FailureDetector:
         self.came_up = [name for name in self.came_up if name in wanted]
         self.locked_out = [name for name in self.locked_out if name in wanted]
         self.one_way.intersection_update(wanted)
+        self.peers_with_hints.intersection_update(wanted)
         self.sync_ms = {name: ms for name, ms in self.sync_ms.items() if name in wanted}
         self.clocks.set_peers(wanted)
         new = [name for name in wanted if name not in self._peers and name != self._me]
@@ -286,6 +289,7 @@ class FailureDetector:
         response = m.Pong(
             seq=message.seq, wall_ms=self.wall_ms, slow=self.opinion, speed=self.speed
         )
+        response.has_hints = self.has_hints()
         self._outbox.append((sender, response))
 
     def responded(self, name: str) -> None:
@@ -303,6 +307,10 @@ class FailureDetector:
         if (peer := self._peers.get(sender)) is not None:
             self.responded(sender)
             self.sync_ms[sender] = message.speed[2] // 1_000
+            if message.has_hints:
+                self.peers_with_hints.add(sender)
+            else:
+                self.peers_with_hints.discard(sender)
             # `sent_at_ms` excludes queueing delay, which belongs in the round-trip time.
             took_ms = self.links.answered(sender, message.seq, max(sent_at_ms, peer.heard_ms))
             # The send time of a late response, or of one that seems older than its probe, is

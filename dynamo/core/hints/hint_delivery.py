@@ -118,6 +118,7 @@ class HintDelivery:
         self._replica = context.component(Replica)
         self._read_ahead = context.component(ReadAhead)
         self._detector = context.component(FailureDetector)
+        self._detector.has_hints = lambda: not self._hints.empty
         self._sender = context.component(BackgroundSender)
         self._throttle = context.component(RepairThrottle)
         self._seq = context.request_id_base | RequestIds.HINTS
