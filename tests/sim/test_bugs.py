@@ -52,6 +52,7 @@ FIRST_SEED = {
     "hint-erased-though-it-grew": 1,
     "hints-of-a-moved-home-dropped": 1,
     "ids-compared-and-not-dots": 4,
+    "ids-expire-during-an-outage": 3,
     "lag-ignores-refilling-site": 2,
     "loss-not-written-down": 4,
     "missing-version-reported-as-purged": 53,

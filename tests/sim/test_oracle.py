@@ -349,7 +349,7 @@ def test_duplicate_of_a_retried_put_is_counted_but_allowed():
 
 
 @pytest.mark.parametrize(("delete", "number"), [(True, "I3"), (False, "I4")])
-@pytest.mark.parametrize("cause", ["", "earlier loss", "loss", "few ids"])
+@pytest.mark.parametrize("cause", ["", "earlier loss", "loss", "few ids", "eviction"])
 def test_retried_put_may_be_back_at_rest_only_if_its_id_was_lost(delete, number, cause):
     history = History()
     if cause == "earlier loss":
@@ -359,7 +359,9 @@ def test_retried_put_may_be_back_at_rest_only_if_its_id_was_lost(delete, number,
     if cause == "loss":
         history.oracle.note_loss(history.now_ms)
     history.oracle.has_few_ids = cause == "few ids"
-    is_excused = cause in ("loss", "few ids")
+    if cause == "eviction":
+        history.oracle.evicted_ms = history.now_ms
+    is_excused = cause in ("loss", "eviction")
     assert history.rest("a1", held=("b1",)) == ([] if is_excused else [number])
     assert history.oracle.exemptions == ({"resent_put": 1} if is_excused else {})
 

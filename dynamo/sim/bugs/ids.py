@@ -77,3 +77,14 @@ def second_dot_kept(patcher: Patcher) -> None:
     """The second dot of a superseded put is neither removed nor hidden."""
     patcher.set(Replica, "_drop_superseded", lambda self, storage_key, clock, ids: clock)
     patcher.set(Visibility, "live_values", lambda self, clock: dvv.live(clock, self._turn.wall_ms))
+
+
+@bug(
+    "D5: a node that returns may hold the first dot of a superseded put",
+    "I4",
+    "I3",
+    trigger=crashing(timeout_ms_max=150, timeout_ms=150, longest_ms=1_200, keys=12),
+)
+def ids_expire_during_an_outage(patcher: Patcher) -> None:
+    """Put ids expire although a node is down or has hints."""
+    patcher.set(PutIds, "extend_retention", lambda self: None)

@@ -125,6 +125,13 @@ class DotChecker(Checker):
         self._known: dict[bytes, None] = {}  # objects already checked
         self._records: dict[bytes, None] = {}  # likewise records, whose checksums cover their keys
         self.oracle.has_few_ids = world.config.ids_max < FEW_IDS
+        self._evictions: dict[str, tuple[int, int]] = {}  # node -> its boot and evicted put ids
+
+    def stepped(self, host: Host, node: Node) -> None:
+        count = node.stats["ids_evicted"]
+        if count and self._evictions.get(host.name) != (node.boot, count):
+            self._evictions[host.name] = node.boot, count
+            self.oracle.evicted_ms = self.world.now_ms
 
     def of(self, put_id: bytes) -> Iterable[tuple[bytes, int]]:
         """The dots under which any node has ever stored a put, if only within a step."""

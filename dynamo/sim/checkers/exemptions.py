@@ -53,8 +53,8 @@ class Exemption(Enum):
     RECREATED_RING = "Initial members that lose their disks together create the original ring again"
     RESENT_PUT = (
         "A resent put may reappear after it was replaced or deleted: until the replicas converge, "
-        "or permanently if nodes forget its id first (with a disk or node, beyond `ids_max`, or 20 "
-        "seconds after hinted handoff)."
+        "or permanently if its id is lost first, with a disk or node, or in an eviction beyond "
+        "`ids_max`. Nodes report evictions, and evict the ids of known resent puts last."
     )
     SINGLE_CLOCK = "Freeing an expired value during an outage needs the clocks of two nodes."
     STALLED_INCREMENT = (

@@ -145,6 +145,7 @@ class Oracle:
         self.violations: list[Violation] = []
         self.exemptions: Counter[str] = Counter()  # the violations that each has excused
         self.has_few_ids = False  # nodes exceed `ids_max`, and forget superseded puts
+        self.evicted_ms = -1  # when a node last reported that it had evicted a put id
         self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
@@ -391,12 +392,12 @@ class Oracle:
         """Whether a put was resent, so that another dot of it may outlive its replacement.
 
         Nodes remember the ids of superseded puts and remove such dots when they sync (D5). At rest,
-        one can remain only if the id was lost.
+        one can remain only if the id was lost, or a node has reported an eviction.
         """
         write = self.writes.get(uid)
         if write is None or (write.attempts < 2 and not write.anew):
             return False
-        is_id_lost = self.has_few_ids or self.loss_ms >= write.begun_ms
+        is_id_lost = max(self.evicted_ms, self.loss_ms) >= write.begun_ms
         if at_rest and not is_id_lost and uid not in self.copied_to_removed:
             return False
         return self._cuts or write.ended_ms > self.unheard_ms
