@@ -176,24 +176,6 @@ def test_disk_loss_before_a_low_w_write_does_not_excuse_losing_it():
     assert history.rest() == ["I1"]
 
 
-def test_expiring_write_and_what_it_superseded_may_be_absent():
-    history = History()
-    history.put("a1")
-    history.begin("b1", history.read("a1"))
-    history.oracle.of(K).note_mortal(history.oracle.writes["b1"])
-    history.end("b1")
-    assert history.rest() == []
-
-
-def test_failed_expiring_write_supersedes_nothing():
-    history = History()
-    history.put("a1")
-    history.begin("b1", history.read("a1"))
-    history.oracle.of(K).note_mortal(history.oracle.writes["b1"])
-    history.end("b1", FAIL)
-    assert history.rest() == ["I1"]
-
-
 # --- I2 ---------------------------------------------------------------------------------------
 
 
@@ -698,16 +680,6 @@ def test_an_acknowledgement_without_enough_disks_is_reported():
     assert history.numbers() == []
     history.oracle.on_disks(write, 2, ["n1"])
     assert history.numbers() == ["I12"]
-
-
-def test_disk_holding_a_successor_counts_as_holding_the_write():
-    history = History()
-    history.put("b1", history.put("a1"))
-    history.put("c1")
-    write = history.oracle.writes["a1"]
-    assert history.oracle.covers(["b1"], write)
-    assert not history.oracle.covers(["c1"], write)
-    assert not history.oracle.covers([], write)
 
 
 def test_an_operation_that_ends_after_its_deadline_is_reported():

@@ -9,6 +9,7 @@ from dynamo.client.calls import freshness
 from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Relayable
 from dynamo.core.base import messages as m
+from dynamo.core.coordinator import writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
 from dynamo.core.values import dvv
@@ -16,6 +17,7 @@ from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import LATE, scenario_with
 from dynamo.sim.failures.faults import Fault
+from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.runs.scenario import Draw
 
 bug = BugRegistry("expiry")
@@ -24,6 +26,8 @@ REWRITING = scenario_with(weights={"rewrite": 1}, clients=2, load_ms=300)
 CLEARING = scenario_with(
     weights={"clear_newest": 1}, nodes=3, wandering=True, weather=LATE, timeout_ms=900, lanes=8
 )
+SYNCHRONISED: dict[str, Any] = {"weights": {"expire": 1}, "wall_spread_ms": 10, "think_ms": 50}
+EXPIRING = scenario_with(lanes=4, **SYNCHRONISED)
 SHORT_DEADLINES: dict[str, Any] = {"timeout_ms_max": 100, "load_ms": 3_000, "clients": 2}
 CYCLING = scenario_with(weights={"cycle": 1}, via="n1", partitions=16, **SHORT_DEADLINES)
 LAGGING = scenario_with(
@@ -50,6 +54,19 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     patcher.set(
         Expiry, "of", classmethod(lambda cls, values: real(values)._replace(flags=m.KEEP_TTL))
     )
+
+
+@bug("I6: a value is readable until its expiry", "I6", "I1", trigger=EXPIRING, profile="swarm")
+def expiring_values_unreadable(patcher: Patcher) -> None:
+    """No value with a TTL is ever returned."""
+    real = dvv.live
+    patcher.set(dvv, "live", lambda clock, wall_ms, *more: real(clock, wall_ms and NEVER_MS, *more))
+
+
+@bug("I36: a value is absent after its expiry", "I36", trigger=EXPIRING, profile="swarm")
+def ttl_ignored(patcher: Patcher) -> None:
+    """A put with a TTL stores a value that never expires."""
+    patcher.set(writes, "with_expiry", lambda value, *_: (*value[:3], 0, value[dvv.PAYLOAD]))
 
 
 @bug("I1: later writes survive delete_all", "I5", "I1", "I6", trigger=CLEARING, rare=True)

@@ -124,6 +124,7 @@ class DotChecker(Checker):
         self._of: dict[bytes, dict[tuple[bytes, int], None]] = {}  # put id -> its dots
         self._known: dict[bytes, None] = {}  # objects already checked
         self._records: dict[bytes, None] = {}  # likewise records, whose checksums cover their keys
+        self.oracle.sees_disks = True
         self.oracle.has_few_ids = world.config.ids_max < FEW_IDS
         self._evictions: dict[str, tuple[int, int]] = {}  # node -> its boot and evicted put ids
 
@@ -172,6 +173,8 @@ class DotChecker(Checker):
 
     def _note(self, put_id: bytes, actor: bytes, n: int) -> None:
         known = self._of.setdefault(put_id, {})
+        if (actor, n) not in known and (write := self.oracle.writes.get(self._named(put_id))):
+            write.stored_ms = self.world.now_ms
         known[actor, n] = None
         if len(known) > 1:
             self._note_again(put_id)
@@ -285,6 +288,8 @@ class RowChecker(Checker):
             return False
         world.mark("rows collected")
         world.acks.note_collected(storage_key, mine)
+        for value in dvv.live(mine, 0, node.replica.superseded_ids):
+            self.oracle.discarded(world.uids.get(value[dvv.PUT_ID], ""), f"{host.name} purges")
         for name, other in world.hosts.items():
             if other.forsaken or not world.census.inside(name):
                 continue

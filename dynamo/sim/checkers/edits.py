@@ -1,7 +1,7 @@
 """Checks the values that coordinators edit: web sessions and cache integers (I24).
 
 No disk loses a session's revocation marker or shortens its lifetime (T5). Without faults, each
-increment of an integer counts exactly once.
+increment of an integer counts exactly once. An acknowledged value exists until its expiry (I1).
 """
 
 from __future__ import annotations
@@ -63,6 +63,9 @@ class EditChecker(Checker):
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
+        answers = list(answers)
+        if not all(values for _, values in answers):
+            self.oracle.empty_at_rest(key)
         totals = {self.totals[key]} if key in self.totals else set()
         for delta in self.unknown if self.world.faultless else ():
             totals |= {total + delta for total in totals}

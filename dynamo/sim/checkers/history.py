@@ -49,6 +49,14 @@ class Violation(NamedTuple):
         return f"{self.number} {name}: {self.text}"
 
 
+class Lifetime(NamedTuple):
+    """How long a put with a TTL lasts if all clocks are exact."""
+
+    shortest_ms: int  # from the start of the put
+    longest_ms: int  # from when a coordinator stored it
+    is_default: bool = False  # it is the default TTL of its bucket, which a rewrite renews
+
+
 class Write:
     """One logical put or delete, however often it was sent."""
 
@@ -65,7 +73,7 @@ class Write:
         "kept",
         "key",
         "last_round_ms",
-        "mortal",
+        "lifetime",
         "opaque",
         "past",
         "payload",
@@ -73,6 +81,7 @@ class Write:
         "requests",
         "scope",
         "status",
+        "stored_ms",
         "strict",
         "uid",
         "unread",
@@ -96,7 +105,8 @@ class Write:
         self.scope = LOCAL
         self.frail = False  # it requested or reached too few disks to survive the loss of one
         self.exemption: Exemption | None = None  # permits its absence at rest
-        self.mortal = False  # it carries a time to live
+        self.lifetime: Lifetime | None = None  # None if it never expires
+        self.stored_ms = -1  # when a node last gave it a new dot, if the simulator saw one
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it
         self.change = ""  # the first write of the `modify` call that it is an attempt of
@@ -109,7 +119,8 @@ class Write:
     def __repr__(self) -> str:
         what = "delete" if self.delete else "put"
         ended = self.ended_ms if self.ended_ms != NEVER_MS else ""
-        return f"{what} {self.uid} {self.status} {self.begun_ms}..{ended}"
+        ttl = f" with a TTL of {self.lifetime.shortest_ms} ms" if self.lifetime else ""
+        return f"{what} {self.uid} {self.status} {self.begun_ms}..{ended}{ttl}"
 
 
 class Acknowledged(NamedTuple):
@@ -125,15 +136,11 @@ class Acknowledged(NamedTuple):
 class KeyHistory:
     """The writes of one key, and the subsets that checks often need."""
 
-    __slots__ = ("deleted", "expires", "perhaps", "strict", "strictly_past", "writes")
+    __slots__ = ("perhaps", "removals", "strict", "strictly_past", "writes")
 
     def __init__(self) -> None:
         self.writes: list[Write] = []
-        # Deletes and expiring puts that have not failed, and all writes that they cover. They are
-        # invisible, or soon will be, and an empty read may carry a context that covers one. Each
-        # therefore excuses the absence of these writes.
-        self.deleted: Seen = 0
-        self.expires = False  # its writes have a time to live that they do not state themselves
+        self.removals: list[Write] = []  # deletes, and puts with a TTL
         self.perhaps: Seen = 0  # possibly replaced by puts whose coverage only their nodes know
         self.strict: Seen = 0  # acknowledged by W replicas
         self.strictly_past: Seen = 0  # covered by one of those
@@ -142,23 +149,13 @@ class KeyHistory:
         write = Write(key, uid, 1 << len(self.writes), seen or 0, seen is None, delete, now_ms)
         self.writes.append(write)
         if delete:
-            self.deleted |= write.bit | write.past
-        elif self.expires:
-            self.note_mortal(write)
+            self.removals.append(write)
         return write
 
-    def note_mortal(self, write: Write) -> None:
-        """Record that a write has a time to live."""
-        write.mortal = True
-        self.deleted |= write.bit | write.past
-
-    def end(self, write: Write) -> None:
-        """Note how a write ended."""
-        if write.status == FAIL and (write.delete or write.mortal):
-            self.deleted = 0
-            for other in self.writes:
-                if (other.delete or other.mortal) and other.status != FAIL:
-                    self.deleted |= other.bit | other.past
+    def note_lifetime(self, write: Write, lifetime: Lifetime) -> None:
+        """Record that a put has a TTL."""
+        write.lifetime = lifetime
+        self.removals.append(write)
 
     def note_strict(self, write: Write) -> None:
         """Record that W replicas acknowledged a write."""
@@ -181,13 +178,8 @@ class KeyHistory:
         return list(self.of(bits & ~covered))
 
     def uncovered(self, among: Seen, seen: Seen) -> list[Write]:
-        """Puts of `among` that nothing in `seen` and no delete accounts for."""
-        left = among & ~(seen | self.deleted | self.perhaps)
-        return [write for write in self.of(left) if not write.delete and not write.mortal]
-
-    def covers(self, seen: Seen, write: Write) -> bool:
-        """Whether `seen` accounts for this write."""
-        return bool(write.bit & (seen | self.deleted | self.perhaps))
+        """Puts of `among` that nothing in `seen` accounts for. See also `Oracle.missing`."""
+        return [write for write in self.of(among & ~(seen | self.perhaps)) if not write.delete]
 
 
 def bits_of(writes: Iterable[Write]) -> Seen:

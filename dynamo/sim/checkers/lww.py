@@ -4,7 +4,8 @@ By design, only one of several concurrent writes survives. These guarantees rema
 
 - A read returns at most one value, which was written to that key.
 - It never returns a value that an acknowledged write observed and replaced (I4).
-- A key is absent only after a delete or a write with a ttl (I1).
+- Nor does it return one that was stored well before an acknowledged write began (I4).
+- A key is absent only if a delete or an expired put may be its last write (I1).
 - All nodes return the same value after convergence (I5).
 
 A node that lost its disk and has contacted only other such nodes does not know the bucket's
@@ -37,6 +38,7 @@ def establish(world: WorldView) -> None:
 
 def install(world: WorldView, bucket: bytes, properties: Properties) -> None:
     """Install a bucket's properties on all running nodes."""
+    world.oracle.buckets[ring.full_key(bucket, b"")] = properties
     for host in world.hosts.values():
         if host.node is not None:
             host.node.cluster.merge(f"p/{bucket.hex()}", properties)
@@ -81,6 +83,7 @@ class LwwChecker(Checker):
 
         where = f"in a read from {begun_ms} to {self.world.now_ms}"
         uids = self.oracle.payloads(key, values, where)
+        self.oracle.unexpired(key, uids, begun_ms)
         self._check(key, uids, sure, where, Exemption.RECREATED_RING.when(self.excuses(begun_ms)))
         return self.oracle.shown(key, uids, self.world.now_ms)
 
@@ -95,10 +98,10 @@ class LwwChecker(Checker):
             )
             oracle.shown(key, views[node], self.world.now_ms)
         uids = dict.fromkeys(uid for view in views.values() for uid in view)
-        if len(dict.fromkeys(map(tuple, views.values()))) > 1:
-            # Any expiring write may be the last one for some nodes, and hide the others.
-            mortal = [write.uid for write in oracle.writes_of(key) if write.mortal]
-            exemptions = filter(None, map(oracle.disagreement_exemption, [*uids, *mortal]))
+        # Nodes are not read at the same moment, so the last write may expire in between.
+        expired = {write.uid for write in oracle.removals(key)}
+        if len({tuple(x for x in view if x not in expired) for view in views.values()}) > 1:
+            exemptions = filter(None, map(oracle.disagreement_exemption, uids))
             text = f"nodes do not agree on the last write: {views}"
             oracle.accuse("I5", key, text, unless=next(exemptions, None))
 
@@ -120,12 +123,14 @@ class LwwChecker(Checker):
         if len(uids) > 1:
             oracle.accuse("I4", key, f"{uids} are returned as siblings {where}", unless=exemption)
         known = [write for write in oracle.writes_of(key) if sure(write)]
-        if known and not uids and not oracle.of(key).deleted:
-            text = f"no value is returned {where}, but {known[-1]} was acknowledged"
-            oracle.accuse("I1", key, text, unless=exemption or all_lost(known))
+        if not uids and (due := oracle.requiring_a_value(key, known)):
+            text = f"no value is returned {where}, but {due[-1]} was acknowledged"
+            oracle.accuse("I1", key, text, unless=exemption or all_lost(due))
         for uid in uids:
             returned = oracle.writes.get(uid)
-            if later := [write for write in known if returned and returned.bit & write.past]:
+            if returned is None:
+                continue
+            if later := [x for x in known if returned.bit & x.past or oracle.is_later(x, returned)]:
                 resent = Exemption.RESENT_PUT.when(oracle.may_return(uid, at_rest))
                 text = f"{returned} is returned {where}, but {later[0]} had replaced it"
                 oracle.accuse("I4", key, text, unless=exemption or all_lost(later) or resent)

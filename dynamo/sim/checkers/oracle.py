@@ -6,7 +6,8 @@ context covers exactly that set.
 
 The ring is *at rest* once faults and clients have stopped and it has converged. The check is then
 exact: a key's values must be the maximal elements of the acknowledged writes and of the
-unknown-outcome writes that took effect. A delete is a write without a value.
+unknown-outcome writes that took effect. A delete is a write without a value. A put with a TTL is
+like any other until it may have expired, and like a delete afterwards (see `expiry`).
 
 Invariants that clients cannot observe are checked by the classes in `disks` and `availability`.
 `final_checks` checks the whole ring at rest. A new invariant is a class there or a method here.
@@ -75,6 +76,8 @@ Violations are reported under these ids, each checked in whole or in part:
   I34  end      expired rows and hints lose their payloads while a member is down
   I35  whole    a put is based on its caller's last read or write, and is plain only without a read
                 (`read_model`); one writer's successive plain puts leave one value (`scripts`)
+  I36  whole    a value is not returned after its expiry, nor released or purged before it. Until
+                then, I1, I6, I18 and I19 apply to it (`expiry`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
@@ -92,8 +95,10 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
 from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES
-from dynamo.core.base.messages import UNREAD
+from dynamo.core.base.messages import DELETE, KEEP_TTL, NO_TTL, UNREAD
+from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.expiry import ExpiryModel
 from dynamo.sim.checkers.history import (
     FAIL,
     INFO,
@@ -102,6 +107,7 @@ from dynamo.sim.checkers.history import (
     OPEN,
     UNSENT,
     KeyHistory,
+    Lifetime,
     Scope,
     Seen,
     Violation,
@@ -138,6 +144,8 @@ class Oracle:
     With `brief`, the first violation ends the run by raising `StopRun`.
     """
 
+    expiry: ExpiryModel  # set by the world, and needed only for TTLs and last write wins
+
     def __init__(self, cuts: bool = True, brief: bool = False) -> None:
         self._cuts = cuts  # whether messages may be lost or held
         self.unheard_ms = NEVER_MS  # since when a running host's messages have been lost
@@ -146,6 +154,8 @@ class Oracle:
         self.exemptions: Counter[str] = Counter()  # the violations that each has excused
         self.has_few_ids = False  # nodes exceed `ids_max`, and forget superseded puts
         self.evicted_ms = -1  # when a node last reported that it had evicted a put id
+        self.sees_disks = False  # every write that takes effect gets its `stored_ms`
+        self.buckets: dict[bytes, Properties] = {}  # by the prefix of their full keys
         self.copied_to_removed: set[str] = set()  # puts with a second dot on a removed node
         self.writes: dict[str, Write] = {}  # by uid
         self._keys: dict[bytes, KeyHistory] = {}
@@ -278,8 +288,6 @@ class Oracle:
             history.perhaps |= covers ^ write.past
             covers &= write.past
         write.past = covers
-        if write.delete or write.mortal:
-            history.deleted |= covers
 
     def _may_be_superseded_copy(self, uid: str) -> bool:
         """Whether a value may be the second dot of a superseded put, which nodes discard (D5)."""
@@ -296,7 +304,6 @@ class Oracle:
         """
         write.status = status
         history = self._keys[write.key]
-        history.end(write)
         if status == OK:
             write.ended_ms = now_ms
             if strict:
@@ -311,6 +318,100 @@ class Oracle:
         write.kept = True
         if write.status == FAIL:
             self.accuse("I2", write.key, f"{write} is on a disk, but was reported as not applied")
+
+    # --- deletes and expiry ---------------------------------------------------------------------
+
+    def _properties(self, key: bytes) -> Properties:
+        matches = (x for prefix, x in self.buckets.items() if key.startswith(prefix))
+        return next(matches, NO_PROPERTIES)
+
+    def note_ttl(self, write: Write, ttl_ms: int, flags: int) -> None:
+        """Record the lifetime of a put, from the TTL and flags of its call and from its bucket."""
+        history, default_ms = self._keys[write.key], self._properties(write.key).ttl_ms
+        if flags & KEEP_TTL and ttl_ms:
+            history.note_lifetime(write, self._kept_lifetime(write, max(ttl_ms, default_ms)))
+        elif ttl_ms:
+            history.note_lifetime(write, Lifetime(ttl_ms, ttl_ms))
+        elif default_ms and not flags & (DELETE | NO_TTL):
+            history.note_lifetime(write, Lifetime(default_ms, default_ms, is_default=True))
+
+    def _kept_lifetime(self, write: Write, longest_ms: int) -> Lifetime:
+        """A rewrite lasts as long as the last of the values that it has read (I20)."""
+        read = self.of(write.key).newest(write.past)
+        left_ms = [
+            x.lifetime.shortest_ms - (0 if x.lifetime.is_default else write.begun_ms - x.begun_ms)
+            for x in self.missing(write.key, sum(x.bit for x in read), 0)
+            if x.lifetime
+        ]
+        is_default = all(x.lifetime and x.lifetime.is_default for x in read)
+        return Lifetime(max(left_ms, default=0), longest_ms, is_default and bool(left_ms))
+
+    def may_have_expired(self, write: Write) -> bool:
+        """Whether a put has a TTL, and some node may have considered it expired by now."""
+        if write.lifetime is None:
+            return False
+        now_ms, ttl_ms = self.expiry.now_ms(), write.lifetime.shortest_ms
+        if now_ms >= write.begun_ms + ttl_ms:
+            return True
+        return now_ms >= self.expiry.earliest_ms(ttl_ms, write.begun_ms, write.stored_ms)
+
+    def removals(self, key: bytes) -> list[Write]:
+        """Return the deletes that may have taken effect, and the puts that may have expired.
+
+        They are invisible, and an empty read may carry a context that covers one. Each therefore
+        excuses the absence of the writes in its past.
+        """
+        return [
+            write
+            for write in self.of(key).removals
+            if write.status != FAIL
+            if write.stored_ms >= 0 or write.status == OK or not self.sees_disks
+            if write.delete or self.may_have_expired(write)
+        ]
+
+    def missing(self, key: bytes, among: Seen, seen: Seen) -> list[Write]:
+        """Return the puts of `among` that nothing in `seen`, no delete and no expiry explains."""
+        history = self.of(key)
+        if not history.uncovered(among, seen):
+            return []
+        return history.uncovered(among, seen | bits_of(self.removals(key)))
+
+    def is_later(self, write: Write, other: Write) -> bool:
+        """Whether a write must have a higher timestamp than another, whichever clocks were used."""
+        is_stored = other.stored_ms >= 0
+        return is_stored and write.begun_ms > other.stored_ms + self.expiry.disagreement_ms
+
+    def requiring_a_value(self, key: bytes, writes: Iterable[Write]) -> list[Write]:
+        """Return those of these writes that make a key have a value, their own or a later one."""
+        history, removals = self.of(key), self.removals(key)
+        puts = [write for write in writes if not write.delete]
+        if not removals:
+            return puts
+        if any(write.opaque for write in removals):
+            return []  # what they have removed is unknown
+        if self._properties(key).conflicts == NEWEST:
+            last = max(removals, key=lambda write: write.stored_ms)
+            return [write for write in puts if self.is_later(write, last)]
+        return history.uncovered(sum(write.bit for write in puts), bits_of(removals))
+
+    def unexpired(self, key: bytes, uids: Iterable[str], begun_ms: int) -> None:
+        """Check that a request that began at `begun_ms` returns no expired value (I36)."""
+        for uid in uids:
+            write = self.writes.get(uid)
+            if write is None or write.lifetime is None or write.stored_ms < 0:
+                continue
+            ttl_ms = write.lifetime.longest_ms
+            if begun_ms > write.stored_ms + ttl_ms + self.expiry.tolerance_ms:
+                latest_ms = self.expiry.latest_ms(ttl_ms, write.begun_ms, write.stored_ms, begun_ms)
+                text = f"{write} is returned to a request from {begun_ms}, after its expiry"
+                exemption = Exemption.EXPIRY_CLOCKS.when(begun_ms <= latest_ms)
+                self.accuse("I36", key, text, unless=exemption)
+
+    def discarded(self, uid: str, what: str) -> None:
+        """Check a value that a node releases or purges as expired (I36)."""
+        write = self.writes.get(uid)
+        if write and write.lifetime and not self.may_have_expired(write):
+            self.accuse("I36", write.key, f"{what} {write} before its expiry")
 
     # --- responses ------------------------------------------------------------------------------
 
@@ -415,7 +516,7 @@ class Oracle:
         history = self.of(key)
         uids = list(uids)
         seen = self.seen(key, uids)
-        for write in history.uncovered(history.strict, seen):
+        for write in self.missing(key, history.strict, seen):
             if self.must_see(write, scope, begun_ms):
                 self.accuse("I6", key, f"{write} is missing from a strict read at {now_ms}")
         for uid in uids:
@@ -439,7 +540,7 @@ class Oracle:
         self, who: str, key: bytes, uids: Iterable[str], before: Seen, now_ms: int
     ) -> None:
         """Check a read through the coordinator that gave this session all of `before` (I6)."""
-        for write in self.of(key).uncovered(before, self.seen(key, uids)):
+        for write in self.missing(key, before, self.seen(key, uids)):
             self.accuse(
                 "I6",
                 key,
@@ -473,8 +574,8 @@ class Oracle:
         seen = dict.fromkeys(found)
         for key in due:
             history = self.of(key)
-            known = any(self.must_see(x, scope, begun_ms) for x in history.of(history.strict))
-            if key not in seen and known and not history.deleted:
+            known = (x for x in history.of(history.strict) if self.must_see(x, scope, begun_ms))
+            if key not in seen and self.requiring_a_value(key, known):
                 self.accuse("I6", key, f"a scan from {begun_ms} to {now_ms} misses the key")
         if len(seen) < len(found):
             self.accuse("I6", b"", f"a scan from {begun_ms} to {now_ms} yields a key twice")
@@ -496,10 +597,6 @@ class Oracle:
             write = self.writes.get(uid)
             if write is not None and uid != last and write.status == OK:
                 self.accuse("I4", key, text, unless=lost or self._resent(write))
-
-    def covers(self, uids: Sequence[str], write: Write) -> bool:
-        """Whether a disk that holds these values has, or once had, that write."""
-        return bool(uids) and self.of(write.key).covers(self.seen(write.key, uids), write)
 
     def on_disks(self, write: Write, w: int, disks: Sequence[str]) -> None:
         """Check the disks that hold a write just before it is acknowledged at `w` (I12)."""
@@ -525,15 +622,19 @@ class Oracle:
         both = {**answers, **rows}
         shown = list(dict.fromkeys(uid for uids in both.values() for uid in uids))
         present = self._present(key, shown, held)
-        self._nothing_missing(key, present)
+        lost = self.missing(key, bits_of(self.writes_of(key)), bits_of(present))
+        self._report_lost(key, lost, present)
+        if answers and not any(answers.values()) and not any(x.status == OK for x in lost):
+            self.empty_at_rest(key)
         self._nothing_extra(key, shown, present)
         views = {node: [uid for uid in shown if uid in uids] for node, uids in both.items()}
         first = next(iter(views), "")
+        expired = {write.uid for write in present if self.may_have_expired(write)}
         for node, view in views.items():
             differing = [uid for uid in shown if (uid in view) != (uid in views[first])]
+            # Expired values remain in rows, and nodes are not read at the same moment.
+            differing = [uid for uid in differing if uid not in expired]
             exemptions = [self.disagreement_exemption(uid) for uid in differing]
-            if node in rows:  # expired values remain in a row
-                exemptions = [x for x in exemptions if x is not Exemption.EXPIRY_CLOCKS]
             if exemptions:
                 text = f"{node} shows {view}, {first} shows {views[first]}"
                 self.accuse("I5", key, text, unless=exemptions[0] if all(exemptions) else None)
@@ -541,11 +642,8 @@ class Oracle:
     def disagreement_exemption(self, uid: str) -> Exemption | None:
         """Return the exemption that permits only some nodes to return a value at rest, if any.
 
-        It expires by the clock of the node that is asked, and only nodes that remember a resent put
-        as superseded hide its other dot.
+        Only nodes that remember a resent put as superseded hide its other dot.
         """
-        if uid in self.writes and self.writes[uid].mortal:
-            return Exemption.EXPIRY_CLOCKS
         return Exemption.RESENT_PUT.when(self.may_return(uid, at_rest=True))
 
     def _present(self, key: bytes, shown: Iterable[str], held: Sequence[str]) -> list[Write]:
@@ -560,13 +658,20 @@ class Oracle:
                 present[uid] = write
         return list(present.values())
 
-    def _nothing_missing(self, key: bytes, present: list[Write]) -> None:
-        history = self.of(key)
-        for write in history.uncovered((1 << len(history.writes)) - 1, bits_of(present)):
+    def _report_lost(self, key: bytes, lost: list[Write], present: list[Write]) -> None:
+        for write in lost:
             # A write with an unknown outcome is not promised to survive the loss of a disk.
             if write.status == OK or (write.kept and write.status != FAIL and self.loss_ms < 0):
                 text = f"{write} is lost; at rest: {', '.join(map(repr, present)) or 'nothing'}"
                 self.accuse("I1", key, text, unless=self.loss_exemption(write))
+
+    def empty_at_rest(self, key: bytes) -> None:
+        """Check a key that has no value, even if none of its writes is required by itself (I1)."""
+        acknowledged = (write for write in self.writes_of(key) if write.status == OK)
+        if due := self.requiring_a_value(key, acknowledged):
+            exemptions = [self.loss_exemption(write) for write in due]
+            text = f"the key has no value at rest, but {due[-1]} was acknowledged"
+            self.accuse("I1", key, text, unless=exemptions[0] if all(exemptions) else None)
 
     def _nothing_extra(self, key: bytes, shown: Iterable[str], present: list[Write]) -> None:
         happened = [*present, *(write for write in self.of(key).writes if write.status == OK)]

@@ -68,6 +68,7 @@ class ReleaseChecker(Checker):
         early_ms = value[dvv.EXPIRES_MS] - world.now_ms - clocks[-2:][0]
         if early_ms > 0:
             self.oracle.accuse("I33", key, f"{what} {early_ms} ms before a second clock expires it")
+        self.oracle.discarded(world.uids.get(value[dvv.PUT_ID], ""), f"{host.name} releases")
         if any(x.node is None and world.census.inside(name) for name, x in world.hosts.items()):
             world.marks["released during an outage"] = 1
 

@@ -32,6 +32,7 @@ race, clear, clear_newest
           conditional writes and `delete_all`, see `conditions`
 rewrite, cycle
           modify keys that expire, and write them again after their purge; see `expiry`
+expire    write a key with a TTL, change its expiry, and read it meanwhile; see `lifetimes`
 row, range
           write a key of an ordered group, and read a range of it; see `groups`
 guard, discard, revise
@@ -71,6 +72,7 @@ from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
+from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire
 from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
@@ -449,6 +451,7 @@ ACTIONS: dict[str, Action] = {
     "clear_newest": clear_newest,
     "rewrite": rewrite,
     "cycle": cycle,
+    "expire": expire,
     "row": write_row,
     "range": read_range,
     "storm": storm,
@@ -466,11 +469,12 @@ ACTIONS: dict[str, Action] = {
 }
 # The buckets whose properties an action needs.
 BUCKETS = {
-    "last": (lww.BUCKET, lww.LAST_WRITE_WINS),
-    "discard": (lww.BUCKET, lww.LAST_WRITE_WINS),
-    "cache": (lww.BUCKET, lww.LAST_WRITE_WINS),
-    "clear_newest": (NEWEST_BUCKET, lww.LAST_WRITE_WINS),
-    "rewrite": (TTL_BUCKET, WITH_DEFAULT_TTL),
+    "last": {lww.BUCKET: lww.LAST_WRITE_WINS},
+    "discard": {lww.BUCKET: lww.LAST_WRITE_WINS},
+    "cache": {lww.BUCKET: lww.LAST_WRITE_WINS},
+    "clear_newest": {NEWEST_BUCKET: lww.LAST_WRITE_WINS},
+    "rewrite": {TTL_BUCKET: WITH_DEFAULT_TTL},
+    "expire": EXPIRING_BUCKETS,
 }
 
 

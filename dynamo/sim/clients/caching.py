@@ -106,7 +106,5 @@ def _set_element(client: SimClient, ttl_ms: int) -> Lane:
     def renew() -> Lane:
         yield from add_element(client, key, ttl_ms=LONG_TTL_MS)
 
-    if write.status != FAIL:
-        client.oracle.of(key).note_mortal(write)
-        if client.rng.random() < 0.3:
-            _later(client, renew(), 2 * ttl_ms)
+    if write.status != FAIL and client.rng.random() < 0.3:
+        _later(client, renew(), 2 * ttl_ms)

@@ -11,6 +11,7 @@ from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.sim.checkers.history import EVERY_SITE, Scope
+from dynamo.sim.checkers.oracle import uid_of
 from dynamo.sim.cluster.world import TAG, World
 from dynamo.sim.hardware.network import Frame
 
@@ -157,6 +158,8 @@ class FinalReader(Caller):
         if op.response is not None:
             self.answers[op.key] = op.response.values
             self.failures.pop(op.key, None)
+            uids = [uid_of(payload) for _, payload, *_ in op.response.values]
+            self.world.oracle.unexpired(op.key, uids, op.started_ms)
             return
         self.failures[op.key] = str(op.error)
         if self.world.now_ms < self._until_ms:

@@ -158,6 +158,7 @@ class ObservedCall(SimulatedBucket):
             progress.refused = None
             return None
         write = self.begin_write(op)
+        self._client.oracle.note_ttl(write, op.params.ttl_ms, op.flags)
         op.waiter = write.uid
         self.writes.append(write)
         self.process.authors[write.uid] = self.caller.identity
@@ -182,8 +183,6 @@ class ObservedCall(SimulatedBucket):
         write.payload = payload
         first = self.progress[op.key].first_put or op  # a merged value continues a plain put
         write.plain = first.mode == m.AUTO and m.is_plain_overwrite(first.flags)
-        if op.params.ttl_ms:
-            client.oracle.of(op.key).note_mortal(write)
         return write
 
     def replaced_by(self, op: Op) -> Seen:

@@ -237,6 +237,6 @@ def clear(client: SimClient, bucket: bytes = BUCKET) -> Lane:
     client.world.mark("delete_all completed")
     for key in keys:
         first, *later = client.oracle.writes_of(key)
-        is_due = first.strict and not first.mortal
+        is_due = first.strict and not client.oracle.may_have_expired(first)
         if is_due and not any(w.past & first.bit and w.status != FAIL for w in later):
             call.accuse(key, f"completed without deleting {first}")

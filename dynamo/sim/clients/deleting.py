@@ -47,8 +47,7 @@ def _put_elsewhere(client: SimClient, key: bytes) -> Steps[Write]:
 def _invalidate(client: SimClient, first: Write) -> Lane:
     world, key = client.world, first.key
     replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
-    # A value that has expired needs no delete.
-    is_replicated = not first.mortal and len(world.acks.holders(first, replicas)) == len(replicas)
+    is_replicated = len(world.acks.holders(first, replicas)) == len(replicas)
     read, delete = OpaqueCall(client), OpaqueCall(client)
     if client.rng.random() < 0.3:  # a read that only fallback nodes serve returns just this value
         yield from _put_elsewhere(client, key)
@@ -60,6 +59,8 @@ def _invalidate(client: SimClient, first: Write) -> Lane:
     responders = [
         name for op in read.ops + delete.ops for name in getattr(op.response, "acked", ())
     ]
+    if client.oracle.may_have_expired(first):
+        is_replicated = False  # the call need not have deleted it
     if is_replicated and not any(_may_lack(client, x, first, replicas) for x in responders):
         world.mark("replicated value deleted")
         client.oracle.writes_of(key)[-1].past |= first.bit

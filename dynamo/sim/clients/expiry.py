@@ -47,7 +47,6 @@ def rewrite(client: SimClient) -> Lane:
     key = ring.full_key(TTL_BUCKET, client.new_uid().encode())
     kind = client.rng.choice(list(KINDS))
     flags, ttl_ms, low_ms, high_ms = KINDS[kind]
-    client.oracle.track(key).expires = kind != "permanent"  # a clock may jump by more than the TTL
     for _ in range(client.rng.choice((1, 1, 2))):
         call = ObservedCall.new(client, STRICT)
         call.flags = flags

@@ -94,11 +94,11 @@ def _check(
         if not uids:
             oracle.accuse("I18", item.full, f"{what} returns a key without a value")
         oracle.shown(item.full, uids, now_ms)
+        oracle.unexpired(item.full, uids, began_ms)
         oracle.strict_read(item.full, uids, began_ms, now_ms, client.scope())
     if not complete or len(items) == query.limit:
         keys = keys[: keys.index(returned[-1])] if items else []
     for key in keys:
-        history = oracle.of(key)
-        for write in history.uncovered(history.strict, 0):
+        for write in oracle.missing(key, oracle.of(key).strict, 0):
             if key not in returned and oracle.must_see(write, client.scope(), began_ms):
                 oracle.accuse("I18", key, f"{what} misses {write}")

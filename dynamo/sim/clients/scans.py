@@ -1,7 +1,7 @@
 """Runs the production scan and checks that it is complete.
 
 Every key that W replicas acknowledged before the scan began must be yielded exactly once, unless it
-is deleted or expires. Otherwise, the scan must fail with an error.
+was deleted or has expired. Otherwise, the scan must fail with an error.
 """
 
 from __future__ import annotations
@@ -49,6 +49,7 @@ def scan(client: SimClient, prefix: bytes, timeout_ms: int = 900) -> Lane:
                     item.full, item.response.values, f"to a scan by {client.name}"
                 )
                 oracle.shown(item.full, uids, world.now_ms)
+                oracle.unexpired(item.full, uids, began_ms)
     except DynamoError:
         world.mark("scan gave up")
         return

@@ -158,7 +158,7 @@ class WatchClient(Caller):
                 later = [x for x in history.writes if x.kept and write.bit & x.past]
                 text = f"{what} restores {write}: {last.uids}, then {uids}"
                 oracle.accuse("I19", key, text, unless=self._exemption(write, later))
-        for write in history.uncovered(last.seen, seen):
+        for write in oracle.missing(key, last.seen, seen):
             text = f"{what} lacks {write}: {last.uids}, then {uids}"
             oracle.accuse("I19", key, text, unless=self._exemption(write, [write]))
 

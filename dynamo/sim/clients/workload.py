@@ -344,7 +344,8 @@ class SimClient(Caller):
         if self._begun_over.pop(write.uid, put.context) != put.context:
             self.world.mark("auto put goes on from the one before")
             if (write.key, put.context) not in self._seen:  # the engine read it (`first_calls`)
-                self.oracle.of(write.key).perhaps |= bits_of(self.oracle.writes_of(write.key))
+                history = self.oracle.of(write.key)
+                history.perhaps |= bits_of(history.writes) & ~write.bit
             elif (write.key, put.context) in self._left_alone:  # siblings would be unread
                 self.oracle.further(write, self.covered_by(write.key, put.context), (), False, 0)
         self.world.watch_put(self.name, write, put)
@@ -413,7 +414,7 @@ class SimClient(Caller):
         response: m.GetOk = op.response
         levels = op.params
         context, now_ms, key = response.context, self.world.now_ms, op.key
-        known, uids = self._learn(key, context, response.values, 0, response.acked)
+        known, uids = self._learn(op, response.values, 0, response.acked)
         copies, scope = self.copies, self.scope(levels.sites)
         if levels.pr and self.overlaps(levels.pr, copies):
             self.oracle.strict_read(key, uids, op.started_ms, now_ms, scope)
@@ -452,15 +453,12 @@ class SimClient(Caller):
         self._through[key] = (node, had | seen, self.world.now_ms)
 
     def _learn(
-        self,
-        key: bytes,
-        context: bytes,
-        values: list[tuple[int, bytes]],
-        more: Bits,
-        nodes: Sequence[str],
+        self, op: Op, values: list[tuple[int, bytes]], more: Bits, nodes: Sequence[str]
     ) -> tuple[KnownState, list[str]]:
         """Report a response from these nodes to the oracle, and keep its context."""
+        key, context = op.key, op.response.context
         uids = self.oracle.payloads(key, values, f"to {self.name} at {self.world.now_ms}")
+        self.oracle.unexpired(key, uids, op.started_ms)
         few = False
         if len(uids) > 1:
             self.world.mark("siblings seen" if len(uids) < 4 else "four siblings or more seen")
@@ -491,7 +489,7 @@ class SimClient(Caller):
         world, oracle = self.world, self.oracle
         world.mark("read in a session")
         seen = oracle.seen(get.key, [uid_of(payload) for _, payload, *_ in get.response.values])
-        for write in oracle.of(get.key).uncovered(required, seen):
+        for write in oracle.missing(get.key, required, seen):
             members = [name for name in world.hosts if world.census.inside(name)]
             exemption = Exemption.RESENT_PUT.when(oracle.may_return(write.uid))
             if not exemption and not world.acks.holders(write, members):
@@ -527,7 +525,7 @@ class SimClient(Caller):
         if len(values) == 1 and op.flags & m.PLAIN:
             stamp_ms, payload, *_ = values[0]
             values = [(stamp_ms, self.oracle.completed(payload))]
-        return self._learn(op.key, op.response.context, values, 0, ())[0]
+        return self._learn(op, values, 0, ())[0]
 
     def on_written(self, op: Op, write: Write) -> PutResult:
         """Report a put's outcome to the oracle, and learn from its acknowledgement."""
@@ -549,12 +547,12 @@ class SimClient(Caller):
         self.note_context(write.key, response.own, own)
         if response.own == response.context:
             shown = oracle.seen(write.key, [uid_of(payload) for _, payload, *_ in response.values])
-            for other in oracle.of(write.key).uncovered(shown, own):
+            for other in oracle.missing(write.key, shown, own):
                 oracle.accuse("I35", write.key, f"the context of {write} alone covers {other}")
 
     def _acknowledged(self, op: Op, response: m.PutOk, write: Write) -> KnownState:
         past, values = self._covered(write, response), response.values
-        known, uids = self._learn(op.key, response.context, values, past, response.acked)
+        known, uids = self._learn(op, values, past, response.acked)
         self._note_through(op.key, op.coordinator, known.seen)
         if response.stand_ins:
             self.world.mark("acknowledged with stand-ins")

@@ -37,6 +37,7 @@ from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
 from dynamo.sim.checkers.convergence import unsettled
 from dynamo.sim.checkers.disks import CHECKERS, snapshot_violation
+from dynamo.sim.checkers.expiry import ExpiryModel
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.checkers.trace import Trace
 from dynamo.sim.checkers.world_view import ViolationSnapshot
@@ -62,6 +63,7 @@ from dynamo.storage.contract import StoreError
 
 TAG = CLUSTER.tag
 WALL_ORIGIN_MS = 1_600_000_000_000
+WALL_SPREAD_MS = 5_000  # how far a wall clock that is not synchronised is off, at most
 CHECK_EVERY = 8  # steps; a table that exceeds its limit still does a few steps later
 
 
@@ -87,6 +89,7 @@ class World:
         disk_bytes: int = 0,
         drift: Sequence[int] = (),
         zones: Sequence[str] = (),
+        wall_spread_ms: int = WALL_SPREAD_MS,
     ) -> None:
         self.seed = seed
         self.now_ms = 0
@@ -98,8 +101,9 @@ class World:
         self.addresses, self.address_of = self.census.addresses, self.census.address_of
         self._rng = random.Random(f"{seed}/hosts")
         self._disks = partial(Disk, durability, interval_ms, sync_ms, disk_bytes)
-        self._drift = dict(zip(names, drift, strict=False))
+        self._drift, self._wall_spread_ms = dict(zip(names, drift, strict=False)), wall_spread_ms
         self.hosts = {name: self._host(name) for name in names}
+        oracle.expiry = ExpiryModel(config, self.hosts, lambda: self.now_ms)
         self.clones = Clones(self)
         self._disk_faults = DiskFaults(self, self._new_disk)
         self._client_scheduler = ClientScheduler(self, self.clones, self._transmit, notice_lost)
@@ -141,7 +145,7 @@ class World:
         draw = self._rng.randrange
         # Include clocks about to overflow 31, 32 or 53 bits, and uptimes of decades.
         origin_ms = draw(1, 1 << 40) if draw(8) else (1 << (31, 32, 53)[draw(3)]) - draw(5_000)
-        wall_ms = WALL_ORIGIN_MS + draw(-5_000, 5_000)
+        wall_ms = WALL_ORIGIN_MS + draw(-self._wall_spread_ms, self._wall_spread_ms)
         host = Host(name, origin_ms, wall_ms, self._drift.get(name, 0))
         self._new_disk(host)
         return host
@@ -435,6 +439,7 @@ class World:
             for client, failed in rejections:
                 target = self._client_scheduler.names[client]
                 self._transmit(host.name, node.boot, clock_ms, target, [failed], True)
+        self.oracle.expiry.note_step(host, node, inbox, clock_ms)
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         outbox: list[tuple[Any, Message]] = []

@@ -11,6 +11,7 @@ down. Each fault reverts itself unless `heal` does so first.
     after      crash after the commit, before sending anything
     sending    crash after sending some frames
     loop       crash repeatedly, soon after each start
+    restart    a host restarts, and all others but the one with the worst wall clock stay down
     blackout   all processes crash at once
     pause      the process is paused; its queue fills and its clock keeps running
     freeze     a pause that also stops the monotonic clock, as on a suspended machine
@@ -99,12 +100,13 @@ PARTIAL = {
 }
 PARTIAL_MS = 2_500  # long enough for the peers to find an outlier
 # Injected only on request: the first is beyond the guarantees, and swarm seeds have the others.
-ON_REQUEST = ("restore", "clone", "site", "rack", "outage", *PARTIAL)
+ON_REQUEST = ("restore", "clone", "site", "rack", "outage", "restart", *PARTIAL)
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
 HOUR_MS, YEAR_MS = 3_600_000, 365 * 86_400_000
 OUTAGE_MS = 2_000  # long enough to fill a finite disk
+RESTART_MS = 1_300  # longer than a starting node waits for its peers
 RACK_MS = 2_000  # long enough for a host to detect that its peers are down
 
 
@@ -158,6 +160,8 @@ def schedule(
             for_ms += PARTIAL_MS
         elif kind == "outage":
             for_ms += OUTAGE_MS
+        elif kind == "restart":
+            for_ms = RESTART_MS + for_ms // 8
         elif kind == "oneway":
             for_ms = until_ms - at_ms
         amount_ms = _amount_ms(rng, kind, for_ms)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from statistics import median_low
 
 from dynamo.core.base.spaces import DUE, HINTS, IDS, OBJECTS
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -53,6 +54,7 @@ class Nemesis:
             "slow": self._slow,
             "kill": self._kill,
             "outage": self._outage,
+            "restart": self._restart_in_outage,
             "loop": self._loop,
             "blackout": self._blackout,
             "pause": self._pause,
@@ -214,6 +216,19 @@ class Nemesis:
     def _outage(self, fault: Fault) -> bool:
         hosts = self._world.hosts
         return all(hosts[name].node for name in self._world.running) and self._kill(fault)
+
+    def _restart_in_outage(self, fault: Fault) -> bool:
+        hosts = self._world.hosts
+        median_ms = median_low(host.wall_ms for host in hosts.values())
+        worst = max(hosts, key=lambda name: abs(hosts[name].wall_ms - median_ms))
+        if not all(hosts[name].node for name in self._world.running):
+            return False
+        for name in hosts:
+            if name == fault.host:
+                self._kill(fault._replace(for_ms=1))
+            elif name != worst:
+                self._kill(fault._replace(host=name))
+        return True
 
     def _loop(self, fault: Fault) -> bool:
         """Crash the process at a random point in each round, and restart it with the next."""

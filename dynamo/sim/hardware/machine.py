@@ -344,9 +344,11 @@ class Host:
         "due_ms",
         "forsaken",
         "froze_ms",
+        "frozen_for_ms",
         "highest_wall_ms",
         "lives",
         "lost_ms",
+        "lowest_wall_ms",
         "name",
         "node",
         "paused",
@@ -364,7 +366,8 @@ class Host:
         self.node: Node | None = None
         self.clock_ms = clock_ms
         self.wall_ms = wall_ms
-        self.highest_wall_ms = wall_ms  # of all values that `set_wall` has replaced
+        # Of all values that `set_wall` has replaced.
+        self.lowest_wall_ms = self.highest_wall_ms = wall_ms
         # How fast its monotonic clock runs, in parts per million above true.
         self.drift_ppm = drift_ppm
         self.capacity: Capacity | None = None  # None: its steps take no time
@@ -376,6 +379,7 @@ class Host:
         self.timer_ms = NEVER_MS  # its current timer; others in the queue are obsolete
         self.paused = False
         self.froze_ms = -1  # when its monotonic clock was frozen, or -1
+        self.frozen_for_ms = 0  # the total time that it has lost that way
         self.doom = ""  # where its next writing step crashes
         self.down_ms = 0  # how long it then stays down
         self.lost_ms = -1  # when its disk last lost data
@@ -411,8 +415,13 @@ class Host:
                 at_ms += 1
         return at_ms
 
+    def reset_wall(self, wall_ms: int) -> None:
+        """Set the wall clock of a host that has not started yet."""
+        self.wall_ms = self.lowest_wall_ms = self.highest_wall_ms = wall_ms
+
     def set_wall(self, wall_ms: int) -> None:
         """Make the wall clock jump."""
+        self.lowest_wall_ms = min(self.lowest_wall_ms, self.wall_ms)
         self.highest_wall_ms = max(self.highest_wall_ms, self.wall_ms)
         self.wall_ms = wall_ms
 
@@ -426,4 +435,5 @@ class Host:
         """Resume the clocks. The monotonic clock continues from where it stopped."""
         if self.froze_ms >= 0:
             self.clock_ms -= now_ms - self.froze_ms
+            self.frozen_for_ms += now_ms - self.froze_ms
             self.froze_ms = -1

@@ -11,6 +11,7 @@ from typing import Any
 
 from dynamo.core.base.config import Config
 from dynamo.sim.failures import force
+from dynamo.sim.failures.faults import HOUR_MS
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.scenario import Change, Draw
 
@@ -154,6 +155,14 @@ def unreliable_network(scenario: Draw, rng: random.Random) -> Draw:
     corrupt = rng.choice((0.0, 0.001, 0.01)) if scenario.encode else 0.0
     delay_ms = max(weather.delay_ms, scenario.weather.delay_ms)
     return replace(scenario, weather=replace(weather, delay_ms=delay_ms, corrupt=corrupt))
+
+
+def wrong_clock(scenario: Draw, rng: random.Random) -> Draw:
+    """Set one wall clock wrong, and restart nodes while only that clock can be read."""
+    error_ms = rng.choice((-HOUR_MS, -HOUR_MS, -HOUR_MS, -5_000, 5_000, HOUR_MS))
+    founders = scenario.names_in(scenario.config.first_site if scenario.sites else "")
+    wrong = ((rng.choice(founders), error_ms),)
+    return replace(scenario, wrong_clock=wrong, kinds=(*scenario.kinds, "restart", "restart"))
 
 
 def clock_drift(scenario: Draw, rng: random.Random) -> Draw:

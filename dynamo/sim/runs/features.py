@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from itertools import combinations
 from typing import NamedTuple
 
+from dynamo.sim.cluster.world import WALL_SPREAD_MS
 from dynamo.sim.failures.faults import CLOCKS, CUTS
 from dynamo.sim.runs import environment as env
 from dynamo.sim.runs import operator_steps as steps
@@ -64,6 +65,7 @@ RING = {
     "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
 }
 _INVALIDATING = dedicated_clients(800, invalidate=1)
+_EXPIRING = dedicated_clients(400, lanes=3, expire=1)
 _SCRIPTS = dedicated_clients(300, lanes=2, script=1)
 ACTIONS = {
     "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),
@@ -101,6 +103,7 @@ ACTIONS = {
     "batches": _feature(actions(bulk=3), seen="batch written back"),
     "scripts": _feature(_SCRIPTS, seen="put by a new client"),
     "ttl": _feature(dedicated_clients(200, cycle=1), seen="op cycle"),
+    "touch": _feature(_EXPIRING, seen="expiry changed"),
     "hot keys": _feature(
         dedicated_clients(300, lanes=4, storm=1),
         actions(crowd=5),
@@ -188,6 +191,8 @@ FAULTS = {
     "disk loss": _faults("wipe", "torn", "power", "relapse"),
     "corruption": _faults("forget", "rot", "block"),
     "disk errors": _faults("unreadable", "fsync", "full"),
+    "wrong clock": _feature(env.wrong_clock, _EXPIRING, seen="fault restart"),
+    "unsynchronised clocks": _feature(option(wall_spread_ms=(WALL_SPREAD_MS,)), chance=0.2),
     "clock jumps": _faults(*CLOCKS),
     "clones": _faults("clone"),
     "clock drift": _feature(env.clock_drift),

@@ -51,6 +51,7 @@ class Preset:
 
 
 _LOSSLESS_FAULTS = ("crashes", "pauses", "network partitions", "unreliable network")
+_CLOCK_FAULTS = ("wrong clock", "unsynchronised clocks", "clock jumps")
 _MEMBERSHIP = ("join", "leave", "lost node", "replace", "reweight", "abort", "zones")
 _CLIENTS = (*ACTIONS, *CALL_OPTIONS)
 
@@ -64,15 +65,15 @@ groups = Preset(
 )
 expiry = Preset(
     "expiry",
-    ("ttl", "default ttl", "purges", "last write wins"),
+    ("ttl", "touch", "default ttl", "purges", "last write wins"),
     ("chosen nodes", "per-call levels", "forced branches"),
-    _LOSSLESS_FAULTS,
+    (*_LOSSLESS_FAULTS, "wrong clock", "per-call ttl", "scans"),
 )
 space = Preset(
     "space",
     ("finite disks",),
     (),
-    (*RING, *_CLIENTS, *_MEMBERSHIP, *_LOSSLESS_FAULTS, "site partitions", "clock jumps"),
+    (*RING, *_CLIENTS, *_MEMBERSHIP, *_LOSSLESS_FAULTS, "site partitions", *_CLOCK_FAULTS),
 )
 clones = Preset("clones", ("clones",), (), (*_CLIENTS, *_LOSSLESS_FAULTS))
 available = Preset(

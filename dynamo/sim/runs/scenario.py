@@ -15,6 +15,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.clients.workload import ClientProfile
+from dynamo.sim.cluster.world import WALL_SPREAD_MS
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.hardware.network import NetworkConditions
 
@@ -65,6 +66,8 @@ class Draw:
     sync_ms: int = 0  # the longest time that a background sync takes at "fsync"; 0 for none
     disk_bytes: int = 0  # the size of each disk, or 0 for no limit; see `disk_space`
     reports_long_steps: bool = False  # slow hosts extend the replica timeout; see `busy_nodes`
+    wall_spread_ms: int = WALL_SPREAD_MS  # how far each wall clock is off, at most
+    wrong_clock: tuple[tuple[str, int], ...] = ()  # a host, and the error of its wall clock
 
     @property
     def names(self) -> list[str]:
@@ -125,6 +128,7 @@ class Draw:
             lines.append(f"  features {', '.join(self.features)}")
         if self.disk_bytes:
             lines.append(f"  disk size {self.disk_bytes} bytes")
+        lines += [f"  the wall clock of {host} is off by {ms} ms" for host, ms in self.wrong_clock]
         if any(self.drift):
             lines.append(f"  clock drift {self.drift} ppm")
         if self.sites:

@@ -169,7 +169,10 @@ def _world_of(scenario: Draw, oracle: Oracle) -> World:
         disk_bytes=scenario.disk_bytes,
         drift=scenario.drift,
         zones=scenario.zones,
+        wall_spread_ms=scenario.wall_spread_ms,
     )
+    for name, host in world.hosts.items():
+        host.reset_wall(host.wall_ms + dict(scenario.wrong_clock).get(name, 0))
     world.buries, world.faultless = scenario.buries, scenario.faultless
     world.reports_long_steps = scenario.reports_long_steps
     counts = [step.weight for step in scenario.steps if step.verb == "replicas" and step.weight]
@@ -211,9 +214,10 @@ def _load(
     world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
     _add_sites(scenario, world)
-    for action, (bucket, properties) in BUCKETS.items():
+    for action, buckets in BUCKETS.items():
         if any(profile and action in profile.weights for profile in scenario.habits):
-            install(world, bucket, properties)
+            for bucket, properties in buckets.items():
+                install(world, bucket, properties)
     world.network.weather = scenario.weather
     began_ms = world.now_ms
     until_ms = began_ms + scenario.load_ms

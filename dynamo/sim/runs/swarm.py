@@ -20,6 +20,7 @@ from dynamo.sim.runs.features import FAULTS, FEATURES, ILLEGAL, OPERATIONS, RING
 from dynamo.sim.runs.scenario import Change, Draw
 
 LOAD_MS = 4_000
+SYNCHRONISED_MS = 10  # the error of a wall clock, unless a feature changes it
 NODES = (3, 4, 4, 5, 5, 6)
 # Each seed scales the chances of these groups by one of the factors. Some checks need a stable or a
 # healthy ring, and purges need a quiet one, which so many choices would otherwise rarely produce.
@@ -114,4 +115,5 @@ def _plain(seed: int, rng: random.Random, nodes: tuple[int, ...]) -> Draw:
         notice_lost=rng.random() < 0.7,
         work_ms=rng.choice((0, 2, 4, 6)),
         singly=False,
+        wall_spread_ms=SYNCHRONISED_MS,
     )

@@ -1,0 +1,73 @@
+"""Follows one key through its lifetime, so that the oracle sees reads on both sides of its expiry.
+
+expire  write a key with a TTL or its bucket's default, and read it several times. In between,
+        `touch` extends, shortens or removes the expiry, and `modify` keeps it
+
+The key is a plain one, or is in a group or a last-write-wins bucket. Some TTLs outlast the run.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from dynamo.client.calls import conditional
+from dynamo.client.calls.call_context import WriteArgs
+from dynamo.client.errors import DynamoError
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import NO_PROPERTIES
+from dynamo.sim.checkers import lww
+from dynamo.sim.clients.basic_calls import get, put
+from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls
+from dynamo.sim.clients.calls import ObservedCall
+from dynamo.sim.clients.groups import group_key
+from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
+from dynamo.sim.clients.updates import LastWriteCall
+from dynamo.sim.clients.workload import OWN_LEVELS, Lane, SimClient
+
+BRIEF_BUCKET = b"brief"
+EXPIRING_BUCKETS = {
+    BRIEF_BUCKET: NO_PROPERTIES._replace(ver=1, ttl_ms=900),
+    lww.BUCKET: lww.LAST_WRITE_WINS,
+}
+TTLS_MS = (100, 700, 2_000, 600_000, 600_000)
+STEPS = 3
+PAUSE_MS_MAX = 600
+
+
+def expire(client: SimClient) -> Lane:
+    """Write a key that expires, and leave the rest of its lifetime to another lane."""
+    rng = client.rng
+    bucket = rng.choice((b"expiring", b"expiring", BRIEF_BUCKET, lww.BUCKET, b""))
+    key = ring.full_key(bucket, client.new_uid().encode()) if bucket else group_key(client)
+    ttl_ms = 0 if bucket == BRIEF_BUCKET and rng.random() < 0.7 else rng.choice(TTLS_MS)
+    lww.lww_checker(client.world).look()
+    call = ObservedCall.new(client, rng.choice((STRICT, STRICT, OWN_LEVELS)), is_separate=True)
+    yield from put(client, key, None, [], ttl_ms=ttl_ms, call=call)
+    client.fork(_follow(client, key), 0)
+
+
+def _follow(client: SimClient, key: bytes) -> Lane:
+    kind = LastWriteCall if key.startswith(lww.PREFIX) else ObservedCall
+    for _ in range(STEPS):
+        pause_ms, roll = 1 + client.rng.randrange(PAUSE_MS_MAX), client.rng.random()
+        if client.world.now_ms + pause_ms >= client.until_ms:
+            return
+        yield pause_ms
+        if roll < 0.25:
+            yield from _touch(client, key, kind(client, None, STRICT, True, StrictReadCalls))
+        elif roll < 0.4 and kind is ObservedCall:
+            yield from add_by_modify(client, key, ModifyCall(client, kind=StrictReadCalls))
+        else:
+            yield from get(client, key, call=kind.new(client, STRICT, is_separate=True))
+
+
+def _touch(client: SimClient, key: bytes, call: ObservedCall) -> Lane:
+    ttl_ms = client.rng.choice((0, *TTLS_MS))
+    with suppress(DynamoError):
+        yield from call.run(
+            conditional.touch(call.calls, key, WriteArgs(ttl=ttl_ms / 1000 or None))
+        )
+    for write in call.writes:
+        client.world.mark("expiry changed")
+        if (write.lifetime.shortest_ms if write.lifetime else 0) != ttl_ms:
+            client.oracle.accuse("I17", key, f"a touch with a TTL of {ttl_ms} ms sent {write}")
