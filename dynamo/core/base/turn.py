@@ -12,7 +12,8 @@ class Turn:
     def __init__(self) -> None:
         self.step = 0  # the number of the current step
         self.now_ms = 0  # monotonic time
-        self.wall_ms = 0  # the cluster's wall clock, for timestamps and expiry
+        self.wall_ms = 0  # the cluster's wall clock, for timestamps and for checking an expiry
+        self.latest_ms = 0  # the start of a TTL: later than `wall_ms` if the clocks leave doubt
         # Peers will be told something that must survive a crash, so end with a synced commit.
         self.sync = False
         # Background work is pending regardless of timers. Run it in this step or the next.

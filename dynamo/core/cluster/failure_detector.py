@@ -113,6 +113,8 @@ class FailureDetector:
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
+        self.lacks_clock = False  # there are peers, and none has reported its clock in this boot
+        self._has_clock_response = False
         self.outsiders: frozenset[str] = frozenset()  # the peers that are not members
         self.links = Links()
         self.came_up: list[str] = []
@@ -162,6 +164,7 @@ class FailureDetector:
             self._set_timer(name, peer, peer.probe_due_ms)
         self.peers_not_up += absent - self._absent
         self._absent = absent
+        self.lacks_clock = bool(self._peers) and not self._has_clock_response
 
     # --- peer states --------------------------------------------------------------------------
 
@@ -232,6 +235,13 @@ class FailureDetector:
         """Begin a step, and return the wall clock corrected by the clocks of peers."""
         self.wall_ms = wall_ms
         return self.clocks.at(now_ms, wall_ms)
+
+    def request_clocks(self) -> bool:
+        """Send an extra probe to the peers that may respond. Return whether there are any."""
+        names = self.in_order([name for name in self._peers if self.receives(name)])
+        self._seq += 1
+        self._outbox.extend((name, m.Ping(self._seq, self.opinion)) for name in names[:PROBES_MAX])
+        return bool(names)
 
     def unanswered_since_ms(self, name: str) -> int:
         """Return since when a peer has not responded to probes, or -1 if it responds.
@@ -318,7 +328,10 @@ class FailureDetector:
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
             if 0 <= sent_at_ms - peer.sent_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
-                self.clocks.record(sender, message.wall_ms, sent_at_ms - one_way_ms)
+                read_ms = sent_at_ms - one_way_ms
+                own_ms = self.wall_ms - (self._turn.now_ms - read_ms)
+                self.clocks.record(sender, message.wall_ms, read_ms, own_ms)
+                self.lacks_clock, self._has_clock_response = False, True
         relay = self._relays.get(message.seq)
         if relay is not None and relay[2] == sender:
             requester, seq, target, due_ms = self._relays.pop(message.seq)

@@ -11,10 +11,20 @@ The result is the median of all clocks. While a majority of clocks are correct, 
 on every node and unaffected by clock jumps. A nearly correct clock is used unchanged, because peer
 readings are stale by the response latency.
 
-With an even number of clocks, the earlier middle one is used, since late expiry loses no data. Two
-nodes that disagree thus both follow the earlier clock. A member's reading is kept while it is down;
-otherwise, the last running node would revert to its own clock. That of a node that is not a member
-is dropped, because it may never return.
+With an even number of clocks, the earlier middle one is used. From three clocks on, one wrong clock
+has no effect. Of two clocks that disagree, either may be wrong, so each use takes the safe one:
+
+    checking an expiry   the earlier (ring time)   a value is not hidden or purged early
+    a timestamp          the earlier (ring time)   a write does not beat later ones
+    starting a TTL       the later (`latest`)      the value outlives its TTL on every node
+
+The monotonic clock stops while a machine is suspended, so all readings fall behind. Locally, that
+looks like a jump of the wall clock. A TTL starts later by that jump until the next reading. If that
+peer seems to have made the same jump, all readings are advanced by it.
+
+A member's reading is kept while it is down; otherwise, the last running node would revert to its
+own clock. That of a node that is not a member is dropped, because it may never return. For the time
+before the first reading, see `startup_clock`.
 
 Stored timestamps are in ring time. They are equal on all replicas and are never adjusted.
 """
@@ -26,6 +36,7 @@ from collections.abc import Collection
 SLACK_MS = 50
 # A clock before this date (July 2017) was never set, as on a machine without a battery.
 SET_MS = 1_500_000_000_000
+VALID_MS_MAX = 1 << 48  # a later reading (after the year 10,000) is ignored
 _FAR_MS = 1 << 62
 
 
@@ -34,6 +45,9 @@ class RingTime:
 
     def __init__(self) -> None:
         self._offsets: dict[str, int] = {}
+        self._assumed: list[int] = []  # replaces the offsets until there is one
+        self._own_ms = _FAR_MS  # the offset of this node's wall clock at the latest reading
+        self.has_readings = False
         # Bounds on the median of all clocks, whatever this node's own clock reads.
         self._low_ms, self._high_ms = -_FAR_MS, _FAR_MS
 
@@ -43,22 +57,40 @@ class RingTime:
     def set_peers(self, peers: Collection[str]) -> None:
         """Use only the clocks of these peers."""
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
+        if not peers:
+            self._assumed = []
         self._update_bounds()
 
     def forget(self, peer: str) -> None:
         """Drop a peer's reading until it reports another."""
-        self.set_peers(self._offsets.keys() - {peer})
+        self._offsets.pop(peer, None)
+        self._update_bounds()
 
-    def record(self, peer: str, wall_ms: int, sent_at_ms: int) -> None:
-        """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`."""
-        if wall_ms < SET_MS:
+    def assume(self, wall_ms: int, now_ms: int) -> None:
+        """Assume that a second clock reads `wall_ms`, until a peer reports its own."""
+        self._assumed = [wall_ms - now_ms] if wall_ms >= SET_MS else []
+        self._update_bounds()
+
+    def record(self, peer: str, wall_ms: int, sent_at_ms: int, own_ms: int = 0) -> None:
+        """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`.
+
+        `own_ms` is this node's wall clock at that time, if it is known.
+        """
+        if own_ms:
+            jump_ms, self._own_ms = own_ms - sent_at_ms - self._own_ms, own_ms - sent_at_ms
+            peer_jump_ms = wall_ms - sent_at_ms - self._offsets.get(peer, _FAR_MS)
+            if jump_ms > SLACK_MS and abs(peer_jump_ms - jump_ms) < jump_ms // 2:
+                self._offsets = {name: at + jump_ms for name, at in self._offsets.items()}
+        if not SET_MS <= wall_ms < VALID_MS_MAX:
             self._offsets.pop(peer, None)
         else:
             self._offsets[peer] = wall_ms - sent_at_ms
+            self._assumed = []
         self._update_bounds()
 
     def _update_bounds(self) -> None:
-        offsets = sorted(self._offsets.values())
+        self.has_readings = bool(self._offsets)
+        offsets = sorted(self._offsets.values()) or self._assumed
         middle = len(offsets) // 2
         self._high_ms = offsets[middle] if offsets else _FAR_MS
         self._low_ms = offsets[middle - 1] if middle else -_FAR_MS
@@ -66,9 +98,17 @@ class RingTime:
     def at(self, now_ms: int, wall_ms: int) -> int:
         """Return the ring time for these readings of the local clocks."""
         near = self._low_ms - SLACK_MS <= wall_ms - now_ms <= self._high_ms + SLACK_MS
-        if (near and wall_ms >= SET_MS) or not self._offsets:
+        if (near and wall_ms >= SET_MS) or self._high_ms == _FAR_MS:
             return wall_ms
         return now_ms + self._median_ms(now_ms, wall_ms)
+
+    def latest(self, now_ms: int, wall_ms: int) -> int:
+        """Return the latest time that it can be if one clock is wrong. A TTL starts then."""
+        if self._low_ms == -_FAR_MS and self._high_ms != _FAR_MS:  # exactly two clocks
+            other_ms = now_ms + self._high_ms
+            return other_ms if other_ms > wall_ms + SLACK_MS else wall_ms
+        ring_ms, jump_ms = self.at(now_ms, wall_ms), wall_ms - now_ms - self._own_ms
+        return ring_ms + jump_ms if jump_ms > SLACK_MS and ring_ms != wall_ms else ring_ms
 
     def confirmed(self, now_ms: int, wall_ms: int) -> int:
         """Return the latest time that ring time and at least two clocks have reached, or 0."""

@@ -39,6 +39,7 @@ class Edit:
         size_max: int,
         visible_values: Callable[[dvv.Clock], list[dvv.Value]],
         default_ttl_ms: int,
+        ttl_start_ms: int = 0,
     ) -> None:
         try:
             self._edit: Increment | SessionChange = edits.decode(payload)
@@ -48,6 +49,7 @@ class Edit:
         self._size_max = size_max
         self._visible_values = visible_values
         self._default_ttl_ms = default_ttl_ms
+        self._ttl_start_ms = ttl_start_ms
         self._clock: dvv.Clock = []
 
     def prepare(self, clock: dvv.Clock) -> dvv.Context:
@@ -76,7 +78,7 @@ class Edit:
         result = value[dvv.PUT_ID], 0, stamp_ms, 0, payload
         # An inferred default may be the entry's own timeout, and a rate limit must expire.
         default_ttl_ms = self._default_ttl_ms if base[dvv.FLAGS] & dvv.KNOWN_TTL else 0
-        return with_expiry(result, KEEP_TTL, [], {}, [base], default_ttl_ms)
+        return with_expiry(result, KEEP_TTL, [], {}, [base], default_ttl_ms, self._ttl_start_ms)
 
     def _merged_session(
         self, change: web_session.Record, value: dvv.Value, visible: list[dvv.Value]

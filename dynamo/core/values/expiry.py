@@ -21,13 +21,16 @@ def with_expiry(
     context: dvv.Context,
     visible: list[dvv.Value],
     default_ttl_ms: int,
+    start_ms: int = 0,
 ) -> dvv.Value:
     """Return a put's value with its final expiry. `visible` has the live values of `clock`.
 
     With KEEP_TTL, and in a CRDT update without a TTL, it inherits the latest expiry of the values
     that it replaces, if all of them expire. With NO_TTL, its own expiry is not the default.
+    A TTL starts at `start_ms` if that is after the value's timestamp (see `ringtime`).
     """
     put_id, value_flags, stamp_ms, expires_ms, payload = value
+    start_ms = max(start_ms, stamp_ms)
     replaced: list[dvv.Value] = []
     if flags & UPDATE:
         default_ttl_ms = 0  # it does not apply to CRDTs
@@ -37,8 +40,8 @@ def with_expiry(
         replaced = [old for old in visible if old[dvv.PUT_ID] not in siblings]
     origin = dvv.KNOWN_TTL
     if replaced and all(old[dvv.EXPIRES_MS] for old in replaced):
-        expires_ms, origin = max(_inherited(old, stamp_ms, default_ttl_ms) for old in replaced)
-    elif default_ttl_ms and expires_ms == stamp_ms + default_ttl_ms:
+        expires_ms, origin = max(_inherited(old, start_ms, default_ttl_ms) for old in replaced)
+    elif default_ttl_ms and expires_ms == start_ms + default_ttl_ms:
         if flags & KEEP_TTL:  # the client copied the TTL from a value that this node lacks
             origin = dvv.DEFAULT_TTL
         elif not flags & NO_TTL:
@@ -48,7 +51,7 @@ def with_expiry(
     return put_id, value_flags, stamp_ms, expires_ms, payload
 
 
-def _inherited(old: dvv.Value, now_ms: int, default_ttl_ms: int) -> tuple[int, int]:
+def _inherited(old: dvv.Value, start_ms: int, default_ttl_ms: int) -> tuple[int, int]:
     """Return the expiry that a rewrite inherits from a value, and the flags for its origin."""
     _, flags, stamp_ms, expires_ms, _ = old
     is_known = flags & dvv.KNOWN_TTL
@@ -56,5 +59,5 @@ def _inherited(old: dvv.Value, now_ms: int, default_ttl_ms: int) -> tuple[int, i
         not is_known and expires_ms - stamp_ms == default_ttl_ms
     )
     if default_ttl_ms and is_default:
-        return now_ms + default_ttl_ms, is_known | dvv.DEFAULT_TTL
+        return start_ms + default_ttl_ms, is_known | dvv.DEFAULT_TTL
     return expires_ms, dvv.KNOWN_TTL
