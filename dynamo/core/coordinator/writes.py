@@ -280,15 +280,15 @@ class Writes:
         self._set_levels(op)
         if flags & EXPLAIN:
             op.waiting = tracing.RequestTrace(self._me, self._turn)
-        wall_ms = self._turn.wall_ms
+        start_ms = op.ttl_start_ms = self._turn.latest_ms
         if flags & UPDATE:
             visible_values = partial(
                 self._visibility.visible_values, last_write_wins=op.last_write_wins
             )
             size_max = config.value_bytes_max
             if flags & EDIT:
-                default_ttl_ms = properties_of(self._cluster.properties, key).ttl_ms
-                op.update = Edit(payload, op.context, size_max, visible_values, default_ttl_ms)
+                ttl_ms = properties_of(self._cluster.properties, key).ttl_ms
+                op.update = Edit(payload, op.context, size_max, visible_values, ttl_ms, start_ms)
             else:
                 op.update = CrdtUpdate(payload, op.context, size_max, visible_values)
                 op.at_most_once = not op.update.repeatable
@@ -297,8 +297,8 @@ class Writes:
         op.value = (
             request.put_id,
             dvv.CRDT if flags & UPDATE else check_plain(payload, flags),
-            wall_ms,
-            (request.expires_ms or wall_ms + request.ttl_ms) if request.ttl_ms else 0,
+            self._turn.wall_ms,
+            (request.expires_ms or start_ms + request.ttl_ms) if request.ttl_ms else 0,
             payload,
         )
         return op
@@ -368,7 +368,7 @@ class Writes:
     def _may_be_stale(self, op: PutOperation) -> bool:
         """Whether other nodes may have coordinated writes to the key since its last one here."""
         values = dvv.values_of(dvv.decode(self._copy.obj(op.storage_key, op.is_owner)))
-        since_ms = self._turn.wall_ms - self._config.replica_timeout_ms
+        since_ms = self._turn.latest_ms - self._config.replica_timeout_ms
         return not any(value[dvv.STAMP_MS] > since_ms for value in values)
 
     @staticmethod
@@ -586,7 +586,9 @@ class Writes:
             else []
         )
         default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
-        op.value = with_expiry(op.value, op.options.flags, clock, op.context, visible, default_ms)
+        op.value = with_expiry(
+            op.value, op.options.flags, clock, op.context, visible, default_ms, op.ttl_start_ms
+        )
 
     # --- coordinating as a fallback node --------------------------------------------------------
 

@@ -339,6 +339,9 @@ class SimulatedCluster:
         self.world = _World(seed, founders, config, network, Oracle(), check_rows_every=1 << 30)
         for name in self.nodes[len(founders) :]:
             self.world.add_host(name, site_of[name])
+        if len(self.nodes) == 2:  # a difference between two clocks would extend every TTL
+            one, other = self.world.hosts.values()
+            other.set_wall(one.wall_ms)
         self.world.judges = []  # the application is under test, not the nodes
         self.world.logging = True
         self._nemesis = Nemesis(self.world, False, w=0)

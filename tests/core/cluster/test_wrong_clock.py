@@ -1,0 +1,206 @@
+"""One wrong clock expires nothing early, also on a node with fewer than three clock readings."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+
+import pytest
+
+from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
+from dynamo.core.values import dvv
+from dynamo.integrations.django.cache import DynamoCache
+from dynamo.sim import Ring
+
+HOUR_MS = 3_600_000
+TTL_S = 600
+KEYS = [f"key{number}" for number in range(8)]
+SLOW_OR_FAST = pytest.mark.parametrize("error_ms", [-HOUR_MS, HOUR_MS], ids=["slow", "fast"])
+
+
+@contextmanager
+def ring_with_wrong_clock(wrong: str, error_ms: int, **layout) -> Iterator[Ring]:
+    with Ring(seed=1, partitions=4, suspicion_ms=2_000, **layout) as ring:
+        hosts = ring.world.hosts
+        correct_ms = hosts[wrong].wall_ms
+        for name, host in hosts.items():
+            host.wall_ms = correct_ms + error_ms * (name == wrong)
+        ring.correct_ms = lambda: ring.world.now_ms + correct_ms
+        ring.advance(3)
+        yield ring
+
+
+def restart(ring: Ring, name: str) -> None:
+    ring.kill(name)
+    ring.start(name)
+
+
+def stored_values(ring: Ring, name: str) -> list[dvv.Value]:
+    """Return the values in a node's rows and hints."""
+    node = ring.world.hosts[name].node
+    objs = [node.replica.obj(key) for key, _ in node._store.scan(OBJECTS)]
+    objs += [node.hints.peek(key) for key, _ in node._store.scan(HINTS)]
+    return [value for obj in objs for value in dvv.values_of(dvv.decode(obj))]
+
+
+def assert_safe_times(ring: Ring, name: str, written_ms: int) -> None:
+    """Assert that no value on a node has a future timestamp, or less than its TTL."""
+    values = stored_values(ring, name)
+    assert values
+    assert max(value[dvv.STAMP_MS] for value in values) <= ring.correct_ms() + SLACK_MS
+    assert min(value[dvv.EXPIRES_MS] for value in values) >= written_ms + TTL_S * 1000 - SLACK_MS
+
+
+def only_two_nodes(ring: Ring) -> tuple[str, str]:
+    """Leave two nodes running, which have only each other's clock. Return their names."""
+    first, second, *others = ring.nodes
+    for name in others:
+        ring.kill(name)
+    restart(ring, first)
+    restart(ring, second)
+    ring.advance(3)
+    return first, second
+
+
+@SLOW_OR_FAST
+@pytest.mark.parametrize("nodes", [2, 3, 6])
+def test_puts_with_two_clocks_keep_their_ttl(nodes, error_ms):
+    with ring_with_wrong_clock("n2", error_ms, nodes=nodes) as ring:
+        names = only_two_nodes(ring)
+        written_ms = ring.correct_ms()
+        for name in names:  # with six nodes, it is a fallback node for some keys
+            for key in KEYS:
+                ring.client(via=name).put(name + key, 1, ttl=TTL_S)
+        for name in names:
+            assert_safe_times(ring, name, written_ms)
+
+
+RENEWALS = {
+    "default": lambda bucket: bucket.put("k", 2),
+    "touch": lambda bucket: bucket.touch("k", TTL_S),
+    "modify": lambda bucket: bucket.modify("k", lambda number: number + 1),
+}
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+@pytest.mark.parametrize("renewal", RENEWALS)
+def test_renewal_starts_at_the_later_clock(renewal, conflicts):
+    with ring_with_wrong_clock("n2", -HOUR_MS, nodes=3) as ring:
+        ring.client().bucket("b").set_properties(ttl=TTL_S, conflicts=conflicts)
+        ring.advance(2)
+        only_two_nodes(ring)
+        bucket = ring.client().bucket("b")
+        bucket.put("k", 1)
+        ring.advance(5)
+        written_ms = ring.correct_ms()
+        RENEWALS[renewal](bucket)
+        assert_safe_times(ring, "n1", written_ms)
+
+
+def test_cache_increment_and_crdt_update_start_at_the_later_clock():
+    with ring_with_wrong_clock("n2", -HOUR_MS, nodes=3) as ring:
+        ring.client().bucket("cache").set_properties(ttl=TTL_S)
+        ring.advance(2)
+        only_two_nodes(ring)
+        kv = ring.client()
+        cache = DynamoCache(kv, {})
+        cache.set("hits", 0, None)
+        raw = kv.bucket("cache", codec="raw")
+        for entry in raw.scan():  # rewrite it with the default TTL
+            raw.put(entry.key, entry.value)
+        ring.advance(5)
+        written_ms = ring.correct_ms()
+        assert cache.incr("hits") == 1
+        kv.counter("visits", ttl=TTL_S).increment()
+        assert_safe_times(ring, "n1", written_ms)
+
+
+@SLOW_OR_FAST
+@pytest.mark.parametrize(
+    "layout", [{"nodes": 4}, {"nodes": 5}, {"sites": {"eu": 2, "us": 2}}], ids=str
+)
+def test_ttl_is_exact_with_three_or_more_clocks(layout, error_ms):
+    wrong = Ring(**layout).nodes[0]
+    with ring_with_wrong_clock(wrong, error_ms, **layout) as ring:
+        ring.kill(ring.nodes[-1])
+        restart(ring, wrong)
+        ring.advance(2)
+        written_ms = ring.correct_ms()
+        for key in KEYS:
+            ring.client(via=wrong).put(key, 1, ttl=TTL_S)
+        assert_safe_times(ring, wrong, written_ms)
+        assert {x[dvv.EXPIRES_MS] - x[dvv.STAMP_MS] for x in stored_values(ring, wrong)} == {
+            TTL_S * 1000
+        }
+
+
+@SLOW_OR_FAST
+def test_isolated_node_remembers_the_error_of_its_clock(error_ms):
+    with ring_with_wrong_clock("n1", error_ms, nodes=3) as ring:
+        written_ms, kv = ring.correct_ms(), ring.client(via="n1")
+        kv.set("cart", ttl=TTL_S).add("tea")
+        ring.advance(2)
+        ring.partition({"n1"}, {"n2", "n3"})
+        restart(ring, "n1")
+        kv.put("session", 1, ttl=TTL_S, w=1)
+        ring.client(via="n1", w=1).set("cart", ttl=TTL_S).add("milk")
+        assert_safe_times(ring, "n1", written_ms)
+        ring.heal()
+        ring.wait_converged()
+        assert (kv.get("session"), kv.set("cart").value) == (1, {"tea", "milk"})
+
+
+def test_isolated_node_detects_a_clock_that_went_back_while_it_was_stopped():
+    with ring_with_wrong_clock("n1", 0, nodes=3) as ring:
+        ring.partition({"n1"}, {"n2", "n3"})
+        ring.advance(5)
+        stopped_ms = ring.correct_ms()
+        ring.stop("n1")
+        ring.world.hosts["n1"].wall_ms -= HOUR_MS
+        ring.start("n1")
+        ring.client(via="n1").put("session", 1, ttl=TTL_S, w=1)
+        assert_safe_times(ring, "n1", stopped_ms - 1_000)
+
+
+@SLOW_OR_FAST
+def test_first_requests_after_a_restart_wait_for_a_clock_reading(error_ms):
+    with ring_with_wrong_clock("n1", 0, nodes=3) as ring:
+        written_ms, kv = ring.correct_ms(), ring.client(via="n1")
+        for key in KEYS:
+            kv.put(key, 1, ttl=TTL_S)
+        ring.stop("n1")
+        ring.advance(2)
+        ring.world.hosts["n1"].wall_ms += error_ms
+        ring.partition({"n1"}, {"n2", "n3"})  # the first probes are lost
+        ring.start("n1")
+        ring.advance(0.3)
+        ring.heal()
+        assert [kv.modify(key, lambda number: number + 1) for key in KEYS] == [2] * len(KEYS)
+        for key in KEYS:
+            kv.put(f"new {key}", 1, ttl=TTL_S)
+        assert_safe_times(ring, "n1", written_ms)
+
+
+def test_ttl_is_not_shortened_after_a_suspension():
+    """The monotonic clock stops in a suspension, so the readings of all peers fall behind."""
+    clocks, start_ms = RingTime(), 1_800_000_000_000
+    for peer in ("n2", "n3", "n4", "n5"):
+        clocks.record(peer, start_ms, 0, own_ms=start_ms)
+    resumed_ms = start_ms + HOUR_MS
+    assert (clocks.at(0, resumed_ms), clocks.latest(0, resumed_ms)) == (start_ms, resumed_ms)
+    jumped = deepcopy(clocks)
+    clocks.record("n2", resumed_ms, 0, own_ms=resumed_ms)
+    assert (clocks.at(0, resumed_ms), clocks.latest(0, resumed_ms)) == (resumed_ms, resumed_ms)
+    jumped.record("n2", start_ms, 0, own_ms=resumed_ms)  # it was the wall clock that jumped
+    assert (jumped.at(0, resumed_ms), jumped.latest(0, resumed_ms)) == (start_ms, start_ms)
+
+
+def test_values_expire_on_time_in_a_simulated_ring_of_two_nodes():
+    for seed in range(3):
+        with Ring(nodes=2, seed=seed, partitions=4) as ring:
+            kv = ring.client()
+            kv.put("k", 1, ttl=1)
+            ring.advance(1.2)
+            assert kv.get("k") is None
