@@ -202,12 +202,6 @@ class FailureDetector:
                 suspect.append(name)
         return up + suspect
 
-    def preferred_to_self(self, replicas: tuple[str, ...]) -> tuple[str, ...]:
-        """Return the replicas that clients prefer to this node as the coordinator."""
-        if self.outliers:
-            replicas = tuple(sorted(replicas, key=lambda name: name in self.outliers))
-        return replicas[: replicas.index(self._me)] if self._me in replicas else replicas
-
     def round_trip_ms(self, names: Iterable[str]) -> int:
         """Return the longest round trip to those of `names` that are distant and UP, or 0."""
         distant = self.links.distant

@@ -12,9 +12,9 @@ This node reads last from the peers that it considers slow. An *outlier* is a no
 consider slow, or three in a site of five or more, so one bad link does not make one. Clients learn
 the outliers from RING responses, and use the next replica as the coordinator.
 
-Two coordinators of one key would create siblings. An outlier therefore rejects the puts that its
-clients can send elsewhere, and its peers announce it only after a round trip, by which time its
-earlier writes have reached them. For the return, see `Writes._is_first`.
+Two coordinators of one key would create siblings. An outlier therefore leaves its keys to other
+replicas (see `coordinator_choice`). Its peers announce it only after a round trip, by which time
+its earlier writes have reached them. It takes the keys back once all have learned of its recovery.
 
 Invariants
   L4  Outliers change only the order in which nodes are asked, never ownership or quorums.
@@ -84,6 +84,7 @@ class Outliers:
         self._has_stalled = False
         self._usual_wait_ms = 0.0  # of client requests: a moving average that rises quickly
         self._since: dict[str, tuple[int, int]] = {}  # outlier -> since when; when it is announced
+        self.avoided_until_ms = 0  # until then, some peer may consider this node an outlier
         self.due_ms = NEVER_MS
 
     def follow(self) -> None:
@@ -274,6 +275,10 @@ class Outliers:
             if name not in detector.outliers and detector.state(name) is UP:
                 self._stats["outliers_found"] += 1
                 self._events.append(("slow", name, peer_history.describe(self._reasons(name)[0])))
+        if self._me in outliers:
+            self.avoided_until_ms = NEVER_MS
+        elif self._me in detector.outliers:
+            self.avoided_until_ms = now_ms + HANDOVER_MS_MAX
         detector.outliers = outliers
         detector.slow = {*outliers, *detector.opinion}
 

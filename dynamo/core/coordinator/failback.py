@@ -25,6 +25,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.routing import Routing
 from dynamo.core.rows.replica import Replica
 
 FAILBACK_MS = 5_000  # a client reconnects within a second
@@ -40,6 +41,7 @@ class Failback:
         self._started_ms = context.started_ms
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
         self._is_restart = context.component(Replica).identity.boot > 1
         self.until_ms = context.started_ms + FAILBACK_MS  # after this, neither role has any work
         self.has_substituted = False  # it has coordinated a put without being the primary
@@ -56,7 +58,7 @@ class Failback:
         """The restarted replica that should coordinate this overwrite instead, or ""."""
         if op.maybe_applied or type(op.client) is tuple:
             return ""  # a put is forwarded only once
-        for name in self._detector.preferred_to_self(op.local.readers):
+        for name in self._routing.preferred_to_self(op.local.readers):
             if self._detector.state(name) is UP:
                 return name if self._returning.get(name, 0) > self._turn.now_ms else ""
         return ""

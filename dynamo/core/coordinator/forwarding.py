@@ -37,6 +37,13 @@ from dynamo.core.quorum.levels import is_degradable, resolve_level
 FORWARDED: m.Kinds = frozenset((m.Put, m.Get))
 
 
+def needs_one_coordinator(request: m.Put) -> bool:
+    """Whether a put's outcome depends on the key's other puts having the same coordinator."""
+    if request.flags & (UPDATE | m.EDIT) == UPDATE:
+        return False
+    return request.mode == m.AUTO or request.flags & (m.EDIT | m.WITH_EDITS) != 0
+
+
 class ForwardOperation(Operation):
     """A request that this node has forwarded to a replica."""
 
@@ -95,7 +102,7 @@ class ForwardOperation(Operation):
         self.maybe_applied = False  # a replica that failed or timed out may have stored the put
         # Only one replica may receive an update (T4).
         self._at_most_once = self.is_put and request.flags & (UPDATE | m.EDIT) == UPDATE
-        # A replica forwards only to those that clients prefer (see `editing` and `failback`).
+        # A replica forwards only to those that clients prefer (see `coordinator_choice`).
         is_replica = self._me in self._table.local(self.partition).readers
         self._earlier_only = is_replica or request.flags & m.EDIT != 0
         self._target_replicas()
@@ -109,16 +116,22 @@ class ForwardOperation(Operation):
             writers = self._table.sites.part(local.writers, local.site)
             self.owners += tuple(name for name in writers if name not in self.owners)
         if self._earlier_only:
-            self.owners = self._detector.preferred_to_self(local.readers)
+            self.owners = self._routing.preferred_to_self(local.readers)
         # Only one suspect replica is tried. Just after a network partition begins, no node is DOWN
         # yet, and trying all of them would leave no time for a fallback.
-        ordered = self._detector.in_order([name for name in self.owners if name != self._me])
+        ordered = self._in_order([name for name in self.owners if name != self._me])
         up = sum(map(self._is_up, ordered))
         # With DEGRADE, only a plain put needs it: a fallback coordinator reads from suspects too,
         # and an update could not be sent anywhere else afterwards.
         needs_suspect = self.is_put and not self._at_most_once
         count = up + 1 if needs_suspect or not self._request.flags & m.DEGRADE else up
         self._untried = [name for name in ordered[:count] if name not in self.waiting]
+
+    def _in_order(self, names: list[str]) -> list[str]:
+        if not (isinstance(self._request, m.Put) and needs_one_coordinator(self._request)):
+            return self._detector.in_order(names)
+        usable = filter(self._detector.usable, self._routing.coordinators(tuple(names)))
+        return sorted(usable, key=lambda name: not self._is_up(name))
 
     def _is_up(self, name: str) -> bool:
         return self._detector.state(name) is UP
@@ -165,7 +178,10 @@ class ForwardOperation(Operation):
     def _forward(self, now_ms: int) -> int:
         if self._at_most_once and self.waiting:
             return self.deadline_ms
-        if not self._untried and self._has_no_fallback() and any(map(self._is_up, self.waiting)):
+        # If this node is the slow one, a late response is no reason for a second coordinator.
+        is_slow = self.is_put and self._earlier_only and self._routing.is_avoided
+        must_wait = is_slow or (not self._untried and self._has_no_fallback())
+        if must_wait and any(map(self._is_up, self.waiting)):
             return min(now_ms + self._config.replica_timeout_ms, self.deadline_ms)
         request = replace(self._request, timeout_ms=self._operations.remaining_ms(self))
         attempt = 0

@@ -30,6 +30,7 @@ from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
+from dynamo.core.coordinator.routing import Routing
 
 # Costs are in bytes of stored value. Cheaper writes start immediately.
 PACED_BYTES_MIN = 16 << 10
@@ -72,6 +73,7 @@ class CrdtPacer:
         self._stats = context.stats
         self._table = context.component(OwnershipTable)
         self._detector = context.component(FailureDetector)
+        self._routing = context.component(Routing)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
         self._copy = context.component(LocalCopy)
@@ -155,7 +157,7 @@ class CrdtPacer:
         owners = self._table.local(partition).readers
         if self._me not in owners:
             return False
-        return self._detector.any_up(self._detector.preferred_to_self(owners))
+        return self._detector.any_up(self._routing.preferred_to_self(owners))
 
     def _run(self, start: Callable[[], None], cost: int) -> None:
         pending = self._operations.pending

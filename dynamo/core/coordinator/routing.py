@@ -10,6 +10,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.local_replicas import LocalReplicas
+from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.cluster.streams import Streams
 from dynamo.core.coordinator.requests import Operation, Rejected
@@ -33,10 +34,12 @@ class Routing:
         self._config = context.config
         self.replica_timeout_ms = context.config.replica_timeout_ms
         self.me = context.name
+        self._turn = context.turn
         self._outbox = context.outbox
         self._stats = context.stats
         self.table = context.component(OwnershipTable)
         self.detector = context.component(FailureDetector)
+        self._outliers = context.component(Outliers)
         self.streams = context.component(Streams)
         self.busy_nodes = context.component(BusyNodes)
 
@@ -46,6 +49,26 @@ class Routing:
         if local.refusal:
             raise Rejected(m.NOT_READY, local.refusal)
         return local
+
+    @property
+    def is_avoided(self) -> bool:
+        """Whether this node is an outlier, or some of its peers may still think so."""
+        return self._turn.now_ms < self._outliers.avoided_until_ms
+
+    def coordinators(self, replicas: Names) -> Names:
+        """Sort replicas into the order in which they coordinate (see `coordinator_choice`).
+
+        Peers that only this node considers slow keep their place, so that all nodes have one order.
+        """
+        outliers, avoided = self.detector.outliers, self.me if self.is_avoided else ""
+        if not outliers and not avoided:
+            return replicas
+        return tuple(sorted(replicas, key=lambda name: name in outliers or name == avoided))
+
+    def preferred_to_self(self, replicas: Names) -> Names:
+        """The replicas that come before this node as the coordinator."""
+        ordered = self.coordinators(replicas)
+        return ordered[: ordered.index(self.me)] if self.me in ordered else ordered
 
     def fallbacks(self, partition: int) -> list[str]:
         """The reachable fallback nodes of the local site, best first, excluding this node."""

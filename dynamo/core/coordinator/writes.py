@@ -10,8 +10,8 @@ supersedes nothing. AUTO replaces the current value, using the last context that
 received. If this node holds more, including tombstones, it stores nothing and responds CONFLICT,
 and the client retries with the new context. A delayed frame therefore cannot overwrite a later
 acknowledged write (D4). Superseding whatever the coordinator holds would save a round trip but lose
-writes. `reservations` keeps concurrent overwrites from conflicting repeatedly, and `shutdown` and
-`failback` keep them on one coordinator during a restart.
+writes. `reservations` keeps concurrent overwrites from conflicting repeatedly, and
+`coordinator_choice` keeps them on one coordinator.
 
 An AUTO put over siblings that the client has not read is marked UNREAD. It replaces only the
 siblings that are also UNREAD, so any number of such puts adds just one value.
@@ -32,7 +32,6 @@ Source: Dynamo §4.4-4.6.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import replace
@@ -73,10 +72,10 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
+from dynamo.core.coordinator.coordinator_choice import CoordinatorChoice
 from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.fanout import Fanout
-from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.id_lookup import IdLookup
 from dynamo.core.coordinator.local_copy import LocalCopy
 from dynamo.core.coordinator.put_options import options_of
@@ -92,7 +91,6 @@ from dynamo.core.coordinator.requests import (
 )
 from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.routing import Routing
-from dynamo.core.coordinator.shutdown import Shutdown
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
@@ -128,13 +126,12 @@ class Writes:
         self.replies = context.component(Replies)
         self._visibility = context.component(Visibility)
         self._table = context.component(OwnershipTable)
-        self._forwarding = context.component(Forwarding)
         self._copy = context.component(LocalCopy)
         self._fanout = context.component(Fanout)
         self._reservations = context.component(Reservations)
         self._failback = context.component(Failback)
-        self._shutdown = context.component(Shutdown)
         self.lookup = IdLookup(context, self._store_and_replicate)
+        self._choice = CoordinatorChoice(context, self.lookup, self._coordinate_as_fallback)
 
     # --- validation and routing -----------------------------------------------------------------
 
@@ -148,11 +145,13 @@ class Writes:
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
         flags = request.flags
-        if self._detector.outliers or self._detector.one_way:
-            self._check_can_coordinate(op)
+        if self._detector.one_way and (op.is_owner or op.at_most_once) and not checked.attempt:
+            self._check_reachable(op)  # this node cannot send, but another one may coordinate
         if flags & RESERVE and not request.attempt:
             is_overwrite = request.mode == AUTO and not (op.last_write_wins or flags & IF_SAME)
             op.may_wait = is_overwrite or flags & EDIT != 0 or flags & (IF_SAME | DELETE) == IF_SAME
+        if op.is_owner and self._choice.leaves(op):
+            return
         if (
             op.at_most_once
             and checked.attempt
@@ -162,7 +161,7 @@ class Writes:
             self._refuse(
                 op, Rejected(TIMED_OUT, f"{self._me} cannot tell whether the update was applied")
             )
-        elif op.is_owner and (forwarded or self._is_first(op)):
+        elif op.is_owner:
             if self._detector.peers_not_up:
                 self._check_reachable(op)
             self._look_up_or_store(op, checked.attempt)
@@ -173,35 +172,7 @@ class Writes:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.mark_incomplete(op.partition)
-            self._forward(op, partial(self._coordinate_as_fallback, op))
-
-    def _forward(self, op: PutOperation, fallback: Callable[[int], None]) -> None:
-        self._forwarding.forward(
-            op.client, op.request, op.storage_key, op.deadline_ms, op.ownership, fallback
-        )
-
-    def _check_can_coordinate(self, op: PutOperation) -> None:
-        """Reject a put that another node can coordinate, if this one is slow or cannot send."""
-        detector = self._detector
-        if op.request.routing and self._me in detector.outliers and op.is_owner:
-            others = [name for name in op.local.readers if name not in detector.outliers]
-            if detector.any_up(others):
-                self._stats["puts_redirected"] += 1
-                raise Rejected(NOT_READY, f"{self._me} is slow, and leaves puts to other replicas")
-        if detector.one_way and (op.is_owner or op.at_most_once) and not op.request.attempt:
-            self._check_reachable(op)
-
-    def _is_first(self, op: PutOperation) -> bool:
-        """Whether this replica coordinates a put, instead of forwarding it to a preferred one.
-
-        Two coordinators would lose the increments of edits. They would also turn overwrites into
-        siblings while clients disagree about which replica is slow, as they do when it recovers.
-        """
-        request = op.request
-        is_substituted = request.routing == m.SUBSTITUTE and request.mode == AUTO
-        if not (is_substituted or request.flags & (EDIT | m.WITH_EDITS)):
-            return True
-        return not self._detector.any_up(self._detector.preferred_to_self(op.local.readers))
+            self._choice.forward(op)
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -378,8 +349,6 @@ class Writes:
         if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.CRDT:
             op.update = LastWritePut(op.context, first=not attempt)
 
-    # --- changing the coordinator -----------------------------------------------------------------
-
     def _ask_substitute(self, op: PutOperation) -> bool:
         """Fetch the key from the replica that coordinated it before this node's restart, if any."""
         if op.last_write_wins or self._reservations.is_local(op.request.reservation):
@@ -387,32 +356,6 @@ class Writes:
         if substitute := self._failback.substitute(op):
             self.lookup.ask(op, [substitute], 1)
         return bool(substitute)
-
-    def _hand_over(self, op: PutOperation) -> bool:
-        """Leave an overwrite to another replica, and return whether this was necessary."""
-        if self._cluster.draining and not op.maybe_applied:
-            self._operations.close(op)
-            self._shutdown.reject(op.client, op.client_req)
-            return True
-        primary = self._failback.returning_primary(op) if op.is_owner else ""
-        if not primary or op.last_write_wins:
-            return False
-        if op.accepted_by is None:
-            op.accepted_by = ""
-            self.lookup.ask(op, [primary], 1)
-        elif op.accepted_by == primary:
-            self._stats["failbacks"] += 1
-            self._operations.close(op)
-            self._forward(op, partial(self._take_back, op, primary))
-        else:
-            self._failback.cancel(primary)
-            return False
-        return True
-
-    def _take_back(self, op: PutOperation, primary: str, attempt: int) -> None:
-        """Coordinate an overwrite that a restarted primary has not accepted."""
-        self._failback.cancel(primary)
-        self._coordinate_as_fallback(op, attempt)
 
     # --- assigning a dot ------------------------------------------------------------------------
 
@@ -422,8 +365,7 @@ class Writes:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing)
             op.purged_actors = []
-        is_changing = self._cluster.draining or self._turn.now_ms < self._failback.until_ms
-        if is_changing and op.options.mode == AUTO and self._hand_over(op):
+        if self._choice.hands_over(op):
             return
         try:
             is_stored = self._store_locally(op)

@@ -43,7 +43,7 @@ def test_only_the_two_exits_set_done():
 
 def test_only_the_two_exits_respond_to_the_client_of_an_operation():
     # A draining node closes a put and leaves its rejection to `Shutdown`.
-    expected = {"replies.succeed", "replies.fail", "writes._hand_over"}
+    expected = {"replies.succeed", "replies.fail", "coordinator_choice.hands_over"}
     interim = {"replies.ask_to_wait"}  # it can send only IN_PROGRESS
     assert functions_with(responds_to_an_operation) == expected | interim
 
