@@ -110,6 +110,7 @@ class FakeStore:
             values=response_values(shown),
             acked=list(NAMES[:count]),
             identical=identical,
+            dots=dvv.dots_of(clock, shown) if request.flags & m.WITH_DOTS else None,
         )
 
     def _scan(self, op: Op, wall_ms: int) -> Message:

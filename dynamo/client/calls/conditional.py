@@ -39,6 +39,8 @@ from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
 from dynamo.client.protocol.outcomes import OLD_READ, shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 
 Match = Entry[Any] | Written | str  # the result of a read or a write, or its `etag`
 # Given the result of a read, returns the payload to write, or the whole put's parameters, or None
@@ -55,6 +57,7 @@ class Target(NamedTuple):
     full: bytes
     params: PutParams
     until: int
+    read_flags: int = 0
 
 
 def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bool]:
@@ -65,7 +68,10 @@ def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bo
     )
     op = yield from write_if(calls, target, lambda read: None if read.values else payload)
     if op is not None:
-        writing.record_write(calls, key, op.key, op, response_of(op), contexts, False)
+        # It has replaced no value, so the next write may replace it even if it has siblings.
+        seen = contexts.get(op.key, op.ended_ms)
+        is_read = seen is not None and seen.is_read
+        writing.record_write(calls, key, op.key, op, response_of(op), contexts, is_read)
     return op is not None
 
 
@@ -118,12 +124,21 @@ def _matches(read: m.GetOk, etag: str) -> bool:
 
 
 def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
-    """Write the current value again with a new expiry. A single value is not decoded."""
+    """Write the current value again with a new expiry. A single value is not decoded.
+
+    The caller's next write replaces the new version only if it would have replaced the old one.
+    """
     params = calls.put_params(options, flags=m.RESERVE | (m.NO_TTL if options.ttl is None else 0))
-    target = Target(calls.full_key(key), params, calls.deadline_ms(options.timeout))
-    contexts = calls.context_cache()
+    full, contexts = calls.full_key(key), calls.context_cache()
+    target = Target(full, params, calls.deadline_ms(options.timeout), m.WITH_DOTS)
+    reads: list[m.GetOk] = []
+
+    def is_own() -> bool:
+        seen = contexts.get(full, calls.clock.now_ms())
+        return seen is not None and _covers_values(seen.context, reads[-1])
 
     def current(read: m.GetOk) -> bytes | None:
+        reads[:] = [read]
         values = read.values
         if len(values) < 2:
             return next((payload for _, payload, *_ in values), None)
@@ -131,18 +146,34 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
         merged = writing.single_value(calls, key, values, read.context, merge, None, False)
         return bytes(calls.coder.encode(key, merged))
 
-    op = yield from write_if(calls, target, current)
+    op = yield from write_if(calls, target, current, is_own)
     if op is None:
         return False
-    # The caller's next put may replace the new version only if it had seen the previous one.
-    seen, own = contexts.get(op.key, calls.clock.now_ms()), own_context(op)
-    if seen is not None and seen.context == op.context:
-        contexts.put(op.key, own, op.ended_ms, False, len(op.response.values))
-    else:
-        contexts.wrote(op.key, own)
+    seen, own = contexts.get(full, calls.clock.now_ms()), own_context(op)
+    if seen is None or not is_own():
+        contexts.wrote(full, own)
+    elif covers(peek(op.context), peek(seen.context)):
+        contexts.put(full, own, op.ended_ms, False, len(op.response.values))
+        if op.maybe_applied:
+            writing.record_resent(calls, op, op.response, contexts)
+    else:  # the read has missed a version that the caller's context must still cover
+        contexts.wrote(full, own)
+        calls.callers.shared.record_unknown_outcome(full, contexts, op.params.payload)
     if not params.ttl_ms:
         yield from _check_no_expiry(calls, key, target, own)
     return True
+
+
+def _covers_values(context: bytes, read: m.GetOk) -> bool:
+    """Whether a write with this context would replace every value that a read has returned.
+
+    The read's own context also covers hidden versions: tombstones, expired values, and the second
+    dots of resent puts. Nodes before 0.8.0 report nothing else, so with them those count too.
+    """
+    seen = peek(context)
+    if read.dots is None:
+        return covers(seen, peek(read.context))
+    return all(any(seen.get(actor, 0) >= n for actor, n in dots.items()) for dots in read.dots)
 
 
 def _check_no_expiry(calls: CallContext, key: Key, target: Target, written: bytes) -> Flow[None]:
@@ -195,16 +226,22 @@ def put_if_same(
     return op
 
 
-def write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | None]:
-    """Return the acknowledged put, or None if `decide` declined and nothing was written."""
+def write_if(
+    calls: CallContext, target: Target, decide: Decide, is_own: Callable[[], bool] = lambda: True
+) -> Flow[Op | None]:
+    """Return the acknowledged put, or None if `decide` declined and nothing was written.
+
+    `is_own` tells whether the caller's next write should replace a put with an unknown outcome.
+    """
     full, ticket, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
+    contexts = calls.context_cache()
     release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
     release.ticket = ticket
     out_of_time, flags = False, calls.conditional_availability
     target = target._replace(params=target.params.with_flags(flags))
     try:
         while True:
-            op = calls.get_before(target.params, full, target.until, flags)
+            op = calls.get_before(target.params, full, target.until, flags | target.read_flags)
             op.ticket = ticket
             yield op
             read: m.GetOk = response_of((yield from calls.fresh(full, op)))
@@ -217,6 +254,8 @@ def write_if(calls: CallContext, target: Target, decide: Decide) -> Flow[Op | No
             if isinstance(change, PutParams):
                 target, change = target._replace(params=change.with_flags(flags)), change.payload
             op = yield from put_if_same(calls, target, change, read.context, ticket)
+            if not isinstance(op.response, m.PutOk) and op.maybe_applied and is_own():
+                writing.record_unknown_outcome(calls, op, contexts)
             if _is_stored(op):
                 return op
             out_of_time = is_last_round(op, began_ms)

@@ -103,6 +103,8 @@ def _write_back(
     yield op
     if op.response is not None:
         writing.record_write(calls, key, full, op, response_of(op), contexts)
+    else:
+        writing.record_unknown_outcome(calls, op, contexts)
 
 
 def get_item(calls: CallContext, key: Key) -> Flow[Any]:

@@ -131,8 +131,10 @@ def put(
     if response.values and mode != m.BLIND and _are_own(calls, op, contexts, context is AUTO):
         repeat = calls.put_op(full, op.deadline_ms, params, response.context)
         yield repeat
-        if repeat.response is not None:  # otherwise they remain siblings
+        if repeat.response is not None:
             op, response = repeat, response_of(repeat)
+        else:  # they remain siblings
+            record_unknown_outcome(calls, repeat, contexts)
     if response.values and params.flags & m.DELETE:
         op = yield from deleting.remove_read_changes(calls, key, op)
         response = response_of(op)
@@ -262,9 +264,15 @@ def _sent(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Any]:
 
 def _put_response(calls: CallContext, op: Op, contexts: ContextCache) -> Any:
     """Return a put's response, or raise its error and remember an unknown outcome."""
-    if op.error is not None and op.maybe_applied:
-        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload)
+    if op.error is not None:
+        record_unknown_outcome(calls, op, contexts)
     return response_of(op)
+
+
+def record_unknown_outcome(calls: CallContext, op: Op, contexts: ContextCache) -> None:
+    """Let the caller's next write replace an unacknowledged put, in case it has been stored."""
+    if op.maybe_applied:
+        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload)
 
 
 def _release_op(op: Op) -> Op:
@@ -299,7 +307,7 @@ def record_write(
     elif is_read or not values:
         contexts.put(full, covered, op.ended_ms, is_read, len(values))
         if op.maybe_applied:
-            _record_resent(calls, op, response, contexts)
+            record_resent(calls, op, response, contexts)
     else:
         contexts.wrote(full, covered)
     if not contexts.updates_shared or response.overwritten or (values and not is_read):
@@ -325,7 +333,7 @@ def record_write(
     return written
 
 
-def _record_resent(calls: CallContext, op: Op, response: m.PutOk, contexts: ContextCache) -> None:
+def record_resent(calls: CallContext, op: Op, response: m.PutOk, contexts: ContextCache) -> None:
     """Remember a put that may have a second copy, which its caller's next write must replace."""
     payload, took_ms = op.params.payload, op.ended_ms - op.started_ms
     stamps = [value[0] for value in response.values if value[1] == payload]
@@ -459,8 +467,10 @@ def modify(
     repeat = calls.put_op(op.key, op.deadline_ms, params, context)
     contexts = calls.context_cache()
     yield repeat
-    if repeat.response is not None:  # otherwise the change is still stored
+    if repeat.response is not None:
         record_write(calls, key, op.key, repeat, repeat.response, contexts)
+    else:  # the change is still stored
+        record_unknown_outcome(calls, repeat, contexts)
     return value
 
 
@@ -559,6 +569,7 @@ def read_modify_write(
             if op.maybe_applied:
                 # Choosing again would apply the change twice if the first attempt was stored.
                 if not can_merge:
+                    record_unknown_outcome(calls, op, contexts)
                     raise _overtaken(op, rounds, "one attempt may have been stored", True)
                 op = next_round(op, op.context, m.CAUSAL, op.flags & ~m.IF_SAME)
                 response = yield from _sent(calls, op, contexts)

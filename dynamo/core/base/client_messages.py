@@ -67,6 +67,7 @@ RESERVE = 1 << 17  # PUT: the client sends another round after a CONFLICT (see `
 EDIT = 1 << 18  # PUT with UPDATE: `value` holds an edit instead of CRDT operations (see `editing`)
 NO_HINTS = 1 << 19  # GET: fail unless no fallback node has a hint for the key (see `hint_check`)
 WITH_EDITS = 1 << 20  # PUT: forward it to the replica that coordinates edits; ignored before 0.7.0
+WITH_DOTS = 1 << 21  # GET: fill in `GetOk.dots`; ignored before 0.8.0
 
 
 def is_plain_overwrite(flags: int) -> bool:
@@ -307,6 +308,7 @@ class GetOk(WithValues, tag=17):
     identical: int = 0  # 1: the values are plain puts with equal bytes (`dvv.are_identical`)
     degraded: int = 0  # 1: fewer than R responses counted
     no_replica: int = 0  # 1: no synced replica responded; 0 before 0.6.0
+    dots: list[dict[bytes, int]] | None = None  # of each value, with WITH_DOTS (`dvv.dots_of`)
 
 
 class Conflict(WithValues, tag=18):

@@ -661,5 +661,6 @@ class Reads:
             identical=int(dvv.are_identical(visible)),
             degraded=int(degraded),
             no_replica=int(no_replica),
+            dots=dvv.dots_of(op.result, visible) if op.flags & m.WITH_DOTS else None,
         )
         self.replies.succeed(op, reply, op.step, op.key)

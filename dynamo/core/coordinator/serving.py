@@ -170,7 +170,7 @@ class Serving:
             needed = resolve_level(request.r, local.default_r, len(local.readers))
         part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
-        identical = 0
+        identical, dots = 0, None
         if not request.flags & BRIEF:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
             context = self._visibility.seal_context(request.key, clock)
@@ -179,6 +179,8 @@ class Serving:
             )
             values = response_values(visible)
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
+            if request.flags & m.WITH_DOTS:
+                dots = dvv.dots_of(clock, visible)
         checksum = record[:CHECKSUM_BYTES]
         return m.GetOk(
             req=request.req,
@@ -188,4 +190,5 @@ class Serving:
             part=part,
             check=checksum,
             identical=identical,
+            dots=dots,
         )

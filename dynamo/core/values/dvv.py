@@ -263,6 +263,20 @@ def dot_of(clock: Clock, put_id: bytes) -> Context:
     return {}
 
 
+def dots_of(clock: Clock, values: list[Value]) -> list[dict[bytes, int]]:
+    """The dots of each of these values, by actor. A put that was stored twice has two (D5)."""
+    dots: dict[bytes | Value, dict[bytes, int]] = {}
+    for actor, n, stored in clock:
+        for age, value in enumerate(stored):
+            dots.setdefault(_identity(value), {})[actor] = n - age
+    return [dots.get(_identity(value), {}) for value in values]
+
+
+def _identity(value: Value) -> bytes | Value:
+    """What the copies of one put have in common. Two states of a CRDT are never copies."""
+    return value if value[FLAGS] & CRDT else value[PUT_ID]
+
+
 def counter(clock: Clock, actor: bytes) -> int:
     """Return the clock's counter for `actor`, or 0."""
     for known, n, _ in clock:
@@ -327,7 +341,7 @@ def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[V
     for value in not_superseded(values, superseded):
         if value[FLAGS] & TOMBSTONE or (value[EXPIRES_MS] and value[EXPIRES_MS] <= wall_ms):
             continue
-        by_put.setdefault(value if value[FLAGS] & CRDT else value[PUT_ID], value)
+        by_put.setdefault(_identity(value), value)
     visible = list(by_put.values())
     if len(visible) > 1:
         visible.sort(key=by_age)
