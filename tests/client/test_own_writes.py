@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 import dynamo
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.serving import Serving
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 
@@ -54,6 +56,20 @@ def test_a_put_keeps_a_touched_value_that_another_client_wrote(has_dots, monkeyp
         other["k"] = "same"
         kv.touch("k", 60)
         assert sorted(kv.put("k", "mine").siblings) == ["mine", "same"]
+
+
+def test_a_touch_reads_the_replicas_directly(monkeypatch):
+    flags, real = [], Serving.direct_read
+    monkeypatch.setattr(
+        Serving, "direct_read", lambda self, get: flags.append(get.flags) or real(self, get)
+    )
+    with Ring(nodes=3, seed=1) as ring:
+        kv = ring.client()
+        kv.put("k", 1, w="all")
+        flags.clear()
+        kv.touch("k", 60)
+    assert flags
+    assert all(x & m.WITH_DOTS for x in flags)
 
 
 def test_a_put_replaces_a_touch_and_the_own_write_that_the_touch_missed():

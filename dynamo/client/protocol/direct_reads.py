@@ -20,7 +20,8 @@ from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import resolve_level
 
-_COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY)  # those that can change how a read is served
+# The flags that can change how a read is served.
+_COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY | m.WITH_DOTS)
 
 
 class DirectReads:
@@ -124,5 +125,10 @@ def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:
     for part in parts:
         acked += part.acked
     return m.GetOk(
-        req=0, context=whole.context, values=whole.values, acked=acked, identical=whole.identical
+        req=0,
+        context=whole.context,
+        values=whole.values,
+        acked=acked,
+        identical=whole.identical,
+        dots=whole.dots,
     )
