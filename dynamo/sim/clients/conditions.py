@@ -1,6 +1,7 @@
 """Runs the real client's `add`, `if_match=`, `touch` and `delete_all` flows, and checks them (I17).
 
-    race   prepare a new key (absent, live, overwritten, deleted or expired), then race calls on it
+    race   prepare a new key (absent, live, overwritten, deleted or expired), then race calls on it;
+           or touch a value that has a hidden sibling, and delete it
     clear  fill a prefix, then delete it while some of its keys are written again
            (`clear_newest` does so in a last-write-wins bucket)
 
@@ -23,6 +24,8 @@ from dynamo.client.options import Level, Options
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, OK, Seen, Write
 from dynamo.sim.clients.basic_calls import put
@@ -32,7 +35,7 @@ from dynamo.sim.clients.client_profiles import Levels
 from dynamo.sim.clients.workload import KnownState, Lane, PutResult, SimClient
 
 BUCKET, NEWEST_BUCKET = b"race", b"race-newest"
-STATES = ("absent", "live", "live", "overwritten", "deleted", "expired")
+STATES = ("absent", "live", "live", "overwritten", "deleted", "expired", "touched")
 VERBS = ("add", "put", "delete", "touch")
 SHORT_TTL_MS, LONG_TTL_MS = 60, 3_600_000
 
@@ -158,6 +161,9 @@ def race(client: SimClient) -> Lane:
     state = rng.choice(STATES)
     if state != "absent":
         yield from _put(client, key, None, ttl_ms=SHORT_TTL_MS if state == "expired" else 0)
+    if state == "touched":
+        yield from _touch_and_delete(client, key)
+        return
     read = ObservedCall(client, is_separate=True, kind=StrictReadCalls)
     try:
         etag = (yield from read.run(operations.read(read.calls, key))).etag
@@ -171,6 +177,25 @@ def race(client: SimClient) -> Lane:
     calls = [Call(client, verb) for verb in rng.choices(rng.sample(VERBS, 2), k=4)]
     yield from _concurrently([call.attempt(_flow(call, key, etag)) for call in calls])
     _check_race(client, key, entry, calls)
+
+
+def _touch_and_delete(client: SimClient, key: bytes) -> Steps[None]:
+    """Check that a delete covers its caller's `touch` of a value that the caller had read."""
+    call = Call(client, "touch")
+    try:
+        yield from call.run(operations.read(call.calls, key))
+        yield from _put(client, key, None, delete=True)  # a tombstone that replaces nothing
+        if not (yield from call.run(_flow(call, key, ""))):
+            return
+        first, *_, last = call.reads[key]
+        touch, has_siblings = call.writes[-1], bool(call.ops[-1].response.values)
+        call.verb = "delete"
+        yield from call.run(operations.delete(call.calls, key, AUTO, WriteArgs()))
+    except DynamoError:
+        return
+    is_seen = first.payloads == last.payloads and covers(peek(last.context), peek(first.context))
+    if is_seen and not has_siblings and not call.writes[-1].past & touch.bit:
+        call.accuse(key, f"left its own {touch} in place")
 
 
 def _flow(call: Call, key: bytes, etag: str) -> Flow[Any]:
