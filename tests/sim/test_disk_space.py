@@ -39,6 +39,9 @@ def test_disks_are_enlarged_if_the_live_data_does_not_fit() -> None:
     report = run(replace(FILLING(short(0)), disk_bytes=1_000, broken=()), tracing=False)
     assert not report.violations, report.story()
     assert report.marks["disk enlarged for live data"]
+    size_bytes = report.world.hosts["n1"].disk.size_bytes
+    report.world.wipe("n1")
+    assert report.world.hosts["n1"].disk.size_bytes == size_bytes > 1_000
 
 
 def test_only_profiles_with_finite_disks_report_their_rare_states() -> None:

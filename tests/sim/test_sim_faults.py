@@ -648,6 +648,15 @@ def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant() -> N
     with_forced("nothing small", 3)
 
 
+def test_sites_are_added_without_forced_branches() -> None:
+    scenario = replace(short(1), nodes=2, sites=("eu", "us"), load_ms=100, kinds=(), broken=())
+    config = replace(scenario.config, n=1, r=0, w=0, partitions=2, first_site="eu")
+    forced = (("register lost", 1.0), ("asks first", 1.0))
+    report = run(replace(scenario, config=config, forced=forced), tracing=False, brief=True)
+    assert not report.violations
+    assert report.marks["forced asks first"]
+
+
 def test_forced_branches_are_restored_after_a_run() -> None:
     def methods() -> list[Any]:
         return [getattr(point.owner, point.method) for point in force.POINTS.values()]

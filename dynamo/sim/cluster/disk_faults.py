@@ -30,7 +30,10 @@ class DiskFaults:
 
     def wipe(self, name: str) -> None:
         self._world.kill(name)
-        self._new_disk(self._world.hosts[name])
+        host = self._world.hosts[name]
+        size_bytes = host.disk.size_bytes  # it may have been enlarged for the live data
+        self._new_disk(host)
+        host.disk.size_bytes = size_bytes
         self.note_loss(name)
         self._world.record("wiped", name)
 

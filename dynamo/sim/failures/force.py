@@ -14,7 +14,8 @@ Source: FoundationDB's BUGGIFY.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
@@ -382,6 +383,13 @@ class ForcedBranches:
     def stop(self) -> None:
         """Stop forcing all points."""
         self._on = False
+
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Force nothing within the block. Time limits apply only to a ring without faults."""
+        was_on, self._on = self._on, False
+        yield
+        self._on = was_on
 
     def __enter__(self) -> ForcedBranches:
         for name, chance in self._chances:

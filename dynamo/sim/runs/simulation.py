@@ -213,7 +213,8 @@ def _load(
         world.start(name)
     world.network.weather = NetworkConditions()
     world.run_until(300)  # let all nodes hear from each other
-    _add_sites(scenario, world)
+    with forced.suspended():
+        _add_sites(scenario, world)
     for action, buckets in BUCKETS.items():
         if any(profile and action in profile.weights for profile in scenario.habits):
             for bucket, properties in buckets.items():
