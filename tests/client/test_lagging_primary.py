@@ -12,6 +12,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
+from dynamo.core.coordinator.serving import Serving
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.hardware.network import Network
 
@@ -161,6 +162,33 @@ def test_a_sibling_is_kept_if_read_repair_overtakes_the_put(
     ring.client(via=second).put(KEY, "sibling", context=None)
     ring.run(lambda _: writer.put(KEY, "plain"), lambda _: (ring.advance(0.025), reader.read(KEY)))
     assert stored(ring) == ["plain", "sibling"]
+
+
+@pytest.mark.parametrize("has_third_missed_it", [False, True])
+def test_a_missed_value_is_replaced_if_read_repair_overtakes_the_put(
+    monkeypatch: pytest.MonkeyPatch, has_third_missed_it: bool
+) -> None:
+    on_replicate, lagging = Serving.on_replicate, []
+
+    def lose_old_value(self: Serving, sender: str, message: m.Replicate, sent_at_ms: int) -> None:
+        if self._me not in lagging or b"old value" not in message.obj or b"plain" in message.obj:
+            on_replicate(self, sender, message, sent_at_ms)
+
+    monkeypatch.setattr(Serving, "on_replicate", lose_old_value)
+    with dynamo.sim.Ring(nodes=3, seed=1) as ring:
+        primary, second, third = lag(monkeypatch, ring, 1)
+        lagging += [primary, third] if has_third_missed_it else [primary]
+        writer, reader = ring.client(via=primary, timeout=5), ring.client(via=third)
+        writer.put(KEY, "first", w="all")
+        reader.ping()
+        ring.client(via=second).put(KEY, "old value", w=1)
+        delays = {(primary, third): 60, (second, primary): 140}
+        monkeypatch.setattr(Network, "_delay_ms", lambda _, *link: delays.get(link, 1))
+        ring.run(
+            lambda _: writer.put(KEY, "plain", w=3 if has_third_missed_it else 2),
+            lambda _: (ring.advance(0.01), reader.read(KEY)),
+        )
+        assert stored(ring) == ["plain"]
 
 
 @pytest.mark.parametrize("lag_ms", [30, 100])

@@ -423,9 +423,7 @@ class Fanout:
         if message.seen >= op.replication.n > 0 and self._handle_rollback(op, message.obj):
             return
         if message.obj:
-            self._merge_returned(op, message.obj)
-            if not message.ahead:
-                self._replica.forks.add(op.value[dvv.PUT_ID])
+            self._merge_returned(op, message.obj, bool(message.ahead))
         op.replication.outstanding.pop(hint_target or sender, None)
         if not op.done:
             op.count_ack(sender, hint_target)
@@ -445,7 +443,7 @@ class Fanout:
         elif status in (NO_SPACE, NOT_DURABLE) and not op.done:
             self.send_hints(op, [hint_target or sender])
 
-    def _merge_returned(self, op: PutOperation, returned: bytes) -> None:
+    def _merge_returned(self, op: PutOperation, returned: bytes, is_ahead: bool) -> None:
         # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
@@ -453,6 +451,16 @@ class Fanout:
         op.replication.clock = dvv.drop_superseded(
             dvv.merge(op.replication.clock, theirs), self._replica.superseded_ids
         )
+        if is_ahead:
+            op.replication.missed_ids += tuple(dvv.ids_of(theirs))
+        else:
+            self._replica.forks.add(op.value[dvv.PUT_ID])
+
+    def _was_behind(self, op: PutOperation, visible: list[dvv.Value]) -> bool:
+        """Whether a put has siblings only because this node had missed them (see `forks`)."""
+        if not self._replica.forks.has_met(op.value[dvv.PUT_ID]):
+            return True
+        return all(value[dvv.PUT_ID] in op.replication.missed_ids for value in visible)
 
     def _handle_rollback(self, op: PutOperation, returned: bytes) -> bool:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
@@ -559,7 +567,7 @@ class Fanout:
             own=own_context,
             degraded=1 if op.may_degrade and not op.has_quorum else 0,
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
-            behind=1 if values and not self._replica.forks.has_met(op.value[dvv.PUT_ID]) else 0,
+            behind=1 if values and self._was_behind(op, visible) else 0,
         )
         self.replies.succeed(op, response, op.step)
         if state.overwritten is not None:

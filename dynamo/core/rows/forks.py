@@ -9,7 +9,9 @@ each of these cases, so only the replica can tell them apart, and only before it
     [x], without y      from across a partition        likewise
 
 Replicas remember what they found, because any of them may coordinate a retry. One that first gets
-the put in a row that is already merged cannot tell, and reports a fork, which loses nothing.
+the put in a row that is already merged can tell only if it lacked nothing else. Otherwise it
+reports a fork, which loses nothing. The coordinator therefore disregards such reports if another
+replica has all the values and found no fork.
 """
 
 from __future__ import annotations
@@ -43,12 +45,17 @@ class Forks:
         self.add(new[0], has_branches or dvv.has_id(mine, new[0]))
 
     def record_repair(self, mine: dvv.Clock, theirs: dvv.Clock) -> None:
-        """Examine a row from a hint or a repair, if it has only one value and that is new here."""
+        """Examine a row from a hint or a repair, if only one of its values is new here."""
         entries = [entry for entry in theirs if entry[dvv.VALUES]]
         if len(entries) == 1:
             actor, n, values = entries[0]
             if len(values) == 1 and dvv.counter(mine, actor) < n:
                 self.record(mine, theirs, actor, False)
+        elif len(entries) == 2 and len(held := dvv.ids_of(mine)) == 1:
+            new = [x for x in dvv.ids_of(theirs) if x not in held]
+            lacking = sum(max(0, n - dvv.counter(mine, actor)) for actor, n, _ in theirs)
+            if len(new) == lacking == 1 and new[0] not in self._is_fork:
+                self.add(new[0], False)
 
     def add(self, put_id: bytes, is_fork: bool = True) -> None:
         """Remember what a put has met, here or on another replica."""
