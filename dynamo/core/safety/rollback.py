@@ -44,7 +44,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN, Boot
-from dynamo.core.cluster.ring import FIRST_VER
+from dynamo.core.cluster.ring import FIRST_VER, Ownership
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.duplicates import DuplicateDetector
@@ -75,6 +75,7 @@ class RollbackDetector:
         # Synced partitions whose moves this node may be about to learn of, and until when.
         self._maybe_moved: list[int] = []
         self._maybe_moved_until_ms = 0
+        self._ownerships_at_start = list(self._cluster.table.ownerships)
         known = self._cluster.boots.get(context.name)
         self._begin(max(self._replica.identity.boot, known.number + 1 if known is not None else 1))
         self._beat_ms = BEAT_ROUNDS * context.config.gossip_ms
@@ -222,13 +223,27 @@ class RollbackDetector:
 
         Initial members that lose their disks together sync with each other, as on a first start.
         The current table may take several messages to arrive.
+
+        A move that begins only now is no such reason. It may need this node's vote to replace a
+        dead replica, without which the node could not sync again.
         """
-        identity, ownerships = self._replica.identity, self._cluster.table.ownerships
+        identity, unmoved = self._replica.identity, []
         for partition in self._maybe_moved:
-            if ownerships[partition].ver > FIRST_VER and identity.synced(partition):
+            ownership = self._cluster.table.ownerships[partition]
+            if self._ballots.held(partition).promised == ownership.ver > FIRST_VER:
+                continue  # this node has agreed to the move
+            if self._has_first_replicas(partition, ownership):
+                unmoved.append(partition)
+            elif identity.synced(partition):
                 identity.resync(partition)
-        unmoved = [x for x in self._maybe_moved if ownerships[x].ver <= FIRST_VER]
         self._maybe_moved = unmoved if now_ms < self._maybe_moved_until_ms else []
+
+    def _has_first_replicas(self, partition: int, ownership: Ownership) -> bool:
+        """Return whether the replicas of the initial table still serve a partition's reads."""
+        if ownership.ver <= FIRST_VER:
+            return True
+        first = self._ownerships_at_start[partition]
+        return first.ver == FIRST_VER and set(first.readers) == set(ownership.readers)
 
     def _note_if_empty(self, now_ms: int) -> None:
         if self._replica.identity.is_new and self._empty_since_ms < 0:
