@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
-from dynamo.core.cluster.ring import partition_of
+from dynamo.core.cluster.ring import STABLE, partition_of, proposal
 from dynamo.core.coordinator.serving import Serving
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.hardware.network import Network
@@ -200,3 +200,20 @@ def test_the_next_put_may_find_the_siblings_that_a_repeat_has_replaced_elsewhere
     for number in range(1, 6):
         assert not ring.client().put(KEY, number).siblings
     assert stored(ring) == [5]
+
+
+def test_a_put_that_is_resent_because_ownership_has_changed_replaces_the_current_value(
+    monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring
+) -> None:
+    primary, second, third = replicas(ring)
+    writer = ring.client(via=primary)
+    writer.put(KEY, 0, w="all")
+    lag(monkeypatch, ring, 100)
+    ring.client(via=second).put(KEY, 1)
+    partition = partition_of(b"\x07default" + KEY.encode(), ring.world.table.partitions)
+    for name in second, third:
+        node = ring.world.hosts[name].node
+        assert node is not None
+        node.cluster.adopt(partition, proposal(1, STABLE, (second, third, primary), ()))
+    assert not writer.put(KEY, 2).siblings
+    assert stored(ring) == [2]
