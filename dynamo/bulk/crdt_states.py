@@ -6,6 +6,7 @@ from collections.abc import Hashable, Iterable
 from hashlib import blake2b
 
 from dynamo.core.values import crdt
+from dynamo.core.values.causal_context import untagged
 from dynamo.core.values.context import peek
 from dynamo.core.values.crdt import FLAG, MAP, SET, CrdtState, DotStore
 from dynamo.core.values.dvv import ACTOR_BYTES
@@ -49,8 +50,8 @@ def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
     """Return a saved state as new changes that supersede everything in `context` and `stored`.
 
     Later states have removed the saved dots (T2), so any merge with one of them would undo a
-    rollback that reused those dots. The new actors derive from the input: if two attempts are both
-    applied, they merge into one instead of doubling a counter.
+    rollback that reused those dots or their tags. The new actors derive from the input: if two
+    attempts are both applied, they merge into one instead of doubling a counter.
     """
     if not is_state(payload):
         return payload
@@ -66,8 +67,8 @@ def reissued(payload: bytes, stored: Iterable[bytes], context: bytes) -> bytes:
         if kind in (SET, MAP):
             return {key: renamed(key[0] if kind == MAP else FLAG, s) for key, s in store.items()}
         known.update((actors[old], saved.known[old]) for old, _, _ in store)
-        return {(actors[old], n, i): fields for (old, n, i), fields in store.items()}
+        return {untagged((actors[old], n, i)): fields for (old, n, i), fields in store.items()}
 
     store = renamed(saved.kind, saved.store)
-    removed = crdt.uncovered_dots(saved.removed, known)
+    removed = crdt.uncovered_dots(saved.context().dots, known)
     return crdt.encode(CrdtState(saved.kind, known, removed, store))

@@ -26,6 +26,7 @@ from dynamo.core.coordinator.editing import Edit
 from dynamo.core.coordinator.requests import Rejected, response_values
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.values import dvv, last_write_wins
+from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import with_expiry
 
@@ -159,6 +160,8 @@ class FakeStore:
                 context = None
             else:
                 context = builder.prepare(clock)
+                if flags & m.UPDATE:  # with one replica, nothing can renew an expired state
+                    context = merge_contexts(context, dvv.context_of(clock))
                 value = builder.build(value, _ACTOR, context.get(_ACTOR, 0) + 1)
         except Rejected as error:
             raise Refusal(error.code, error.text) from None

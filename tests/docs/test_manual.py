@@ -20,7 +20,7 @@ from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, 
 
 INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
-WORDS_MAX = 38_500
+WORDS_MAX = 39_500
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
 OLD_RELEASE = re.compile(
     rf"(?<![\w.])(?!{re.escape(dynamo.__version__)})v?0\.\d\.\d(?!\.?\d)"

@@ -30,8 +30,8 @@ from dynamo.core.version import FIRST_VERSION
 
 # The feature level increases with each release that adds a feature which older nodes would misread.
 # `SINCE` maps each level to its first release.
-LEVEL = 6
-SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0", "0.5.0", "0.7.0")
+LEVEL = 7
+SINCE = (FIRST_VERSION, "0.2.0", "0.4.0", "0.5.0", "0.5.0", "0.5.0", "0.7.0", "0.8.0")
 
 CRDT_TTL = 1  # CRDTs can have a TTL
 REORDERING = 2  # a goal can change a partition's primary without changing its replicas
@@ -44,6 +44,7 @@ RELEASED_VALUES = 6  # a merge prefers the tombstone that has replaced an expire
 REMOVED_QUARANTINE = 6  # a member accepts no handover from a removed node
 CONTEXT_KEY = 6  # contexts keep their sealing key when the secret is rotated
 CHUNKS = 6  # a node reassembles large messages, and knows IN_PROGRESS and ASK_ID_UNLESS_SAME
+RENEWED_STATES = 7  # a merge prefers the later expiry of a CRDT state
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

@@ -18,11 +18,18 @@ a second register assignment could undo a later one. Therefore:
 
 Adding or removing set elements and flags is idempotent. An update with only such operations is
 retried on other nodes like any put, after a lookup of its id (`repeatable`). An isolated node may
-still apply the first attempt later. That is a separate add, which wins over concurrent removes.
+have applied the first attempt too. Both have the same tag, so a remove or delete of the retry also
+removes the first attempt (see `causal_context` and `crdt_siblings`).
 
-Invariant
+An expired state is not merged, and its contents do not count as removed: a replica that this node
+cannot reach may have renewed them. The state stays in the row until it is released, because such a
+renewal also extends it.
+
+Invariants
   T4  A non-idempotent update is applied exactly once, or at most once if its client was told that
       the outcome is unknown.
+  T6  An update removes only what its operations name, and what a delete in its row has removed.
+  T7  A remove or delete that has read the retry of an addition also removes its first attempt.
 """
 
 from __future__ import annotations
@@ -42,11 +49,17 @@ from dynamo.core.base.messages import (
 )
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.values import crdt, dvv, packed
+from dynamo.core.values.causal_context import CausalContext, tag_of_put
 from dynamo.core.values.crdt import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
+from dynamo.core.values.crdt_siblings import deleted_state, is_state
 
 _unpack = msgspec.msgpack.Decoder().decode
-# Any update may add its actor to the version vector.
-_ACTOR_ENTRY_BYTES = 32
+# Any update may add its actor to the version vector, a gap before it, and the start of a lifetime.
+_ACTOR_ENTRY_BYTES = 96
+EXPIRED_STATES_MAX = 3  # that an update leaves in its row
+# A tag adds 8 bytes to each element. So that bulk loads keep the capacity of a set, an update with
+# more changes has none if the value exceeds this share of the size limit.
+TAGGED_CHANGES_MAX, TAGGED_SHARE = 10, 16
 
 
 class CrdtUpdate:
@@ -55,10 +68,14 @@ class CrdtUpdate:
     __slots__ = (
         "_base",
         "_context",
+        "_first_dot",
         "_first_result",
+        "_follows_expiry",
         "_inputs",
         "_ops",
+        "_ops_bytes",
         "_visible_values",
+        "is_retry",
         "kind",
         "repeatable",
         "size_max",
@@ -77,11 +94,15 @@ class CrdtUpdate:
             raise Rejected(INVALID, f"not an update: {error}") from None
         if type(self.kind) is not int or self.kind not in NAMES:
             raise Rejected(INVALID, "an update of an unknown type")
+        self._ops_bytes = len(payload)
         self._first_result = b""  # the payload of the first application
+        self._first_dot: dvv.Context = {}
         self._context = context  # what the client has seen; used only by removes
         self._visible_values = visible_values
-        self._inputs: dict[bytes, None] = {}
+        self._inputs: dict[bytes, int] = {}  # payload -> timestamp
         self._base = packed.empty(self.kind)
+        self._follows_expiry = False  # the row has a state that expires, or has replaced one
+        self.is_retry = False  # another node may have applied an earlier attempt
         self.size_max = size_max
 
     def prepare(self, clock: dvv.Clock) -> dvv.Context:
@@ -90,32 +111,72 @@ class CrdtUpdate:
         It is called again if a rollback requires a new dot. The row then contains the first result
         under a reused dot, so that result is ignored and its inputs are kept.
         """
-        for _, flags, _, _, payload in self._visible_values(clock):
+        for _, flags, stamp_ms, _, payload in self._visible_values(clock):
             if not flags & dvv.CRDT:
                 raise Rejected(
                     WRONG_TYPE, f"the key holds a plain value, and not a {NAMES[self.kind]}"
                 )
             if payload != self._first_result:
-                self._inputs[payload] = None
+                self._inputs[payload] = stamp_ms
         try:
-            states = [packed.decode(payload) for payload in self._inputs]
-            for state in states:
-                if state.kind != self.kind:
-                    held, wanted = NAMES[state.kind], NAMES[self.kind]
-                    raise Rejected(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
-            base = packed.merge(states or [packed.empty(self.kind)])
-            covered = crdt.merge_contexts(base.known, dvv.context_of(clock))
-            self._base = packed.with_known(base, covered)
+            self._base = self._merged_inputs(clock)
         except Malformed as error:
             raise Rejected(WRONG_TYPE, str(error)) from None
-        return covered
+        covered = crdt.merge_contexts(self._base.known, dvv.context_of(clock))
+        if self._follows_expiry:
+            for actor, n in self._states_to_keep(clock):
+                covered[actor] = n - 1
+        return {actor: n for actor, n in covered.items() if n}
+
+    def _merged_inputs(self, clock: dvv.Clock) -> packed.PackedState:
+        """The state to which the operations apply."""
+        states = [packed.decode(payload) for payload in self._inputs]
+        for state in states:
+            if state.kind != self.kind:
+                held, wanted = NAMES[state.kind], NAMES[self.kind]
+                raise Rejected(WRONG_TYPE, f"the key holds a {held}, and not a {wanted}")
+        base = packed.merge(states or [packed.empty(self.kind)])
+        context = CausalContext(base.known, base.removed)
+        self._follows_expiry = context.since_ms > 0
+        for value in dvv.values_of(clock):
+            if value[dvv.FLAGS] & dvv.CRDT and value[dvv.EXPIRES_MS]:
+                self._follows_expiry = True
+            elif deleted := deleted_state(value):
+                context.resent |= CausalContext(deleted.known, deleted.removed).resent
+        # Unless a state has expired, whatever else the row knows was deleted.
+        gone = self._first_dot if self._follows_expiry else dvv.context_of(clock)
+        context.join(CausalContext(gone))
+        return packed.with_known(base._replace(removed=context.entries()), context.known)
+
+    def _states_to_keep(self, clock: dvv.Clock) -> list[tuple[bytes, int]]:
+        """The row dots of the latest expired states, which a renewal elsewhere may extend."""
+        expired = [
+            (values[0][dvv.EXPIRES_MS], actor, n)
+            for actor, n, values in clock
+            if values
+            and is_state(values[0])
+            and values[0][dvv.EXPIRES_MS]
+            and values[0][dvv.PAYLOAD] not in self._inputs
+            and self._base.known.get(actor, 0) < n
+        ]
+        return [(actor, n) for _, actor, n in sorted(expired)[-EXPIRED_STATES_MAX:]]
 
     def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Apply the operations and return the value for dot (actor, n)."""
+        stamp_ms = max(1, value[dvv.STAMP_MS])
+        context = CausalContext(self._base.known, self._base.removed)
+        if not context.since_ms and (self._follows_expiry or value[dvv.EXPIRES_MS]):
+            context.since_ms = max(1, min([stamp_ms, *self._inputs.values()]))
+        ops, tag = self._ops, self._tag(value[dvv.PUT_ID])
+        if tag in context.resent:
+            ops = []  # the state has a retry of this update, and may have removed it since
+        elif tag and self.is_retry:
+            context.resent[tag] = stamp_ms
+        if context.resent:
+            context.forget_old_tags(stamp_ms)
+        base = self._base._replace(removed=context.entries())
         try:
-            state = packed.apply(
-                self._base, self._ops, actor, n, value[dvv.STAMP_MS], self._context
-            )
+            state = packed.apply(base, ops, actor, n, value[dvv.STAMP_MS], self._context, tag)
         except TypeMismatch as error:
             raise Rejected(WRONG_TYPE, str(error)) from None
         except UnseenAdd as error:
@@ -133,8 +194,17 @@ class CrdtUpdate:
                 f"the {NAMES[self.kind]} would have {len(payload):,} bytes; at most "
                 f"{self.size_max:,} fit",
             )
-        self._first_result = payload
+        self._first_result, self._first_dot = payload, {actor: n}
         return *value[: dvv.PAYLOAD], payload
+
+    def _tag(self, put_id: bytes) -> int:
+        """The tag for the dots of this update, or 0 if it needs none or has no room for one."""
+        if not self.repeatable or all(op[1] == crdt.REMOVE for op in self._ops):
+            return 0
+        size = self._ops_bytes + sum(map(len, self._inputs))
+        if len(self._ops) > TAGGED_CHANGES_MAX and size > self.size_max // TAGGED_SHARE:
+            return 0
+        return tag_of_put(put_id)
 
     def _only_shrinks(self, size: int) -> bool:
         """Merges can take a value over the limit. Removes must still work, to bring it back."""

@@ -9,6 +9,7 @@ from dynamo.core.cluster.items import NEWEST
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal
+from dynamo.core.values.crdt_siblings import reconcile
 from dynamo.core.values.last_write_wins import visible_values as last_write
 
 
@@ -32,12 +33,12 @@ class Visibility:
 
     def live_values(self, clock: dvv.Clock) -> list[dvv.Value]:
         """The values of a clock that are currently live."""
-        return dvv.live(clock, self._turn.wall_ms, self._replica.superseded_ids)
+        return dvv.live(reconcile(clock), self._turn.wall_ms, self._replica.superseded_ids)
 
     def visible_values(self, clock: dvv.Clock, last_write_wins: bool) -> list[dvv.Value]:
         """The live values, reduced to the last write if `last_write_wins` is set."""
         if last_write_wins:
-            return last_write(clock, self._turn.wall_ms, self._replica.superseded_ids)
+            return last_write(reconcile(clock), self._turn.wall_ms, self._replica.superseded_ids)
         return self.live_values(clock)
 
     def seal_context(self, key: bytes, clock: dvv.Clock) -> bytes:

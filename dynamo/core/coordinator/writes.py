@@ -97,6 +97,7 @@ from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
+from dynamo.core.values.crdt_siblings import tombstone_payload
 from dynamo.core.values.expiry import with_expiry
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -316,16 +317,17 @@ class Writes:
 
         A retry asks R replicas for its put id. So does an AUTO put in an unsynced partition, where
         a missing row would be taken for "no value" and an overwrite would become a sibling, and an
-        edit that was not preceded by a read, unless its row is current.
+        update whose result would be wrong if its row were out of date.
         """
         self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.owners[0] != self._me:
             self._failback.has_substituted = True
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
-        is_retry = attempt > 0 and not op.at_most_once
-        is_unread_edit = op.options.flags & EDIT != 0 and not op.context
-        must_ask = is_retry or (is_unread_edit and self._may_be_stale(op))
+        must_ask = attempt > 0 and not op.at_most_once
+        if op.options.flags & UPDATE:
+            self._note_retry(op, attempt)
+            must_ask = must_ask or self._may_be_stale(op)
         if must_ask or op.options.mode == AUTO:
             is_synced = self.lookup.is_synced_reader(op)
             if must_ask or not is_synced:
@@ -337,10 +339,26 @@ class Writes:
         self._store_and_replicate(op)
 
     def _may_be_stale(self, op: PutOperation) -> bool:
-        """Whether other nodes may have coordinated writes to the key since its last one here."""
-        values = dvv.values_of(dvv.decode(self._copy.obj(op.storage_key, op.is_owner)))
+        """Whether an update depends on writes that other nodes may have coordinated.
+
+        An edit without a read does, unless its row is recent. So does a CRDT update without a TTL
+        of an expired state: it must keep the expiry if another replica has renewed that state.
+        """
+        is_edit = op.options.flags & EDIT
+        if op.context if is_edit else op.value[dvv.EXPIRES_MS]:
+            return False
+        clock = dvv.decode(self._copy.obj(op.storage_key, op.is_owner))
+        values = dvv.values_of(clock)
+        if not is_edit:
+            can_expire = any(x[dvv.FLAGS] & dvv.CRDT and x[dvv.EXPIRES_MS] for x in values)
+            return can_expire and not self._visibility.visible_values(clock, op.last_write_wins)
         since_ms = self._turn.latest_ms - self._config.replica_timeout_ms
         return not any(value[dvv.STAMP_MS] > since_ms for value in values)
+
+    @staticmethod
+    def _note_retry(op: PutOperation, attempt: int) -> None:
+        if isinstance(op.update, CrdtUpdate):
+            op.update.is_retry = attempt > 0
 
     @staticmethod
     def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
@@ -399,6 +417,8 @@ class Writes:
         if context is None:
             return False
         op.context = context
+        if op.options.flags & DELETE:
+            op.value = *op.value[: dvv.PAYLOAD], tombstone_payload(clock, context)
         is_new = not ((clock or not op.is_owner) and self._is_applied(op, clock))
         stored = self._copy.store_put(op, record, clock) if is_new else (clock, obj, b"", 0, [])
         op.replication = Replication(stored, self._turn.now_ms, op.is_owner)
@@ -539,6 +559,7 @@ class Writes:
         op.maybe_applied = attempt > op.request.attempt  # the client tracks its own attempts
         op.may_wait = op.may_wait and not attempt
         self._use_last_write_wins(op, attempt)
+        self._note_retry(op, attempt)
         op.target_replicas(self._routing)
         try:
             if op.options.flags & DELETE and not op.is_owner:

@@ -30,6 +30,7 @@ from dynamo.core.rows.quarantine import EntryTest, clock_of, quarantine_row, spl
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.values import dvv
+from dynamo.core.values.crdt_siblings import differ_only_in_expiry, reconcile
 from dynamo.core.values.records import (
     CHECKSUM_BYTES,
     digest,
@@ -73,6 +74,7 @@ class Replica:
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
         self.handle_lost_rows: Callable[[], None] = lambda: None  # see `lost_rows`
         self.has_old_members = False  # whether any member cannot merge released values
+        self.may_renew: Callable[[], bool] = lambda: True  # whether all can merge renewed ones
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
         self.trees = MerkleTrees()  # filled by `tree_rebuild`
         # Quarantined rows that have not been repaired from another replica yet.
@@ -488,6 +490,8 @@ class Replica:
         if self.has_old_members and dvv.release(mine, NEVER_MS) == dvv.release(theirs, NEVER_MS):
             # An older node keeps its payload in a merge, so the replicas can only agree on that.
             merged = theirs if len(obj) > len(stored) else mine
+        elif differ_only_in_expiry(mine, theirs) and not self.may_renew():
+            merged = theirs  # likewise, it keeps its expiry
         if not self.retire_if_peer_ahead(partition, mine, theirs):
             if late := dvv.newly_superseded(theirs, merged):
                 # The row may have superseded one dot of a put without seeing it. It may hold
@@ -496,6 +500,7 @@ class Replica:
                 late = [x for x in late if x in held or self.ids.is_resent(x)]
                 self.ids.remember_all(late, partition, storage_key)
             merged, _ = self.apply_superseded(storage_key, mine, merged)
+        merged = reconcile(merged, self.may_renew)
         if merged == mine:
             return stored, 0
         self.expiry_index.update(storage_key, mine, merged, self.superseded_ids, self._now)

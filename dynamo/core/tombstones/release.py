@@ -29,7 +29,7 @@ from dynamo.core.base.spaces import DUE
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.releases import RELEASED_VALUES
+from dynamo.core.cluster.releases import RELEASED_VALUES, RENEWED_STATES
 from dynamo.core.cluster.ringtime import SLACK_MS
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_index import DELETED, EXPIRING_HINT, Queue, row_of_entry
@@ -56,6 +56,7 @@ class ValueRelease:
         self._detector = context.component(FailureDetector)
         self._releases = context.component(Gossip).releases
         self._replica = context.component(Replica)
+        self._replica.may_renew = lambda: not self._releases.behind(RENEWED_STATES)
         self._read_ahead = context.component(ReadAhead)
         self._hints = context.component(Hints)
         self._index = self._replica.expiry_index

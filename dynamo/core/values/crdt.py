@@ -10,17 +10,19 @@ was removed.
 
 A *dot* (actor, n, i) identifies the i-th change in the write with row dot (actor, n). Row dots are
 never reused (D1), even if a key is deleted and recreated. Separate counters would restart at 1 and
-confuse old additions with removed ones. A state knows everything its row knew when it was written,
-because the coordinator first merges all values in the row.
+confuse old additions with removed ones. A state knows what the live states of its row knew when it
+was written, because the coordinator first merges them.
 
     leaf      {dot: fields}             flag (), counter (sum,), register (stamp_ms, bytes)
     SET       {element: leaf of ()}     an element is present while any of its adds remains
     MAP       {(type, name): store}
 
-A counter has one running sum per actor, which only that actor's store updates (D3).
+A counter has one running sum per actor, which only that actor's store updates (D3). A sum never
+spans a gap in the actor's writes, because another state may have a later sum from within the gap.
 
 `removed` holds dots that a client removed at a node that has not received them yet. They include
-`i`, because other changes in the same write must survive.
+`i`, because other changes in the same write must survive. It also holds the gaps in the version
+vector, and the tags of resent updates (see `causal_context`).
 
 On disk and on the wire, a state is CRDT_TAG followed by msgpack [type, [actor, n, ...], removed,
 store]. Everything is sorted, and dots in the store refer to actors by index.
@@ -42,6 +44,9 @@ from typing import Any
 import msgspec
 
 from dynamo.core.base.messages import Malformed
+from dynamo.core.values.causal_context import GAP, INDEX_BITS, RESENT, SINCE, CausalContext
+from dynamo.core.values.causal_context import Dot as Dot
+from dynamo.core.values.causal_context import merge_contexts as merge_contexts
 from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Context
 
 COUNTER, SET, REGISTER, FLAG, MAP = 1, 2, 3, 4, 5
@@ -66,7 +71,6 @@ VERBS = {
 # repeated register write could overwrite a later value.
 _REPEATABLE = (ADD, REMOVE, ENABLE)
 
-Dot = tuple[bytes, int, int]
 Leaf = dict[Dot, tuple[Any, ...]]
 DotStore = dict[Any, Any]  # a leaf, or stores by element or by field
 
@@ -112,9 +116,9 @@ class CrdtState:
         self.removed = removed
         self.store = store or {}
 
-    def knows(self, dot: Dot) -> bool:
-        """Return whether this state has seen a change."""
-        return dot[1] <= self.known.get(dot[0], 0) or dot in self.removed
+    def context(self) -> CausalContext:
+        """Return a new copy of this state's causal context."""
+        return CausalContext(self.known, self.removed)
 
 
 # --- merging --------------------------------------------------------------------------------------
@@ -128,14 +132,10 @@ def merge(states: Iterable[CrdtState]) -> CrdtState:
 def _join(a: CrdtState, b: CrdtState) -> CrdtState:
     if a.kind != b.kind:
         raise TypeMismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
-    known = merge_contexts(a.known, b.known)
-    removed = uncovered_dots(a.removed | b.removed, known)
-    return CrdtState(a.kind, known, removed, _join_stores(a.kind, a, a.store, b, b.store))
-
-
-def merge_contexts(a: Context, b: Context) -> Context:
-    """The union of two contexts."""
-    return {actor: max(a.get(actor, 0), b.get(actor, 0)) for actor in {**a, **b}}
+    context, other = a.context(), b.context()
+    store = _join_stores(a.kind, context, a.store, other, b.store)
+    context.join(other)
+    return CrdtState(a.kind, context.known, context.entries(), store)
 
 
 def covers(a: Context, b: Context) -> bool:
@@ -149,7 +149,7 @@ def uncovered_dots(dots: Iterable[Dot], known: Context) -> frozenset[Dot]:
 
 
 def _join_stores(
-    kind: int, a: CrdtState, mine: DotStore, b: CrdtState, theirs: DotStore
+    kind: int, a: CausalContext, mine: DotStore, b: CausalContext, theirs: DotStore
 ) -> DotStore:
     if kind not in (SET, MAP):
         return join_leaves(a, mine, b, theirs)
@@ -162,13 +162,17 @@ def _join_stores(
     return merged
 
 
-def join_leaves(a: CrdtState, mine: Leaf, b: CrdtState, theirs: Leaf) -> Leaf:
+def join_leaves(a: CausalContext, mine: Leaf, b: CausalContext, theirs: Leaf) -> Leaf:
     """Merge two leaves: keep a dot unless the other state knows it and has dropped it."""
-    merged = {dot: fields for dot, fields in mine.items() if dot in theirs or not b.knows(dot)}
+    merged = {
+        dot: fields
+        for dot, fields in mine.items()
+        if dot in theirs or not b.has_removed(dot, theirs)
+    }
     for dot, fields in theirs.items():
         if dot in merged:
             merged[dot] = max(merged[dot], fields)  # equal, unless D1 is broken
-        elif not a.knows(dot):
+        elif not a.has_removed(dot, mine):
             merged[dot] = fields
     return merged
 
@@ -177,7 +181,7 @@ def join_leaves(a: CrdtState, mine: Leaf, b: CrdtState, theirs: Leaf) -> Leaf:
 
 
 def apply(
-    state: CrdtState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context
+    state: CrdtState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context, tag: int = 0
 ) -> CrdtState:
     """Return `state` after the operations of the write with row dot (actor, n).
 
@@ -186,15 +190,17 @@ def apply(
         [path, REMOVE, element or b"", [actor, n, i, ...]]      the dots that the client read
 
     A remove also drops dots covered by `seen`, the client's context. Otherwise an older add,
-    superseded by the one that the client read, could survive.
+    superseded by the one that the client read, could survive. A `tag` becomes part of each new dot.
 
     Raises `TypeMismatch`, `OutOfBounds`, `UnseenAdd`, or `Malformed` for an invalid operation.
     """
-    known = {**state.known, actor: n}
+    context = state.context()
+    context.add_write(actor, n)
+    gap_end = context.last_gap_end(actor)
     store = _copy(state.kind, state.store)
     unseen: list[Dot] = []
     try:
-        for i, (path, verb, *rest) in enumerate(ops):
+        for i, (path, verb, *rest) in enumerate(ops, tag << INDEX_BITS):
             kind, below = _find(state.kind, store, path)
             if verb not in VERBS[kind]:
                 raise Malformed(f"operation {verb!r} on a {NAMES[kind]}")
@@ -203,13 +209,13 @@ def apply(
                 leaf = below.get(element, {}) if kind == SET else below
                 unseen += remove_from(leaf, dots, seen, (actor, n))
             else:
-                put_into(below, verb, (actor, n, i), wall_ms, *rest)
+                put_into(below, verb, (actor, n, i), gap_end, wall_ms, *rest)
     except (TypeError, ValueError, KeyError, RecursionError) as error:
         # RecursionError: a value that only just decoded can be too deeply nested to format.
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     check_seen(unseen, state.known, seen)
-    removed = uncovered_dots([*state.removed, *unseen], known)
-    return CrdtState(state.kind, known, removed, _pruned(state.kind, store))
+    context.dots.update(unseen)
+    return CrdtState(state.kind, context.known, context.entries(), _pruned(state.kind, store))
 
 
 def check_seen(dots: list[Dot], known: Context, seen: Context) -> None:
@@ -254,14 +260,17 @@ def _find(kind: int, store: DotStore, path: Any) -> tuple[int, DotStore]:
     return kind, store
 
 
-def put_into(store: DotStore, verb: int, dot: Dot, wall_ms: int, argument: Any = b"") -> None:
-    """Apply any operation except a remove, in place."""
+def put_into(
+    store: DotStore, verb: int, dot: Dot, gap_end: int, wall_ms: int, argument: Any = b""
+) -> None:
+    """Apply any operation except a remove, in place. `gap_end` ends the actor's last gap."""
     fits = type(argument) is (int if verb == INCREMENT else bytes)
     if not fits:
         raise Malformed("an argument of the wrong type")
     if verb == INCREMENT:
         # Add to this actor's running sum. Other actors' sums are separate entries.
-        total = argument + sum(store.pop(d)[0] for d in list(store) if d[0] == dot[0])
+        earlier = [d for d in store if d[0] == dot[0] and d[1] > gap_end]
+        total = argument + sum(store.pop(d)[0] for d in earlier)
         if abs(total) > SUM_MAX:
             raise OutOfBounds(f"a counter cannot go beyond {SUM_MAX:,}")
         store[dot] = (total,)
@@ -280,10 +289,16 @@ def put_into(store: DotStore, verb: int, dot: Dot, wall_ms: int, argument: Any =
 
 
 def remove_from(leaf: Leaf, flat: list[Any], seen: Context, batch: tuple[bytes, int]) -> list[Dot]:
-    """Drop the dots that the client read or that this batch added. Returns the named dots."""
+    """Drop the dots that the client read or that this batch added. Returns the named dots.
+
+    A dot with the same tag as a named one is another attempt of the same addition.
+    """
     dots = [_dot(*flat[at : at + 3]) for at in range(0, len(flat), 3)]
+    if any(i >= GAP or actor in (SINCE, RESENT) for actor, _, i in dots):
+        raise Malformed("a dot out of range")
+    tagged = [i for _, _, i in dots if i >> INDEX_BITS]
     for dot in list(leaf):
-        if dot in dots or dot[1] <= seen.get(dot[0], 0) or dot[:2] == batch:
+        if dot in dots or dot[2] in tagged or dot[1] <= seen.get(dot[0], 0) or dot[:2] == batch:
             del leaf[dot]
     return dots
 

@@ -15,7 +15,8 @@ A value is `(put_id, flags, stamp_ms, expires_ms, payload)`: the client's id for
 such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) and the client's
 bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `last_write_wins`).
 A value that has expired may be *released*: it becomes a tombstone without a payload, and keeps its
-dot and all other fields. A merge prefers that form (see `release`).
+dot and all other fields. A merge prefers that form (see `release`). A CRDT state may be *renewed*
+by a sibling, and a merge prefers its later expiry (see `crdt_siblings`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -42,6 +43,7 @@ from typing import Final, Protocol
 import msgspec
 
 from dynamo.core.base.messages import Malformed
+from dynamo.core.base.turn import NEVER_MS
 
 Value = tuple[bytes, int, int, int, bytes]
 Entry = tuple[bytes, int, list[Value]]
@@ -141,9 +143,21 @@ def _sync(newer: Entry, older: Entry) -> Entry:
     keep = ahead + len(older[VALUES])
     for at in range(ahead, min(keep, len(values))):  # the dots whose values both hold
         other = older[VALUES][at - ahead]
-        if other[FLAGS] & RELEASED and other == _released(values[at]):
+        if other[FLAGS] & (RELEASED | CRDT) and _is_later_form(other, values[at]):
             values = [*values[:at], other, *values[at + 1 :]]
     return actor, n, values if keep >= len(values) else values[:keep]
+
+
+def _is_later_form(value: Value, other: Value) -> bool:
+    """Whether a value is the released or renewed form of another with the same dot."""
+    if value[FLAGS] & CRDT and value[EXPIRES_MS] != other[EXPIRES_MS]:
+        return value[PUT_ID] == other[PUT_ID] and end_ms(value) > end_ms(other)
+    return value[FLAGS] & RELEASED != 0 and value == _released(other)
+
+
+def end_ms(value: Value) -> int:
+    """A value's expiry, or NEVER_MS if it has none."""
+    return value[EXPIRES_MS] or NEVER_MS
 
 
 def _released(value: Value) -> Value:

@@ -26,6 +26,7 @@ from msgspec import Raw
 
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import crdt as cv
+from dynamo.core.values.causal_context import INDEX_BITS, CausalContext
 from dynamo.core.values.crdt import ADD, FLAG, MAP, NAMES, REMOVE, SET, Dot, Leaf
 from dynamo.core.values.dvv import Context
 from dynamo.core.values.sorted_array import SortedArray
@@ -147,21 +148,23 @@ def merge(states: Iterable[PackedState]) -> PackedState:
 def _join(a: PackedState, b: PackedState) -> PackedState:
     if a.kind != b.kind:
         raise cv.TypeMismatch(f"a {NAMES[a.kind]} and a {NAMES[b.kind]}")
-    known = dict(sorted(cv.merge_contexts(a.known, b.known).items()))
+    context = CausalContext(a.known, a.removed)
+    context.join(CausalContext(b.known, b.removed))
+    known = dict(sorted(context.known.items()))
     mine, theirs = with_known(a, known).store, with_known(b, known).store
     try:
         store = _Join(a, b, known).stores(a.kind, _decoded(mine), _decoded(theirs))
     except cv.UNREADABLE as error:
         raise cv.invalid(error) from None
-    return PackedState(a.kind, known, cv.uncovered_dots(a.removed | b.removed, known), store)
+    return PackedState(a.kind, known, context.entries(), store)
 
 
 class _Join:
     """Merges the stores of two states, both renumbered to the actors in `known`."""
 
     def __init__(self, a: PackedState, b: PackedState, known: Context) -> None:
-        self._a = cv.CrdtState(a.kind, a.known, a.removed)
-        self._b = cv.CrdtState(b.kind, b.known, b.removed)
+        self._a = CausalContext(a.known, a.removed)
+        self._b = CausalContext(b.known, b.removed)
         self._actors = list(known)
         self._leaves = LeafCodec(known)
 
@@ -172,7 +175,7 @@ class _Join:
             return self._branches(kind, mine, theirs)
         if len(mine) + len(theirs) == len(cv.LEAF_TYPES[kind]):  # one dot, on one side only
             leaf, other = (mine, self._b) if mine else (theirs, self._a)
-            return [] if other.knows((self._actors[leaf[0]], leaf[1], leaf[2])) else leaf
+            return [] if other.has_removed((self._actors[leaf[0]], leaf[1], leaf[2]), ()) else leaf
         left, right = self._leaves.expand(kind, mine), self._leaves.expand(kind, theirs)
         return self._leaves.pack(cv.join_leaves(self._a, left, self._b, right))
 
@@ -299,17 +302,20 @@ class PathEditor:
 
 
 def apply(
-    state: PackedState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context
+    state: PackedState, ops: Any, actor: bytes, n: int, wall_ms: int, seen: Context, tag: int = 0
 ) -> PackedState:
     """Apply operations under the row dot (actor, n), exactly as `crdt.apply` does."""
-    updated = with_known(state, {**state.known, actor: n})
+    context = CausalContext(state.known, state.removed)
+    context.add_write(actor, n)
+    gap_end, first = context.last_gap_end(actor), tag << INDEX_BITS
+    updated = with_known(state, context.known)
     unseen: list[Dot] = []
     last_path: Any = None
     try:
         tree = PathEditor(updated, len(ops))
         leaves, place = tree.leaves, tree.leaves.places[actor]
-        for i, (path, verb, *rest) in enumerate(ops):
-            if not i or path != last_path:
+        for i, (path, verb, *rest) in enumerate(ops, first):
+            if i == first or path != last_path:
                 cv.check_depth(path)
                 last_path = path
                 parent, field = tree.find(path, claim=True)
@@ -333,15 +339,11 @@ def apply(
                     parent.changes[key] = leaves.pack(leaf)
             else:
                 leaf = leaves.expand(kind, parent.get(field))
-                cv.put_into(leaf, verb, (actor, n, i), wall_ms, *rest)
+                cv.put_into(leaf, verb, (actor, n, i), gap_end, wall_ms, *rest)
                 parent.changes[field] = leaves.pack(leaf)
         store = tree.close()
     except cv.UNREADABLE as error:
         raise Malformed(f"not an operation: {type(error).__name__}") from None
     cv.check_seen(unseen, state.known, seen)
-    return PackedState(
-        updated.kind,
-        updated.known,
-        cv.uncovered_dots([*state.removed, *unseen], updated.known),
-        store,
-    )
+    context.dots.update(unseen)
+    return PackedState(updated.kind, updated.known, context.entries(), store)

@@ -347,7 +347,7 @@ def test_malformed_update_or_crdt_payload_is_rejected(payload, flags):
 
 
 def test_update_that_would_exceed_the_value_limit_is_rejected():
-    hand = at_work(value_bytes_max=300)
+    hand = at_work(value_bytes_max=330)
     a = hand.owners()[0]
     answers = [hand.update(a, SET, [[], ADD, b"%060d" % i], put_id=f"p{i}") for i in range(5)]
     assert [type(answer) for answer in answers] == [m.PutOk] * 4 + [m.Failed]
