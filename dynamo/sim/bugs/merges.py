@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.selection import NodeSelector
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
+from dynamo.core.values.causal_context import CausalContext, Dot
 from dynamo.core.values.crdt import MAP, SET, CrdtState, DotStore
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import scenario_with
@@ -85,6 +88,46 @@ def inner_maps_not_merged(patcher: Patcher) -> None:
         return packed._decoded(joined.close())
 
     patcher.set(packed._Join, "stores", stores)
+
+
+_RENEWING = scenario_with(
+    "isolate",
+    nodes=3,
+    weights={"renew": 1},
+    clients=2,
+    load_ms=4_000,
+    every_ms=1_000,
+    longest_ms=2_000,
+    wall_spread_ms=10,
+)
+
+
+@bug("T6: an expired state may have been renewed elsewhere", "I8", "I7", trigger=_RENEWING)
+def expiry_counts_as_removal(patcher: Patcher) -> None:
+    """An update of an expired CRDT treats the expired contents as removed."""
+    real = CrdtUpdate._merged_inputs
+
+    def merged_inputs(self: CrdtUpdate, clock: dvv.Clock) -> packed.PackedState:
+        base = real(self, clock)
+        context = CausalContext(base.known, base.removed)
+        context.join(CausalContext(dvv.context_of(clock)))
+        return packed.with_known(base._replace(removed=context.entries()), context.known)
+
+    patcher.set(CrdtUpdate, "_merged_inputs", merged_inputs)
+
+
+@bug(
+    "T7: a resent addition counts once",
+    "I8",
+    trigger=scenario_with("isolate", nodes=3, weights={"tag": 1}, every_ms=400, longest_ms=800),
+)
+def resent_addition_survives_its_removal(patcher: Patcher) -> None:
+    """A merge keeps the first attempt of an addition whose retry was removed."""
+
+    def has_removed(self: CausalContext, dot: Dot, leaf: Iterable[Dot]) -> bool:
+        return self.knows_write(dot[0], dot[1]) or dot in self.dots
+
+    patcher.set(CausalContext, "has_removed", has_removed)
 
 
 @bug(

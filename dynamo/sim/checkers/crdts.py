@@ -10,7 +10,10 @@ The allowed values follow from the client calls alone, without inspecting CRDT s
 Increments vary widely in size, so a lost or repeated one gives a sum that no subset of the unknown
 updates explains. Each set element is added only once. A client that sees it has thus observed that
 add, and after a remove it must stay absent. The exception is an add that two nodes may have
-applied, if the remover observed only one (T4, `may_apply_twice`).
+applied, if the remover observed only its first attempt (`may_apply_twice`).
+
+In a key with a TTL, an element is required until the key may have expired, and must be absent once
+it has (I36, see `crdt_expiry`).
 
 Each map update adds an element to one field and an amount to a nested field in a single write. Any
 read that includes the element must include the amount, at every consistency level.
@@ -23,12 +26,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.client.calls.changes import PLAIN
 from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
-from dynamo.sim.checkers.checker import Checker
+from dynamo.core.values import dvv
+from dynamo.core.values.causal_context import INDEX_BITS
+from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
+from dynamo.sim.checkers.checker import Changes, Checker
+from dynamo.sim.checkers.crdt_expiry import FreedStates, has_expired, may_have_expired
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, LOCAL, OK, Scope, Write
 from dynamo.sim.checkers.world_view import WorldView
+from dynamo.sim.hardware.machine import Host
 
 if TYPE_CHECKING:
     from dynamo.client.protocol.op import Op
@@ -53,6 +63,7 @@ class RecordedUpdate(NamedTuple):
     twice: Callable[[], bool] = lambda: False  # whether two nodes may have applied it
     # Whether a clone of its node, unaware of an earlier attempt, may have applied it.
     copied: Callable[[], bool] = lambda: False
+    saw_retry: bool = False  # a remove has read an addition that was applied as a retry
 
 
 def may_apply_twice(op: Op) -> bool:
@@ -76,6 +87,12 @@ def merged_of(values: list[Any], kind: int) -> cv.CrdtState:
     return cv.merge([cv.CrdtState(kind), *(cv.decode(payload) for _, payload, *_ in values)])
 
 
+def has_retry_of(state: cv.CrdtState, element: str) -> bool:
+    """Whether a set has an element from an update that it has recorded as resent."""
+    dots = state.store.get(PLAIN.encode("", element), ())
+    return any(i >> INDEX_BITS in state.context().resent for _, _, i in dots)
+
+
 def shown(state: cv.CrdtState) -> Any:
     """Return a state's number, elements or fields."""
     return cv.value(state, lambda element: PLAIN.decode("", element))
@@ -89,15 +106,31 @@ def kind_of(key: bytes) -> int:
 class CrdtChecker(Checker):
     """Records each key's updates, and checks that reads are consistent with them."""
 
-    numbers = ("I7", "I8")
+    numbers = ("I7", "I8", "I36")
+    spaces = (OBJECTS, HINTS)
 
     def __init__(self, world: WorldView) -> None:
         super().__init__(world)
         self._changes: dict[bytes, list[RecordedUpdate]] = {}
+        self._freed: dict[bytes, FreedStates] = {}  # for the keys that have had a TTL
 
     def note(self, key: bytes, change: RecordedUpdate) -> None:
         """Record an update that is about to be sent."""
         self._changes.setdefault(key, []).append(change)
+
+    def note_ttl(self, key: bytes) -> None:
+        """Record that an update with a TTL is about to be sent."""
+        self._freed.setdefault(key, FreedStates())
+
+    def committed(self, host: Host, first: Changes) -> None:
+        if not self._freed or host.node is None:
+            return
+        for (space, storage_key), before in first.items():
+            freed = self._freed.get(full_key_of(storage_key)) if space in self.spaces else None
+            after = host.disk.peek(space, storage_key) if freed else None
+            if freed and before and after and intact(storage_key, before):
+                old, new = _clock_of(space, before), _clock_of(space, after)
+                freed.note_commit(old, new, host.node.turn.wall_ms, self.world.now_ms)
 
     def read(
         self, key: bytes, value: Any, begun_ms: int, strict: bool, scope: Scope = LOCAL
@@ -117,7 +150,7 @@ class CrdtChecker(Checker):
                     "I7", key, f"the counter is {value} {where}; expected {low} to {high}"
                 )
         else:
-            self._check_elements(key, value, updates, sure, where)
+            self._check_elements(key, value, updates, sure, where, begun_ms)
 
     def judge(self, key: bytes, answers: Iterable[tuple[str, list[Any]]]) -> None:
         """Check the values that each node returned at rest."""
@@ -127,13 +160,15 @@ class CrdtChecker(Checker):
     def settled(self, key: bytes, answers: Iterable[tuple[str, Any]]) -> None:
         """Check the number, elements or fields that each node returned at rest."""
         updates = [change for change in self._changes.get(key, ()) if change.write.status != FAIL]
+        ended_ms = max((change.write.stored_ms for change in updates), default=0)
         for node, value in answers:
             where = f"at rest, to {node}"
             if kind_of(key) == cv.COUNTER:
                 self._check_sum(key, value, updates, where)
             else:
+                exemption = self.oracle.loss_exemption
                 self._check_elements(
-                    key, value, updates, lambda x: x.status == OK, where, self.oracle.loss_exemption
+                    key, value, updates, lambda x: x.status == OK, where, ended_ms, exemption
                 )
 
     def _check_sum(self, key: bytes, value: int, updates: list[RecordedUpdate], where: str) -> None:
@@ -164,6 +199,7 @@ class CrdtChecker(Checker):
         updates: list[RecordedUpdate],
         sure: Callable[[Write], bool],
         where: str,
+        begun_ms: int,
         loss_exemption: Callable[[Write], Exemption | None] = lambda _: None,
     ) -> None:
         if isinstance(value, dict):
@@ -182,17 +218,38 @@ class CrdtChecker(Checker):
         for change in updates:
             if change.amount < 0:
                 removals.setdefault(change.element, []).append(change.write)
+        saw_retry = {x.element for x in updates if x.saw_retry and sure(x.write)}
+        freed = self._freed.get(key)
+        writes = [change.write for change in updates] if freed else []
+
+        def unrenewed(add: RecordedUpdate) -> Exemption | None:
+            return Exemption.UNRENEWED_STATE.when(freed and freed.any_since(add.write.begun_ms))
+
+        def is_renewal(write: Write) -> bool:
+            return sure(write) and not loss_exemption(write)
+
         for element, add in added.items():
-            if element not in held and sure(add.write) and element not in removals:
-                text = f"{element} is missing {where}: {add.write}"
-                self.oracle.accuse("I8", key, text, unless=loss_exemption(add.write))
+            if element in held or not sure(add.write) or element in removals:
+                continue
+            if not may_have_expired(self.oracle, add.write, writes, is_renewal):
+                text = f"{element[:40]} is missing {where}: {add.write}"
+                self.oracle.accuse("I8", key, text, loss_exemption(add.write) or unrenewed(add))
         for element in held:
             if element not in added:
                 self.oracle.accuse("I8", key, f"{element} is present {where}, but was never added")
+            elif has_expired(self.oracle, added[element].write, writes, begun_ms):
+                text = f"{element[:40]} is present {where}, although the key has expired since"
+                self.oracle.accuse("I36", key, text)
             elif lost := [loss_exemption(x) for x in removals.get(element, ()) if sure(x)]:
-                late = Exemption.LATE_SET_ADDITION.when(added[element].twice())
+                is_late = added[element].twice() and element not in saw_retry
+                late = Exemption.LATE_SET_ADDITION.when(is_late) or unrenewed(added[element])
                 text = f"{element} was removed, but is present {where}"
                 self.oracle.accuse("I8", key, text, unless=lost[0] if all(lost) else late)
+
+
+def _clock_of(space: int, record: bytes) -> dvv.Clock:
+    body = record[CHECKSUM_BYTES:]
+    return dvv.decode(body if space == OBJECTS else decode_hint(body).obj)
 
 
 def _is_subset_sum(total: int, amounts: list[int]) -> bool:

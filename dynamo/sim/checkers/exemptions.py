@@ -31,7 +31,8 @@ class Exemption(Enum):
         "that a node spent suspended."
     )
     LATE_SET_ADDITION = (
-        "A removed set element may reappear if an isolated node delivers its addition later."
+        "A removed set element may reappear if its addition was resent to a node that was cut off, "
+        "although the first attempt had succeeded."
     )
     LOST_SITE = "A lost site loses the writes that had not left it."
     LOW_W = (
@@ -59,6 +60,10 @@ class Exemption(Enum):
     SINGLE_CLOCK = "Freeing an expired value during an outage needs the clocks of two nodes."
     STALLED_INCREMENT = (
         "An increment that was sent to a node as it stalled still has an unknown outcome."
+    )
+    UNRENEWED_STATE = (
+        "Changes to an expiring CRDT are lost if they expire, and are freed, before they reach the "
+        "nodes that renew it."
     )
 
     def when(self, condition: object) -> Exemption | None:

@@ -27,6 +27,7 @@ extend    add such an element through `kv.modify`; see `modifying`
 amend     `extend` a key that other actions overwrite
 count, tag, fill
           update a CRDT counter, set or map; see `updates`
+renew     keep changing a CRDT that has a TTL; see `renewals`
 last      read and write in a last-write-wins bucket; see `updates`
 race, clear, clear_newest
           conditional writes and `delete_all`, see `conditions`
@@ -74,6 +75,7 @@ from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewri
 from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire
 from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
+from dynamo.sim.clients.renewals import renew
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
@@ -437,6 +439,7 @@ ACTIONS: dict[str, Action] = {
     "count": count,
     "tag": tag,
     "fill": fill,
+    "renew": renew,
     "last": last,
     "save": save,
     "change": change,

@@ -9,17 +9,16 @@ from __future__ import annotations
 
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import crdts, lww
-from dynamo.sim.checkers.history import FAIL, OK, Write
+from dynamo.sim.checkers.history import FAIL, OK
 from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.calls import ObservedCall, Steps
 from dynamo.sim.clients.groups import group_key
+from dynamo.sim.clients.renewals import LONG_TTL_MS
 from dynamo.sim.clients.updates import add_element
 from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient
-from dynamo.sim.failures.faults import YEAR_MS
 
 VALUE_BYTES = 24_000
 TTLS_MS = (40, 300, 800)
-LONG_TTL_MS = 100 * YEAR_MS  # longer than any clock jumps
 DELETE_TRIES = 3
 LWW_KEYS = 16
 
@@ -98,9 +97,6 @@ def _group_row(client: SimClient, ttl_ms: int) -> Lane:
 def _set_element(client: SimClient, ttl_ms: int) -> Lane:
     uid = client.new_uid()
     key, element = crdts.SETS + uid.encode(), uid.ljust(VALUE_BYTES)
-    # The expiry counts as a removal whose outcome is unknown.
-    expiry = Write(key, uid, bit=0, past=0, opaque=True, delete=True, now_ms=client.world.now_ms)
-    crdts.crdt_checker(client.world).note(key, crdts.RecordedUpdate(expiry, -1, element))
     write = yield from add_element(client, key, element, ttl_ms)
 
     def renew() -> Lane:

@@ -25,6 +25,7 @@ from dynamo.sim.checkers.crdts import (
     TOTAL,
     RecordedUpdate,
     crdt_checker,
+    has_retry_of,
     kind_of,
     may_apply_twice,
     merged_of,
@@ -55,13 +56,16 @@ class CrdtCall(OpaqueCall):
     """A read or an update of a CRDT."""
 
     amount, element, uid = 0, "", ""  # of an update; see `RecordedUpdate`
+    saw_retry = False
 
     def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
         if op.response is not None:
             client, values = self._client, op.response.values
             if len(values) > 1:
                 client.world.mark("merged for a reader")
-            value, scope = shown(merged_of(values, kind_of(op.key))), client.scope(op.sites)
+            state = merged_of(values, kind_of(op.key))
+            self.saw_retry = self.amount < 0 and has_retry_of(state, self.element)
+            value, scope = shown(state), client.scope(op.sites)
             crdt_checker(client.world).read(op.key, value, op.started_ms, op.params.pr != 0, scope)
         return None
 
@@ -78,12 +82,14 @@ class CrdtCall(OpaqueCall):
         def copied() -> bool:
             return write.attempts > 1 and bool(world.clones.names)
 
-        update = RecordedUpdate(write, self.amount, self.element, twice, copied)
+        update = RecordedUpdate(write, self.amount, self.element, twice, copied, self.saw_retry)
         crdt_checker(world).note(op.key, update)
         return write
 
     def update(self, key: bytes, steps: list[changes.Change], ttl_ms: int = 0) -> Steps[None]:
         """Send one update made of these steps."""
+        if ttl_ms:
+            crdt_checker(self._client.world).note_ttl(key)
         with suppress(DynamoError):
             ttl = ttl_ms / 1000 or None
             yield from self.run(changes.update(self.calls, key, kind_of(key), steps, ttl))
@@ -93,16 +99,22 @@ class CrdtCall(OpaqueCall):
             self._client.world.mark("an update of which nobody knows")
 
 
-def _new_update(
-    client: SimClient, amount: int, element: str = "", is_separate: bool = False
+def new_update(
+    client: SimClient,
+    amount: int,
+    element: str = "",
+    is_separate: bool = False,
+    levels: Levels | None = None,
 ) -> CrdtCall:
-    call = CrdtCall.new(client, _levels(client), is_separate)
+    """Return a call that adds an amount or an element, or removes an element with the amount -1."""
+    call = CrdtCall.new(client, levels or _levels(client), is_separate)
     call.amount, call.uid = amount, client.new_uid()
     call.element = element or call.uid
     return call
 
 
-def _read(client: SimClient, key: bytes) -> Steps[Any]:
+def read_crdt(client: SimClient, key: bytes) -> Steps[Any]:
+    """Read a CRDT, and return its value, or None if the read failed."""
     call = CrdtCall.new(client, _levels(client))
     with suppress(DynamoError):
         yield from call.run(changes.value(call.calls, key, kind_of(key)))
@@ -113,7 +125,7 @@ def add_element(
     client: SimClient, key: bytes, element: str = "", ttl_ms: int = 0, is_separate: bool = False
 ) -> Steps[Write]:
     """Add an element to a set, and return the write. An element "" is named after the write."""
-    call = _new_update(client, 1, element, is_separate)
+    call = new_update(client, 1, element, is_separate)
     yield from call.update(key, changes.SetChanges([], list).add(call.element), ttl_ms)
     return call.writes[0]
 
@@ -121,13 +133,13 @@ def add_element(
 def count(client: SimClient) -> Lane:
     key = _key(client, "hits")
     if client.rng.random() < 0.25:
-        yield from _read(client, key)
+        yield from read_crdt(client, key)
         return
     amount = client.rng.randrange(1, AMOUNT_MAX)
     if client.rng.random() < 0.2:
         amount = -amount
     steps = changes.CounterChanges([], list).increment(amount)
-    yield from _new_update(client, amount).update(key, steps)
+    yield from new_update(client, amount).update(key, steps)
 
 
 def tag(client: SimClient) -> Lane:
@@ -135,21 +147,27 @@ def tag(client: SimClient) -> Lane:
     if client.rng.random() < 0.5:
         yield from add_element(client, key)
         return
-    held = yield from _read(client, key)
+    held = yield from read_crdt(client, key)
     if held and client.rng.random() < 0.7:
-        call = _new_update(client, -1, client.rng.choice(sorted(held)))
+        call = new_update(client, -1, client.rng.choice(sorted(held)))
         yield from call.update(key, changes.SetChanges([], list).discard(call.element))
 
 
 def fill(client: SimClient) -> Lane:
     key = _key(client, "maps")
     if client.rng.random() < 0.3:
-        yield from _read(client, key)
+        yield from read_crdt(client, key)
         return
-    call, block = _new_update(client, client.rng.randrange(1, AMOUNT_MAX)), changes.Block()
+    call = new_update(client, client.rng.randrange(1, AMOUNT_MAX))
+    yield from call.update(key, map_changes(call))
+
+
+def map_changes(call: CrdtCall) -> list[changes.Change]:
+    """Return the changes that add a call's element and amount to a map."""
+    block = changes.Block()
     block.fields.set(ELEMENTS).add(call.element)
     block.fields.map(INNER).counter(TOTAL).increment(call.amount)
-    yield from call.update(key, block.changes)
+    return block.changes
 
 
 class LastWriteCall(ObservedCall):
