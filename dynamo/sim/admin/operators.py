@@ -461,6 +461,9 @@ class StepRunner:
         return self._lose(step) and self._add(step.names[1:], step.site)
 
     def _relieve(self, step: Step) -> bool:
+        # A node that is reported as down is removed instead, which abandons an only replica.
+        if any(x.current == step.names[:1] for x in self._world.census.table.ownerships):
+            return False
         return self._others_remain(step._replace(names=step.names[:1])) and self._add(
             step.names[1:], step.site
         )

@@ -1,4 +1,4 @@
-"""Injected bugs in rewrites of expiring keys, and in reads and writes after a purge."""
+"""Injected bugs in expiry, in rewrites of expiring keys, and in reads and writes after a purge."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from dynamo.client.calls import freshness
 from dynamo.client.calls.responses import Expiry
 from dynamo.client.protocol.op import Relayable
 from dynamo.core.base import messages as m
+from dynamo.core.cluster.ringtime import RingTime
 from dynamo.core.coordinator import writes
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.retired_actors import UNKNOWN, RetiredActors
-from dynamo.core.values import dvv
+from dynamo.core.values import dvv, web_session
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import LATE, scenario_with
-from dynamo.sim.failures.faults import Fault
+from dynamo.sim.failures.faults import HOUR_MS, Fault
 from dynamo.sim.hardware.machine import NEVER_MS
 from dynamo.sim.runs.scenario import Draw
 
@@ -28,6 +29,8 @@ CLEARING = scenario_with(
 )
 SYNCHRONISED: dict[str, Any] = {"weights": {"expire": 1}, "wall_spread_ms": 10, "think_ms": 50}
 EXPIRING = scenario_with(lanes=4, **SYNCHRONISED)
+SLOW_CLOCK = scenario_with("restart", nodes=3, wrong_clock=(("n2", -HOUR_MS),), **SYNCHRONISED)
+SAVING = scenario_with(weights={"session": 1}, think_ms=100)
 SHORT_DEADLINES: dict[str, Any] = {"timeout_ms_max": 100, "load_ms": 3_000, "clients": 2}
 CYCLING = scenario_with(weights={"cycle": 1}, via="n1", partitions=16, **SHORT_DEADLINES)
 LAGGING = scenario_with(
@@ -67,6 +70,18 @@ def expiring_values_unreadable(patcher: Patcher) -> None:
 def ttl_ignored(patcher: Patcher) -> None:
     """A put with a TTL stores a value that never expires."""
     patcher.set(writes, "with_expiry", lambda value, *_: (*value[:3], 0, value[dvv.PAYLOAD]))
+
+
+@bug("L3: one wrong clock loses nothing", "I36", "I6", "I1", trigger=SLOW_CLOCK, profile="swarm")
+def ttl_starts_at_the_earlier_clock(patcher: Patcher) -> None:
+    """A node that has restarted during an outage sets expiries by the earlier of two clocks."""
+    patcher.set(RingTime, "latest", RingTime.at)
+
+
+@bug("I1: a saved field of a web session stays", "I1", trigger=SAVING, rare=True)
+def session_edit_drops_fields(patcher: Patcher) -> None:
+    """An edit of a web session keeps only the fields that it saves."""
+    patcher.set(web_session, "without_old_removals", lambda *args: dict([*args[0].items()][:1]))
 
 
 @bug("I1: later writes survive delete_all", "I5", "I1", "I6", trigger=CLEARING, rare=True)

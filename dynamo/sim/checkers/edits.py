@@ -1,7 +1,8 @@
 """Checks the values that coordinators edit: web sessions and cache integers (I24).
 
 No disk loses a session's revocation marker or shortens its lifetime (T5). Without faults, each
-increment of an integer counts exactly once. An acknowledged value exists until its expiry (I1).
+increment of an integer counts exactly once. An acknowledged value exists until its expiry, and
+so does every saved field of a session that nobody revoked (I1).
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dynamo.core.values import dvv, web_session
 from dynamo.core.values.edits import unpack_integer
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.checkers.checker import Changes, Checker
+from dynamo.sim.checkers.history import Write
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -49,6 +51,8 @@ class EditChecker(Checker):
         super().__init__(world)
         self.totals: Counter[bytes] = Counter()  # key -> the sum of its increments
         self.unknown: list[int] = []  # increments in flight, or cancelled by their clients
+        self.saves: dict[bytes, dict[Write, str]] = {}  # session -> the field that each write saved
+        self.revoked: set[bytes] = set()  # sessions that a client has tried to revoke
 
     def committed(self, host: Host, first: Changes) -> None:
         for (space, storage_key), before in first.items():
@@ -66,6 +70,9 @@ class EditChecker(Checker):
         answers = list(answers)
         if not all(values for _, values in answers):
             self.oracle.empty_at_rest(key)
+        elif key in self.saves and key not in self.revoked and not self.oracle.removals(key):
+            for node, values in answers:
+                self._check_fields(key, node, values)
         totals = {self.totals[key]} if key in self.totals else set()
         for delta in self.unknown if self.world.faultless else ():
             totals |= {total + delta for total in totals}
@@ -73,6 +80,13 @@ class EditChecker(Checker):
             numbers = [unpack_integer(INTEGER_PREFIX, INTEGER_SUFFIX, x) for _, x, *_ in values]
             if len(numbers) != 1 or numbers[0] not in totals:
                 self.oracle.accuse("I24", key, f"{node} reads {numbers}, not {self.totals[key]}")
+
+    def _check_fields(self, key: bytes, node: str, values: list[Any]) -> None:
+        session = web_session.merge(x for _, data, *_ in values for x in web_session.decode(data))
+        for write, name in self.saves[key].items():
+            if name not in session.fields:
+                text = f"{node} reads the session without the field {name} of {write}"
+                self.oracle.accuse("I1", key, text, unless=self.oracle.loss_exemption(write))
 
 
 def edit_checker(world: WorldView) -> EditChecker:

@@ -19,6 +19,7 @@ from dynamo.core.values import web_session
 from dynamo.core.values.edits import Increment, SessionChange, pack_integer
 from dynamo.core.values.web_session import GRACE_MS, Field, Record
 from dynamo.sim.checkers.edits import INTEGER_PREFIX, INTEGER_SUFFIX, PREFIX, edit_checker
+from dynamo.sim.checkers.history import OK
 from dynamo.sim.clients.call_contexts import SimulatedBucket
 from dynamo.sim.clients.calls import OpaqueCall, Steps
 from dynamo.sim.clients.workload import Cancelled, Lane, SimClient
@@ -64,7 +65,8 @@ def increment(client: SimClient) -> Lane:
 def session(client: SimClient) -> Lane:
     """Read a session, and change it unless it has ended."""
     key = PREFIX + b"session%d" % (client.world.now_ms // SESSION_MS)
-    calls = SimulatedBucket(client).calls
+    calls, checker = SimulatedBucket(client).calls, edit_checker(client.world)
+    field, ops = client.new_uid(), list[Op]()
 
     def flow() -> Flow[None]:
         op = calls.get_op(key, calls.deadline_ms(), flags=calls.availability)
@@ -72,9 +74,10 @@ def session(client: SimClient) -> Lane:
         read = calls.read_before_write(op)
         if any(x.ended for _, payload, *_ in read.values for x in web_session.decode(payload)):
             return
-        record, ttl_ms = Record({client.name: Field(op.ended_ms, b"x")}, LIFETIME_MS), LIFETIME_MS
+        record, ttl_ms = Record({field: Field(op.ended_ms, b"x")}, LIFETIME_MS), LIFETIME_MS
         if client.rng.random() < 0.1:
             record, ttl_ms = Record(revoked=True), GRACE_MS
+            checker.revoked.add(key)
         options = WriteArgs(ttl=ttl_ms / 1000)
         if read.values and not record.ended:
             yield from edit(calls, key, SessionChange(record), read.context, options)
@@ -84,4 +87,7 @@ def session(client: SimClient) -> Lane:
         yield calls.put_op(key, calls.deadline_ms(), params, read.context)
 
     with suppress(DynamoError, EditRejected):
-        yield from run_flow(client, flow())
+        yield from run_flow(client, flow(), ops)
+    for write in (client.oracle.writes[op.waiter] for op in ops if op.kind is m.Put):
+        if write.status == OK:
+            checker.saves.setdefault(key, {})[write] = field

@@ -27,17 +27,15 @@ from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls, elements
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
 from dynamo.sim.clients.workload import KnownState, Lane, SimClient
-from dynamo.sim.failures.faults import CLOCKS
 
 TTL_BUCKET = b"timed"
 DEFAULT_TTL_MS, EXPLICIT_TTL_MS, SHORT_TTL_MS = 3_600_000, 600_000, 40
 WITH_DEFAULT_TTL = NO_PROPERTIES._replace(ver=1, ttl_ms=DEFAULT_TTL_MS)
-CLOCKS_OFF_MS = 60_000  # a node uses its own wall clock until it has heard from its peers
 # The flags and TTL of the first put, and the bounds on a rewritten value's TTL; 0 if it has none.
 KINDS = {
     "permanent": (m.NO_TTL, 0, 0, 0),
     "default": (0, 0, DEFAULT_TTL_MS, DEFAULT_TTL_MS),
-    "explicit": (0, EXPLICIT_TTL_MS, 1, EXPLICIT_TTL_MS + CLOCKS_OFF_MS),
+    "explicit": (0, EXPLICIT_TTL_MS, 1, EXPLICIT_TTL_MS),
 }
 CYCLES = 3
 
@@ -58,10 +56,12 @@ def rewrite(client: SimClient) -> Lane:
     for stamp_ms, payload, *expiry in read.values if read else ():
         client.world.mark(f"rewritten key is {kind}")
         ttl_ms = expiry[0] - stamp_ms if expiry else 0
-        has_jumped = any(client.world.marks.get(f"fault {x}") for x in CLOCKS)
-        if not low_ms <= ttl_ms <= high_ms:
+        error_ms, clocks = max(low_ms - ttl_ms, ttl_ms - high_ms), client.oracle.expiry
+        if error_ms > clocks.tolerance_ms or bool(expiry) != bool(high_ms):
             text = f"{elements(payload)[0]} has a TTL of {ttl_ms} ms, but the key's was {kind}"
-            exemption = Exemption.EXPIRY_CLOCKS.when(kind == "explicit" and has_jumped and expiry)
+            # Its timestamp and its expiry may be from different clocks, in the put and the rewrite.
+            is_skew = high_ms and expiry and error_ms <= 2 * clocks.disagreement_ms
+            exemption = Exemption.EXPIRY_CLOCKS.when(is_skew)
             client.oracle.accuse("I20", key, text, unless=exemption)
 
 

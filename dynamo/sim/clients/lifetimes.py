@@ -22,7 +22,7 @@ from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.groups import group_key
 from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
 from dynamo.sim.clients.updates import LastWriteCall
-from dynamo.sim.clients.workload import OWN_LEVELS, Lane, SimClient
+from dynamo.sim.clients.workload import OWN_LEVELS, Lane, Levels, SimClient
 
 BRIEF_BUCKET = b"brief"
 EXPIRING_BUCKETS = {
@@ -30,6 +30,7 @@ EXPIRING_BUCKETS = {
     lww.BUCKET: lww.LAST_WRITE_WINS,
 }
 TTLS_MS = (100, 700, 2_000, 600_000, 600_000)
+ONE_NODE = Levels(w=1)  # sent to any running node, so that puts continue during an outage
 STEPS = 3
 PAUSE_MS_MAX = 600
 
@@ -41,9 +42,17 @@ def expire(client: SimClient) -> Lane:
     key = ring.full_key(bucket, client.new_uid().encode()) if bucket else group_key(client)
     ttl_ms = 0 if bucket == BRIEF_BUCKET and rng.random() < 0.7 else rng.choice(TTLS_MS)
     lww.lww_checker(client.world).look()
-    call = ObservedCall.new(client, rng.choice((STRICT, STRICT, OWN_LEVELS)), is_separate=True)
+    levels = rng.choice((STRICT, STRICT, OWN_LEVELS, ONE_NODE, ONE_NODE))
+    call = ObservedCall.new(client, levels, is_separate=True)
+    if levels is ONE_NODE and not client.habit.via:
+        call.pin = _running_node(client)
     yield from put(client, key, None, [], ttl_ms=ttl_ms, call=call)
     client.fork(_follow(client, key), 0)
+
+
+def _running_node(client: SimClient) -> str:
+    names = (client.any_node() for _ in client.world.hosts)
+    return next((name for name in names if name and client.world.hosts[name].node), "")
 
 
 def _follow(client: SimClient, key: bytes) -> Lane:

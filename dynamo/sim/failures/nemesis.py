@@ -41,6 +41,7 @@ class Nemesis:
         self._singly = singly
         self.limits = LossLimits(world, w)
         self._stopped = False
+        self._outage_ends_ms = 0  # of the last fault "restart"
         self.injected = dict.fromkeys((*KINDS, *ON_REQUEST), 0)
         self._handlers: dict[str, Callable[[Fault], bool]] = {
             **dict.fromkeys(CUTS, self._cut),
@@ -218,16 +219,19 @@ class Nemesis:
         return all(hosts[name].node for name in self._world.running) and self._kill(fault)
 
     def _restart_in_outage(self, fault: Fault) -> bool:
-        hosts = self._world.hosts
+        """Leave the host with the worst wall clock running, and restart another of its site."""
+        world, hosts = self._world, self._world.hosts
         median_ms = median_low(host.wall_ms for host in hosts.values())
         worst = max(hosts, key=lambda name: abs(hosts[name].wall_ms - median_ms))
-        if not all(hosts[name].node for name in self._world.running):
+        site = world.network.in_site(world.network.site_of(worst), hosts)
+        others = [name for name in site if name != worst and hosts[name].node]
+        if not others or not hosts[worst].node or world.now_ms < self._outage_ends_ms:
             return False
+        restarted = self._rng(fault).choice(others)
+        self._outage_ends_ms = world.now_ms + fault.for_ms
         for name in hosts:
-            if name == fault.host:
-                self._kill(fault._replace(for_ms=1))
-            elif name != worst:
-                self._kill(fault._replace(host=name))
+            if name != worst:
+                self._kill(Fault(0, fault.kind, name, 1 if name == restarted else fault.for_ms))
         return True
 
     def _loop(self, fault: Fault) -> bool:

@@ -65,7 +65,7 @@ RING = {
     "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
 }
 _INVALIDATING = dedicated_clients(800, invalidate=1)
-_EXPIRING = dedicated_clients(400, lanes=3, expire=1)
+_EXPIRING = dedicated_clients(300, lanes=4, expire=1)
 _SCRIPTS = dedicated_clients(300, lanes=2, script=1)
 ACTIONS = {
     "siblings": _feature(actions(blind=10, pile=3, set=5, burst=1), seen="op blind"),

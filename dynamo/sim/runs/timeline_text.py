@@ -23,7 +23,7 @@ _FAULTS = {
     "sending": "{host} crashes in its next writing step, while it sends, for {for_ms} ms",
     "loop": "{host} crashes repeatedly, for {for_ms} ms",
     "outage": "{host} is down for {for_ms} ms",
-    "restart": "{host} restarts, while most others are down for {for_ms} ms",
+    "restart": "a node restarts, while all others but one are down for {for_ms} ms",
     "blackout": "all nodes crash, for {for_ms} ms",
     "pause": "{host} is paused for {for_ms} ms",
     "freeze": "{host} and its clock are paused for {for_ms} ms",
