@@ -29,11 +29,6 @@ def lose_row(ring: Ring, name: str, bucket: str, key: str) -> None:
     store.commit()
 
 
-@pytest.fixture
-def nobody_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
-
-
 def test_returns_when_all_replicas_agree() -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         for i in range(20):
@@ -43,12 +38,13 @@ def test_returns_when_all_replicas_agree() -> None:
 
 
 @pytest.mark.thorough
-def test_one_bucket_can_converge_while_another_diverges(nobody_repairs: None) -> None:
+def test_one_bucket_can_converge_while_another_diverges(monkeypatch: pytest.MonkeyPatch) -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         shop, cart = kv.bucket("shop"), kv.bucket("cart")
         for i in range(8):
             shop[f"s{i}"] = cart[f"c{i}"] = i
         kv.wait_converged(10)
+        monkeypatch.setattr(Exchange, "run", lambda self, now_ms: None)
         lose_row(ring, "n2", "shop", "s3")
         kv.wait_converged(10, bucket="cart")
         began_ms = ring.now_ms
@@ -95,3 +91,21 @@ def test_fake_client_is_always_converged() -> None:
     with FakeClient() as kv:
         kv["a"] = 1
         kv.wait_converged()
+
+
+@pytest.mark.parametrize("caller", ["ring", "client", "bucket"])
+def test_a_replica_that_has_all_rows_but_is_unsynced_is_awaited(caller: str) -> None:
+    with Ring(nodes=3, partitions=4) as ring, ring.client() as kv:
+        kv.put("a", 1, w="all")
+        ring.wipe("n3")
+        ring.partition(["n1"], ["n2", "n3"])
+        ring.start("n3")  # it gets every row from n2, but cannot compare them with n1
+        wait = ring.wait_converged if caller == "ring" else kv.wait_converged
+        options = {"bucket": "default"} if caller == "bucket" else {}
+        with pytest.raises(dynamo.NotConverged, match="not ready: n3") as caught:
+            wait(0.5, **options)
+        assert "n3" in caught.value.nodes
+        ring.heal()
+        wait(**options)
+        ring.kill("n1")
+        assert kv["a"] == 1

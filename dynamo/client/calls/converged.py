@@ -9,6 +9,8 @@ partition report the same Merkle root. This covers writes acknowledged before th
   W3  An unresponsive node may hold the only difference, so every node must respond.
   W4  Replicas come from the latest ring that any node knows, which is polled repeatedly. A
       partition whose replicas change is checked again.
+  W5  Every replica must be ready. One that has lost data may have all rows again, but counts in no
+      quorum until it has compared them with enough peers.
 
 The roots need not be read simultaneously: each covers everything its replica held when it
 responded, and equal roots mean equal sets.
@@ -49,6 +51,7 @@ class ConvergenceProgress:
     def __init__(self, nodes: list[str]) -> None:
         self.nodes = nodes
         self.silent = list(nodes)
+        self.unready: list[str] = []
         self.owners: Owners = []
         self.open: list[int] = []
         self.hints_done = False
@@ -68,6 +71,11 @@ class ConvergenceProgress:
     def record_round(self, reports: Reports) -> bool:
         """Process one round of responses. Returns True once everything is equal."""
         self.silent = [name for name in self.nodes if name not in reports]
+        self.unready = [
+            name
+            for name, report in reports.items()
+            if not report.get("ready", True) and any(name in names for names in self.owners)
+        ]
         self.owed = {}
         for report in reports.values():
             for target, count in report["owed"].items():
@@ -79,7 +87,13 @@ class ConvergenceProgress:
             ]
         elif not self.silent and not any(report["hints"] for report in reports.values()):
             self.hints_done = True
-        return self.hints_done and not self.open and not self.silent and bool(self.owners)
+        return self.is_complete
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the ring has converged."""
+        is_waiting = self.open or self.silent or self.unready
+        return self.hints_done and bool(self.owners) and not is_waiting
 
     def _equal(self, partition: int, reports: Reports) -> bool:
         owners = self.owners[partition]
@@ -93,6 +107,8 @@ class ConvergenceProgress:
         reasons = []
         if self.silent:
             reasons.append(f"no response from {', '.join(self.silent)}")
+        if self.unready:
+            reasons.append(f"not ready: {', '.join(self.unready)}")
         owed = {target: count for target, count in sorted(self.owed.items()) if count}
         if owed and not self.hints_done:
             counts = (f"{count:,} for {target}" for target, count in owed.items())
@@ -106,6 +122,7 @@ class ConvergenceProgress:
             reasons.append("hinted handoff has just finished, and replicas are not yet compared")
         nodes = [
             *self.silent,
+            *self.unready,
             *owed,
             *(name for partition in partition_ids for name in self.owners[partition]),
         ]
@@ -178,14 +195,14 @@ class Convergence:
             reports = yield from self._ask(progress.nodes, "roots")
             if progress.record_round(reports):
                 return None
-            if self._prefix and progress.compared and not progress.silent:
+            if self._prefix and progress.compared and progress.open and not progress.silent:
                 partition_ids = progress.open[:ROUND_PARTITIONS_MAX]
                 names = ",".join(map(str, partition_ids))
                 what = f"bucket {self._prefix.hex()} {names}"
                 progress.record_bucket_round(
                     partition_ids, (yield from self._ask(progress.nodes, what))
                 )
-                if not progress.open:
+                if progress.is_complete:
                     return None
             if self._now_ms >= self._until_ms:
                 raise progress.error((self._now_ms - began_ms) / 1000)
