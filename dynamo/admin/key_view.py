@@ -17,7 +17,9 @@ from itertools import combinations, permutations
 
 from dynamo.client.formatting import join_words, plural, time_text
 from dynamo.core.base import reports
+from dynamo.core.values import dvv
 from dynamo.core.values.crdt import CRDT_TAG
+from dynamo.core.values.visible import visible_values
 
 NAMED_MAX = 4  # siblings that are described individually
 
@@ -109,6 +111,7 @@ class KeyView:
     tombstone: Tombstone | None = None
     equal_ms: int | None = None  # time since all replicas of the partition were found in sync
     bucket: reports.Bucket | None = None  # bucket properties, as one node reported them
+    now_ms: int = 0  # the Unix time by which values have expired
 
     @property
     def siblings(self) -> list[Value]:
@@ -128,11 +131,7 @@ class KeyView:
     @property
     def shown(self) -> list[Value]:
         """Values that a get shows."""
-        return (
-            [value for value in self.values[:1] if value.number]
-            if self.last_write_wins
-            else self.siblings
-        )
+        return _visible(self.values, self.last_write_wins, self.now_ms)
 
 
 def view_of(
@@ -154,7 +153,8 @@ def view_of(
     objects = [obj for reply in replies.values() for obj in _objects(reply)]
     values = _current(objects)
     coordinators = _coordinators(replies, [] if ring_has_changed else [*owners, *fallbacks])
-    _number(values, now_ms)
+    for number, value in enumerate(_visible(values, False, now_ms), 1):
+        value.number = number
     for value in values:
         value.coordinated_by = list(
             dict.fromkeys(coordinators.get(actor, "") for actor, _ in value.dots)
@@ -187,6 +187,7 @@ def view_of(
         _tombstone(replies),
         _equal_ms(replies, owners),
         first.get("bucket"),
+        now_ms,
     )
 
 
@@ -266,12 +267,16 @@ def _value(dot: Dot, value: reports.Value) -> Value:
     )
 
 
-def _number(values: list[Value], now_ms: int) -> None:
-    number = 0
-    for value in values:
-        if not value.tombstone and not 0 < value.expires_ms <= now_ms:
-            number += 1
-            value.number = number
+def _visible(values: list[Value], is_last_write_wins: bool, now_ms: int) -> list[Value]:
+    """Return the values that a get would show."""
+    by_put_id = {value.put_id.encode(): value for value in values}
+    stored: list[dvv.Value] = []
+    for put_id, value in by_put_id.items():
+        is_state = value.payload[:1] == CRDT_TAG
+        flags = dvv.TOMBSTONE if value.tombstone else dvv.CRDT if is_state else 0
+        stored.append((put_id, flags, value.stamp_ms, value.expires_ms, value.payload))
+    visible = visible_values([(b"", len(stored), stored)], is_last_write_wins, now_ms)
+    return [by_put_id[value[dvv.PUT_ID]] for value in visible]
 
 
 def _coordinators(replies: KeyReplies, names: list[str]) -> dict[str, str]:

@@ -14,11 +14,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import ProgressCallback
 from dynamo.bulk.progress import Advance, start_step
-from dynamo.bulk.salvage import open_stores
+from dynamo.bulk.salvage import OfflineView, open_stores
 from dynamo.client.formatting import plural
 from dynamo.core.base import reports, spaces
-from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES, intact
+from dynamo.core.values.records import intact
 from dynamo.server.backup import DATA, checksums_of, describe_file, read_manifest
 from dynamo.storage import StoreError
 from dynamo.storage.offline import is_store
@@ -76,12 +75,13 @@ def check_files(folder: Path, note: reports.BackupNote, progress: ProgressCallba
 def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int, list[str]]:
     """Read every row. Return the number of keys with a value at `at_ms`, and any damage."""
     keys = corrupt = 0
+    view = OfflineView([store])
     for space in spaces.ALL:
         for key, record in store.rows(space):
             advance(1)
             if space in _CHECKSUMMED_SPACES and not intact(key, record):
                 corrupt += 1
-            elif space == spaces.OBJECTS and dvv.live(dvv.decode(record[CHECKSUM_BYTES:]), at_ms):
+            elif space == spaces.OBJECTS and view.has_value(key, record, at_ms):
                 keys += 1
     damage = []
     if store.gaps or store.is_partial:

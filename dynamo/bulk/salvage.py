@@ -13,7 +13,7 @@ import re
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import groupby
 from operator import itemgetter
@@ -32,11 +32,12 @@ from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import full_key_of
-from dynamo.core.cluster.buckets import properties_of
-from dynamo.core.cluster.items import KINDS, NEWEST, Properties
-from dynamo.core.values import dvv, last_write_wins
+from dynamo.core.cluster.buckets import is_last_write_wins
+from dynamo.core.cluster.items import KINDS, Properties
+from dynamo.core.values import dvv
 from dynamo.core.values.context import seal
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, digest, intact, seed
+from dynamo.core.values.visible import visible_values
 from dynamo.fsync import make_directory
 from dynamo.ownership import acting_as, check_links, owner_of
 
@@ -169,14 +170,14 @@ def salvage_store(
 
 def _count_keys(store: SalvageReader, totals: SalvageTotals, advance: Advance) -> None:
     """Count the keys with a value that a node could serve from a store, and its corrupt rows."""
-    now_ms = int(time.time() * 1000)
+    now_ms, view = int(time.time() * 1000), OfflineView([store])
     for space in (spaces.OBJECTS, spaces.HINTS):
         for storage_key, record in store.rows(space):
             advance(1)
             if not intact(storage_key, record):
                 totals.corrupt_keys.append(full_key_of(storage_key))
             elif space == spaces.OBJECTS:
-                totals.keys += bool(dvv.live(dvv.decode(record[CHECKSUM_BYTES:]), now_ms))
+                totals.keys += view.has_value(storage_key, record, now_ms)
 
 
 def find_stores(directory: Path) -> dict[str, Path]:
@@ -246,11 +247,26 @@ def open_stores(
 # --- lines ----------------------------------------------------------------------------------------
 
 
-class _RingSettings(NamedTuple):
-    """The ring settings needed to export keys as the ring itself would."""
+class OfflineView:
+    """Reads rows as the ring would, with the bucket properties and put ids in these stores."""
 
-    secret: bytes
-    properties: Mapping[str, Properties]
+    def __init__(self, stores: Iterable[SalvageReader]) -> None:
+        self._stores = list(stores)
+        self._properties = _bucket_properties(self._stores)
+
+    def values(self, full: bytes, clock: dvv.Clock, at_ms: int) -> list[dvv.Value]:
+        """Return the values that a reader would see at `at_ms`."""
+        ids = dvv.ids_of(clock)
+        superseded = [x for x in ids if self._is_superseded(x)] if len(ids) > 1 else []
+        return visible_values(clock, is_last_write_wins(self._properties, full), at_ms, superseded)
+
+    def has_value(self, storage_key: bytes, record: bytes, at_ms: int) -> bool:
+        """Return whether a reader of one intact row would see a value at `at_ms`."""
+        clock = dvv.decode(record[CHECKSUM_BYTES:])
+        return bool(self.values(full_key_of(storage_key), clock, at_ms))
+
+    def _is_superseded(self, put_id: bytes) -> bool:
+        return any(store.get(spaces.IDS, put_id) is not None for store in self._stores)
 
 
 def export_lines(
@@ -274,7 +290,8 @@ def merged_keys(
     at_ms: int | None = None,
 ) -> Iterator[tuple[bytes, list[dvv.Value], bytes]]:
     """Yield each full key with its context and the values that are live at `at_ms`, or now."""
-    settings = _ring_settings(readers)
+    view = OfflineView(readers.values())
+    secret = next(filter(None, map(_secret_of, readers.values())), b"")
     rows = heapq.merge(
         *(
             _rows(store, space, totals, aside, advance)
@@ -288,29 +305,8 @@ def merged_keys(
         for _, row_clock in key_rows:
             clock = dvv.merge(clock, row_clock)
         full = full_key_of(storage_key)
-        if values := _visible_values(
-            readers, settings, full, clock, at_ms or int(time.time() * 1000)
-        ):
-            yield full, values, seal(settings.secret, full, clock) if settings.secret else b""
-
-
-def _visible_values(
-    readers: Mapping[str, SalvageReader],
-    settings: _RingSettings,
-    full: bytes,
-    clock: dvv.Clock,
-    at_ms: int,
-) -> list[dvv.Value]:
-    """The values that a reader of the ring would see."""
-    ids = dvv.ids_of(clock)
-    superseded_ids: list[bytes] = []
-    if len(ids) > 1:
-        stores = readers.values()
-        superseded_ids = [
-            x for x in ids if any(store.get(spaces.IDS, x) is not None for store in stores)
-        ]
-    is_newest = properties_of(settings.properties, full).conflicts == NEWEST
-    return (last_write_wins.visible_values if is_newest else dvv.live)(clock, at_ms, superseded_ids)
+        if values := view.values(full, clock, at_ms or int(time.time() * 1000)):
+            yield full, values, seal(secret, full, clock) if secret else b""
 
 
 def _rows(
@@ -365,18 +361,16 @@ def _corrected(storage_key: bytes, record: bytes) -> bytes | None:
     return None
 
 
-def _ring_settings(readers: Mapping[str, SalvageReader]) -> _RingSettings:
+def _bucket_properties(stores: list[SalvageReader]) -> dict[str, Properties]:
     known: dict[str, Properties] = {}
-    secret = b""
-    for store in readers.values():
+    for store in stores:
         for key, row in store.rows(spaces.RING):
             if key.startswith(b"p/"):
                 with suppress(Malformed, ValueError, msgspec.MsgspecError):
                     item = KINDS["p"].parse(msgspec.msgpack.decode(row))
                     name = key[2:].decode()
                     known[name] = max(item, known.get(name, item))
-        secret = secret or _secret_of(store)
-    return _RingSettings(secret, known)
+    return known
 
 
 def _secret_of(store: SalvageReader) -> bytes:

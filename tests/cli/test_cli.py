@@ -779,6 +779,13 @@ def test_explain_shows_only_the_winner_in_a_last_write_wins_bucket() -> None:
     assert describe_properties(bucket) == "conflicts newest, r 1, ttl 500ms"
 
 
+def test_explain_shows_every_crdt_state_in_a_last_write_wins_bucket() -> None:
+    bucket = {"bucket": "61", "conflicts": "newest", "type": None, "r": None, "w": None}
+    state = {"payload": b64encode(CRDT_TAG).decode(), "bytes": 1}
+    row = obj(entry(A, 1, value(1, "p1") | state), entry(B, 2, value(2, "p2") | state))
+    assert [x.put_id for x in view(key_reply("n1", row, bucket=bucket)).shown] == ["p2", "p1"]
+
+
 def test_explain_labels_a_fallback_coordinator() -> None:
     stood_in = obj(entry(C, 1, value(1, "p3"), here=True))
     row = obj(entry(A, 1, value(1, "p1"), here=True))

@@ -122,9 +122,7 @@ class Usage:
                 full = full_key_of(storage_key)
                 if record and matches(full, match) and intact(storage_key, record):
                     clock = dvv.decode(record[CHECKSUM_BYTES:])
-                    if live := self._visibility.visible_values(
-                        clock, self._visibility.is_last_write_wins(full)
-                    ):
+                    if live := self._visibility.values_for_key(full, clock):
                         is_conflict = conflict_end_s(live) > 0
                         yield LiveKey(full, len(storage_key) + len(record), len(live), is_conflict)
             page["cursors"][str(partition)] = ""

@@ -53,6 +53,11 @@ def properties_of(properties: Known, key: bytes) -> Properties:
     return properties.get(key[1 : key[0] + 1].hex(), NO_PROPERTIES)
 
 
+def is_last_write_wins(known: Known, full: bytes) -> bool:
+    """Return whether a full key is in a last-write-wins bucket."""
+    return properties_of(known, full).conflicts == NEWEST
+
+
 def with_defaults(
     properties: Properties, request: m.Put | m.Get, owners: int, forwarded: bool = False
 ) -> m.Put | m.Get:

@@ -3,7 +3,7 @@
     client -> node   SCAN partition match start limit   list the keys after `start`
     node -> client   SCAN_IS keys upto synced           keys in storage order, and a cursor
 
-A page merges object rows and hint rows and lists the keys with a live value. It reflects only this
+A page merges object rows and hint rows and lists the keys with a value. It reflects only this
 node: an omitted key may exist elsewhere, and a listed key may have been deleted. The client
 therefore queries enough replicas and reads the listed keys. `synced` says whether this node's
 omissions count toward R (R4, X1). On request, a page has each row's checksum and a share of the
@@ -337,10 +337,8 @@ class Scanning:
         if properties and properties_of(properties, key).r not in (0, 1):
             return None  # a get applies the bucket's level, which the listings may not meet
         clock = dvv.decode(record[CHECKSUM_BYTES:])
-        values, identical = visibility.live_values(clock), False
-        if len(values) > 1:
-            values = visibility.visible_values(clock, visibility.is_last_write_wins(key))
-            identical = len(values) > 1 and dvv.are_identical(values)
+        values = visibility.values_for_key(key, clock)
+        identical = len(values) > 1 and dvv.are_identical(values)
         return m.ScanRow(
             visibility.seal_context(key, clock), response_values(values), int(identical)
         )
@@ -353,7 +351,7 @@ class Scanning:
     def has_live_value(self, storage_key: bytes, space: int, record: bytes) -> bool:
         """Whether a reader of this row alone would see a value."""
         obj = self._hints.peek(storage_key) if space == HINTS else self._obj(storage_key, record)
-        return bool(obj) and bool(self._visibility.live_values(dvv.decode(obj)))
+        return bool(self._visibility.values_for_key(storage_key[POSITION_BYTES:], dvv.decode(obj)))
 
     def _stamp(self, partition: int) -> int:
         """Encode the epoch and replica count of a page, or return 0 if it does not count.

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.cluster.buckets import properties_of
+from dynamo.core.cluster.buckets import is_last_write_wins
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.items import NEWEST
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal
-from dynamo.core.values.crdt_siblings import reconcile
-from dynamo.core.values.last_write_wins import visible_values as last_write
+from dynamo.core.values.visible import visible_values
 
 
 class Visibility:
@@ -29,17 +27,21 @@ class Visibility:
     def is_last_write_wins(self, key: bytes) -> bool:
         """Whether this full key is in a last-write-wins bucket."""
         properties = self._cluster.properties
-        return properties_of(properties, key).conflicts == NEWEST if properties else False
+        return is_last_write_wins(properties, key) if properties else False
 
     def live_values(self, clock: dvv.Clock) -> list[dvv.Value]:
-        """The values of a clock that are currently live."""
-        return dvv.live(reconcile(clock), self._turn.wall_ms, self._replica.superseded_ids)
+        """The live siblings, which a last-write-wins bucket does not all show to readers."""
+        return visible_values(clock, False, self._turn.wall_ms, self._replica.superseded_ids)
 
     def visible_values(self, clock: dvv.Clock, last_write_wins: bool) -> list[dvv.Value]:
         """The live values, reduced to the last write if `last_write_wins` is set."""
         if last_write_wins:
-            return last_write(reconcile(clock), self._turn.wall_ms, self._replica.superseded_ids)
+            return visible_values(clock, True, self._turn.wall_ms, self._replica.superseded_ids)
         return self.live_values(clock)
+
+    def values_for_key(self, key: bytes, clock: dvv.Clock) -> list[dvv.Value]:
+        """The values that a reader of this full key sees."""
+        return self.visible_values(clock, self.is_last_write_wins(key))
 
     def seal_context(self, key: bytes, clock: dvv.Clock) -> bytes:
         """The context that goes with everything in `clock`."""

@@ -30,6 +30,7 @@ from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import clock_of, has_live_value, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
@@ -61,6 +62,7 @@ class QuarantinedKeys:
         self._marks = context.component(SweepMarks)
         self._cluster = context.component(ClusterState)
         self._returning = context.component(ReturnCheck)
+        self._visibility = context.component(Visibility)
         self._count = 0  # of the keys in ASIDE, as of the last scan
         self._at = b""
         self._counted = 0  # quarantined keys found so far in the current scan
@@ -134,9 +136,32 @@ class QuarantinedKeys:
             return {"error": f"{after[:40]!r} is not a valid page cursor"}
         rows, at = self._page(start, PAGE_ROWS, after.startswith(ALL))
         return {
-            "rows": [_row_report(storage_key, values) for storage_key, values in rows],
+            "rows": [self._row_report(storage_key, values) for storage_key, values in rows],
             "next": at.hex(),
         }
+
+    def _row_report(self, storage_key: bytes, values: list[dvv.Value]) -> reports.AsideRow:
+        """Report those of a row's listed values that a reader of the whole row would see."""
+        full = full_key_of(storage_key)
+        visible = self._visibility.values_for_key(full, self._clock(storage_key))
+        listed = {value[dvv.PUT_ID] for value in values}
+        shown = [value for value in visible if value[dvv.PUT_ID] in listed]
+        return {
+            "key": full.hex(),
+            "deleted": not shown or any(value[dvv.FLAGS] & dvv.TOMBSTONE for value in values),
+            "values": [
+                (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])
+                for value in shown
+            ],
+        }
+
+    def _clock(self, storage_key: bytes) -> dvv.Clock:
+        """Return the row from which `_scan` takes a key's values."""
+        if self._duplicates.has_yielded:
+            return dvv.decode(self._hints.peek(storage_key) or self._replica.obj(storage_key))
+        if self._returning.is_active:
+            return dvv.decode(self._replica.obj(storage_key))
+        return clock_of(storage_key, self._store.get(ASIDE, storage_key) or b"")
 
     def _page(self, start: bytes, limit: int, outdated: bool = False) -> tuple[KeyValues, bytes]:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
@@ -232,15 +257,3 @@ class QuarantinedKeys:
             if size >= PAGE_BYTES:
                 break
         return done
-
-
-def _row_report(storage_key: bytes, values: list[dvv.Value]) -> reports.AsideRow:
-    alive = [value for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE]
-    return {
-        "key": full_key_of(storage_key).hex(),
-        "deleted": len(alive) < len(values),
-        "values": [
-            (b64encode(value[dvv.PAYLOAD]).decode("ascii"), value[dvv.EXPIRES_MS])
-            for value in alive
-        ],
-    }

@@ -1,0 +1,27 @@
+"""Decides which values of a stored row a reader sees.
+
+Every way of reading calls `visible_values`: gets, scans, ranges, exports, quarantine listings,
+`explain`, the offline tools and the fake client. A row can hold a live value that no reader sees,
+so neither the tombstone flag nor the expiry of a single value is enough.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from dynamo.core.values import dvv, last_write_wins
+from dynamo.core.values.crdt_siblings import reconcile
+
+
+def visible_values(
+    clock: dvv.Clock, is_last_write_wins: bool, wall_ms: int, superseded: Iterable[bytes] = ()
+) -> list[dvv.Value]:
+    """Return the values that a reader sees at `wall_ms`, newest first.
+
+    `is_last_write_wins` is the mode of the key's bucket. `superseded` has the put ids that are
+    known to be superseded (D5).
+    """
+    clock = reconcile(clock)
+    if is_last_write_wins:
+        return last_write_wins.visible_values(clock, wall_ms, superseded)
+    return dvv.live(clock, wall_ms, superseded)
