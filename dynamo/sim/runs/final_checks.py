@@ -3,6 +3,7 @@
 read      read each key from all replicas: frequently written keys through every node, and other
           keys through two
 compare   check the results, and each replica's own row, against the history (`oracle`)
+list      scans and range reads must return the same as those reads (`listings`)
 inspect   stored rows must be equal, intact, only on their replicas, and only for written keys;
           the Merkle trees and the expiry index must match them
 """
@@ -32,6 +33,7 @@ from dynamo.sim.clients.caller import FinalReader
 from dynamo.sim.clients.repeats import REPEATS_PREFIX
 from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.machine import Host
+from dynamo.sim.runs.listings import check_listings
 from dynamo.sim.runs.restoring import excuse_offered_writes, excuse_resent_puts
 
 BUSY_WRITES = 5  # a key with this many writes is read through every node
@@ -87,6 +89,8 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
             if host.node is not None
         }
     )
+    if readers and not any(reader.failures for reader in readers):
+        check_listings(world, readers, _expiry_test(world, rows))
     _drain(world)
     _inspect(world, keys)
     _check_clocks(world)
@@ -96,6 +100,22 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     for host in world.hosts.values():
         world.check_rows(host)
     run_admin_checks(world, INSPECT_MS)
+
+
+def _expiry_test(world: World, rows: Rows) -> Callable[[bytes], bool]:
+    """Return a function for whether any value of a key has expired since now, on any node."""
+    since_ms = min(_ring_times(world, world.now_ms).values()) - CLOCKS_OFF_MS
+
+    def has_expired(key: bytes) -> bool:
+        until_ms = max(_ring_times(world, world.now_ms).values()) + CLOCKS_OFF_MS
+        storage_key = ring.storage_key(key, world.config.partitions)
+        return any(
+            since_ms <= value[dvv.EXPIRES_MS] <= until_ms
+            for records in rows.values()
+            for value in dvv.values_of(clock_of(records.get(storage_key, b"")[CHECKSUM_BYTES:]))
+        )
+
+    return has_expired
 
 
 def _check_clocks(world: World) -> None:
