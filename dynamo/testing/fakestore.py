@@ -19,7 +19,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import buckets
-from dynamo.core.cluster.items import NEWEST, Properties
+from dynamo.core.cluster.items import Properties
 from dynamo.core.cluster.membership_ops import Refusal as Unwanted
 from dynamo.core.cluster.ring import storage_key
 from dynamo.core.coordinator.editing import Edit
@@ -29,6 +29,7 @@ from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.visible import visible_values
 
 NAMES = ("n1", "n2", "n3")
 ADDRESSES = tuple(f"127.0.0.1:{7001 + i}" for i in range(len(NAMES)))
@@ -191,7 +192,7 @@ class FakeStore:
         put_id: bytes,
         wall_ms: int,
     ) -> m.PutOk:
-        live = dvv.live(clock, wall_ms)
+        live = self._live(key, clock, wall_ms)
         alone = not live or (len(live) == 1 and live[0][0] == put_id)
         acked = list(NAMES[: self.level(w, CONFIG.w)])
         own = sorted({**context, **dvv.dot_of(clock, put_id)}.items())
@@ -225,13 +226,11 @@ class FakeStore:
         return last_write_wins.LastWritePut(given, first=True)
 
     def _keeps_newest(self, key: bytes) -> bool:
-        return buckets.properties_of(self._properties, key).conflicts == NEWEST
+        return buckets.is_last_write_wins(self._properties, key)
 
     def _live(self, key: bytes, clock: dvv.Clock, wall_ms: int) -> list[dvv.Value]:
         """Return the values that are visible to a reader."""
-        return (last_write_wins.visible_values if self._keeps_newest(key) else dvv.live)(
-            clock, wall_ms
-        )
+        return visible_values(clock, self._keeps_newest(key), wall_ms)
 
     def _covered(
         self, mode: int, flags: int, clock: dvv.Clock, given: dvv.Context, wall_ms: int

@@ -541,11 +541,14 @@ class Fanout:
         """An edit's own result, even if it has been replaced since, then what replicas returned."""
         stored = sorted(dvv.values_of(dvv.decode(op.replication.obj)), key=dvv.by_age)
         own = [value for value in stored if not value[dvv.FLAGS] & dvv.TOMBSTONE]
-        return own + [x for x in self._visibility.live_values(op.replication.clock) if x not in own]
+        visible = self._visibility.visible_values(op.replication.clock, op.last_write_wins)
+        return own + [value for value in visible if value not in own]
 
     def _respond(self, op: PutOperation) -> None:
         state = op.replication
-        visible = self._visibility.live_values(state.clock) if op.update is None else []
+        visible: list[dvv.Value] = []
+        if op.update is None:
+            visible = self._visibility.visible_values(state.clock, op.last_write_wins)
         if op.options.flags & m.EDIT:
             values, own_context = response_values(self._edited_values(op)), b""
         elif visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):

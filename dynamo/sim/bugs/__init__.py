@@ -29,6 +29,7 @@ from dynamo.sim.bugs import (
     expiry,
     groups,
     ids,
+    listings,
     membership,
     merges,
     moves,
@@ -76,6 +77,7 @@ BUGS: dict[str, InjectedBug] = {
         diagnostics,
         syncs,
         space,
+        listings,
     )
     for bug in module.bug.entries
 }

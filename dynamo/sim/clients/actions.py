@@ -29,6 +29,7 @@ count, tag, fill
           update a CRDT counter, set or map; see `updates`
 renew     keep changing a CRDT that has a TTL; see `renewals`
 last      read and write in a last-write-wins bucket; see `updates`
+overtake  put and delete a new key of that bucket concurrently; see `overtaking`
 race, clear, clear_newest
           conditional writes and `delete_all`, see `conditions`
 rewrite, cycle
@@ -75,6 +76,7 @@ from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewri
 from dynamo.sim.clients.groups import read_range, write_row
 from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire
 from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
+from dynamo.sim.clients.overtaking import overtake
 from dynamo.sim.clients.renewals import renew
 from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.scans import scan
@@ -455,6 +457,7 @@ ACTIONS: dict[str, Action] = {
     "rewrite": rewrite,
     "cycle": cycle,
     "expire": expire,
+    "overtake": overtake,
     "row": write_row,
     "range": read_range,
     "storm": storm,
@@ -478,6 +481,7 @@ BUCKETS = {
     "clear_newest": {NEWEST_BUCKET: lww.LAST_WRITE_WINS},
     "rewrite": {TTL_BUCKET: WITH_DEFAULT_TTL},
     "expire": EXPIRING_BUCKETS,
+    "overtake": {lww.BUCKET: lww.LAST_WRITE_WINS},
 }
 
 

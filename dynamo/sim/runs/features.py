@@ -81,7 +81,11 @@ ACTIONS = {
     "default ttl": _feature(actions(rewrite=8), seen="op rewrite"),
     "groups": _feature(actions(row=15, range=8), seen="range completed"),
     "watches": _feature(actions(row=15), option(watchers=(2, 3)), seen="watch delivered a state"),
-    "last write wins": _feature(actions(last=15, discard=4, clear_newest=1), seen="op last"),
+    "last write wins": _feature(
+        actions(last=15, discard=4, clear_newest=1),
+        dedicated_clients(800, lanes=1, overtake=1),
+        seen="op last",
+    ),
     "crdts": _feature(
         actions(count=8, tag=8, fill=5, empty=3), seen=("op count", "op tag", "op fill")
     ),
