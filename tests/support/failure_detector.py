@@ -17,4 +17,6 @@ CONFIG = Config(probe_ms=100, probe_timeout_ms=40, suspicion_ms=300)
 def fast_detector(
     me: str, peers: list[str], now_ms: int = 0, config: Config = CONFIG
 ) -> FailureDetector:
-    return FailureDetector(NodeContext(config, me, MemoryStore(), random.Random(1), now_ms), peers)
+    context = NodeContext(config, me, MemoryStore(), random.Random(1), now_ms)
+    context.request_id_base = 0
+    return FailureDetector(context, peers)

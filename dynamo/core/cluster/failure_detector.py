@@ -109,7 +109,7 @@ class FailureDetector:
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
         self._ran_ms = context.started_ms
         self.due_ms = context.started_ms  # `run` has no work before this time
-        self._seq = 0
+        self._seq = self._first_seq = context.request_id_base
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
@@ -320,7 +320,9 @@ class FailureDetector:
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
-            if 0 <= sent_at_ms - peer.sent_ms <= late_ms:
+            # A response to an earlier boot's probe may be of any age, and still look new.
+            is_of_this_boot = self._first_seq < message.seq <= self._seq
+            if is_of_this_boot and 0 <= sent_at_ms - peer.sent_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
                 own_ms = self.wall_ms - (self._turn.now_ms - read_ms)

@@ -8,6 +8,7 @@ from copy import deepcopy
 
 import pytest
 
+from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.core.values import dvv
@@ -204,3 +205,16 @@ def test_values_expire_on_time_in_a_simulated_ring_of_two_nodes():
             kv.put("k", 1, ttl=1)
             ring.advance(1.2)
             assert kv.get("k") is None
+
+
+def test_delayed_response_to_an_earlier_boot_is_not_a_clock_reading():
+    with ring_with_wrong_clock("n2", -HOUR_MS, nodes=3) as ring:
+        hosts = ring.world.hosts
+        delayed = m.Pong(hosts["n1"].node.detector._seq, ring.correct_ms())
+        ring.kill("n3")
+        ring.advance(60)
+        restart(ring, "n1")
+        ring.advance(1)
+        node, now_ms = hosts["n1"].node, hosts["n1"].clock(ring.world.now_ms)
+        node.detector.on_pong("n3", delayed, node.detector._peers["n3"].sent_ms)
+        assert node.detector.clocks.latest(now_ms, ring.correct_ms()) == ring.correct_ms()
