@@ -56,6 +56,7 @@ UP, SUSPECT, DOWN = "up", "suspect", "down"
 PROBES_MAX = 32
 # Indirect probes in flight for other nodes; the oldest are evicted first.
 RELAYS_MAX = 256
+PROBE_TIMES_MAX = 512  # the response to an older probe is not used as a clock reading
 ONE_WAY_MS = 1_500
 
 
@@ -109,7 +110,8 @@ class FailureDetector:
         self._relays: OrderedDict[int, tuple[str, int, str, int]] = OrderedDict()
         self._ran_ms = context.started_ms
         self.due_ms = context.started_ms  # `run` has no work before this time
-        self._seq = self._first_seq = context.request_id_base
+        self._seq = context.request_id_base  # so that no probe of an earlier boot matches
+        self._sent_ms: dict[int, int] = {}  # the send times of recent probes, by sequence number
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
@@ -233,7 +235,7 @@ class FailureDetector:
     def request_clocks(self) -> bool:
         """Send an extra probe to the peers that may respond. Return whether there are any."""
         names = self.in_order([name for name in self._peers if self.receives(name)])
-        self._seq += 1
+        self._next_seq(self._turn.now_ms)
         self._outbox.extend((name, m.Ping(self._seq, self.opinion)) for name in names[:PROBES_MAX])
         return bool(names)
 
@@ -319,10 +321,9 @@ class FailureDetector:
             took_ms = self.links.answered(sender, message.seq, max(sent_at_ms, peer.heard_ms))
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
-            late_ms = config.probe_timeout_ms if sender in self.clocks else config.suspicion_ms
-            # A response to an earlier boot's probe may be of any age, and still look new.
-            is_of_this_boot = self._first_seq < message.seq <= self._seq
-            if is_of_this_boot and 0 <= sent_at_ms - peer.sent_ms <= late_ms:
+            late_ms = self._timeout_ms(sender) if sender in self.clocks else config.suspicion_ms
+            probed_ms = self._sent_ms.get(message.seq)
+            if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
                 own_ms = self.wall_ms - (self._turn.now_ms - read_ms)
@@ -341,7 +342,7 @@ class FailureDetector:
         if sender not in self._peers or target not in self._peers or target == sender:
             return
         self.stats["probes_for_others"] += 1
-        self._seq += 1
+        self._next_seq(self._turn.now_ms)
         if len(self._relays) >= RELAYS_MAX:
             self._relays.popitem(last=False)
         self._relays[self._seq] = (
@@ -430,8 +431,13 @@ class FailureDetector:
             due_ms = min(due_ms, peer.indirect_due_ms)
         return due_ms
 
-    def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:
+    def _next_seq(self, now_ms: int) -> None:
         self._seq += 1
+        self._sent_ms[self._seq] = now_ms
+        self._sent_ms.pop(self._seq - PROBE_TIMES_MAX, None)
+
+    def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:
+        self._next_seq(now_ms)
         self._outbox.append((name, m.Ping(self._seq, self.opinion)))
         self.links.sent(name, self._seq, now_ms)
         is_ignored = peer.unanswered_ms >= 0 and peer.heard_ms > peer.sent_ms

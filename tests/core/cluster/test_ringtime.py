@@ -100,6 +100,17 @@ def test_timely_probe_responses_are_preferred_as_clock_samples():
     assert node.ring_time(6, NOW_MS + 1) == NOW_MS + 1 - HOUR_MS
 
 
+def test_delayed_response_to_an_earlier_probe_is_not_a_clock_sample():
+    node = fast_detector("n1", ["n2"])
+    now_ms = 0
+    while now_ms <= CONFIG.suspicion_ms + CONFIG.probe_ms:
+        node.run(now_ms)
+        now_ms += CONFIG.probe_ms
+    node.run(now_ms)
+    node.on_pong("n2", m.Pong(1, NOW_MS), now_ms + 1)  # its frame has no known age
+    assert "n2" not in node.clocks
+
+
 def test_node_an_hour_ahead_neither_expires_values_early_nor_wins_writes():
     with Ring(nodes=3, seed=1) as ring:
         for name, ahead_ms in (("n1", 0), ("n2", HOUR_MS), ("n3", 0)):

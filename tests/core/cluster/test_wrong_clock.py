@@ -12,8 +12,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.core.values import dvv
+from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
+from tests.support.manual_ring import ManualRing, never
 
 HOUR_MS = 3_600_000
 TTL_S = 600
@@ -166,22 +168,23 @@ def test_isolated_node_detects_a_clock_that_went_back_while_it_was_stopped():
 
 
 @SLOW_OR_FAST
-def test_first_requests_after_a_restart_wait_for_a_clock_reading(error_ms):
-    with ring_with_wrong_clock("n1", 0, nodes=3) as ring:
-        written_ms, kv = ring.correct_ms(), ring.client(via="n1")
-        for key in KEYS:
-            kv.put(key, 1, ttl=TTL_S)
-        ring.stop("n1")
-        ring.advance(2)
-        ring.world.hosts["n1"].wall_ms += error_ms
-        ring.partition({"n1"}, {"n2", "n3"})  # the first probes are lost
-        ring.start("n1")
-        ring.advance(0.3)
-        ring.heal()
-        assert [kv.modify(key, lambda number: number + 1) for key in KEYS] == [2] * len(KEYS)
-        for key in KEYS:
-            kv.put(f"new {key}", 1, ttl=TTL_S)
-        assert_safe_times(ring, "n1", written_ms)
+def test_first_put_after_a_restart_waits_for_a_clock_reading(error_ms):
+    hand = ManualRing()
+    hand.epoch_ms = 1_800_000_000_000
+    hand.run(200)
+    name = hand.owners()[0]
+    hand.kill(name)
+    hand.run(2_000)
+    hand.ahead_ms[name] = error_ms
+    hand.start(name)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Ping)
+    hand.run(150)
+    hand.lose = never
+    begun_ms = hand.epoch_ms + hand.now
+    assert isinstance(hand.put(name, "v", ttl_ms=60_000), m.PutOk)
+    (value,) = dvv.values_of(dvv.decode(hand.record(name)[CHECKSUM_BYTES:]))
+    assert value[dvv.STAMP_MS] == pytest.approx(begun_ms, abs=SLACK_MS)
+    assert value[dvv.EXPIRES_MS] == pytest.approx(begun_ms + 60_000, abs=SLACK_MS)
 
 
 def test_ttl_is_not_shortened_after_a_suspension():
