@@ -30,7 +30,7 @@ def to(*names: str):
 
 def hints_without_ids(monkeypatch) -> None:
     """Break D5 for hints: they no longer carry the ids of the puts that they superseded."""
-    monkeypatch.setattr("dynamo.core.hints.hints._latest", lambda gone, more: ())
+    monkeypatch.setattr("dynamo.core.hints.hints.Hints._join_ids", lambda self, ids, more: ())
 
 
 def kinds(*wanted: int):
