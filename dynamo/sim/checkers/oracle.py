@@ -501,7 +501,7 @@ class Oracle:
         is_id_lost = max(self.evicted_ms, self.loss_ms) >= write.begun_ms
         if at_rest and not is_id_lost and uid not in self.copied_to_removed:
             return False
-        return self._cuts or write.ended_ms > self.unheard_ms
+        return self._cuts or write.ended_ms > self.unheard_ms or self.evicted_ms >= write.begun_ms
 
     def _resent(self, write: Write, few: bool = False) -> Exemption | None:
         """Return the exemption for a superseded value in a read before the ring is at rest."""
