@@ -146,6 +146,7 @@ class Pong(Message, tag=42):
     slow: dict[str, tuple[str, int]] = {}  # as in `Ping`
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
     has_hints: bool = False  # for any node (see `put_ids`); False before 0.8.0
+    median_ms: int = 0  # see `RingTime.median`; 0 before 0.8.0
 
 
 class Busy(Message, tag=94):

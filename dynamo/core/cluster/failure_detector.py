@@ -296,6 +296,7 @@ class FailureDetector:
             seq=message.seq, wall_ms=self.wall_ms, slow=self.opinion, speed=self.speed
         )
         response.has_hints = self.has_hints()
+        response.median_ms = self.clocks.median(self._turn.now_ms, self.wall_ms)
         self._outbox.append((sender, response))
 
     def responded(self, name: str) -> None:
@@ -327,7 +328,7 @@ class FailureDetector:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
                 own_ms = self.wall_ms - (self._turn.now_ms - read_ms)
-                self.clocks.record(sender, message.wall_ms, read_ms, own_ms)
+                self.clocks.record(sender, message.wall_ms, read_ms, own_ms, message.median_ms)
                 self.lacks_clock, self._has_clock_response = False, True
         relay = self._relays.get(message.seq)
         if relay is not None and relay[2] == sender:

@@ -12,7 +12,9 @@ on every node and unaffected by clock jumps. A nearly correct clock is used unch
 readings are stale by the response latency.
 
 With an even number of clocks, the earlier middle one is used. From three clocks on, one wrong clock
-has no effect. Of two clocks that disagree, either may be wrong, so each use takes the safe one:
+has no effect. A node that reaches only one peer after a restart therefore counts that peer's ring
+time as a third clock, if the peer still knows three. Otherwise, either of two clocks that disagree
+may be wrong, so each use takes the safe one:
 
     checking an expiry   the earlier (ring time)   a value is not hidden or purged early
     a timestamp          the earlier (ring time)   a write does not beat later ones
@@ -46,6 +48,8 @@ class RingTime:
     def __init__(self) -> None:
         self._offsets: dict[str, int] = {}
         self._assumed: list[int] = []  # replaces the offsets until there is one
+        self._peer_median: dict[str, int] = {}  # the offset of the latest peer's own ring time
+        self._restored: list[int] = []  # the offset of the median before this node restarted
         self._own_ms = _FAR_MS  # the offset of this node's wall clock at the latest reading
         self.has_readings = False
         # Bounds on the median of all clocks, whatever this node's own clock reads.
@@ -58,7 +62,7 @@ class RingTime:
         """Use only the clocks of these peers."""
         self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
         if not peers:
-            self._assumed = []
+            self._assumed, self._restored = [], []
         self._update_bounds()
 
     def forget(self, peer: str) -> None:
@@ -71,11 +75,20 @@ class RingTime:
         self._assumed = [wall_ms - now_ms] if wall_ms >= SET_MS else []
         self._update_bounds()
 
-    def record(self, peer: str, wall_ms: int, sent_at_ms: int, own_ms: int = 0) -> None:
+    def restore(self, median_ms: int, now_ms: int) -> None:
+        """Use a median from before this node's restart, until two peers report their clocks."""
+        self._restored = [median_ms - now_ms]
+        self._update_bounds()
+
+    def record(
+        self, peer: str, wall_ms: int, sent_at_ms: int, own_ms: int = 0, median_ms: int = 0
+    ) -> None:
         """Record that a peer's wall clock read `wall_ms` at local monotonic time `sent_at_ms`.
 
-        `own_ms` is this node's wall clock at that time, if it is known.
+        `own_ms` is this node's wall clock at that time, and `median_ms` the result of the peer's
+        `median`, if they are known.
         """
+        self._peer_median = {peer: median_ms - sent_at_ms} if median_ms >= SET_MS else {}
         if own_ms:
             jump_ms, self._own_ms = own_ms - sent_at_ms - self._own_ms, own_ms - sent_at_ms
             peer_jump_ms = wall_ms - sent_at_ms - self._offsets.get(peer, _FAR_MS)
@@ -90,7 +103,15 @@ class RingTime:
 
     def _update_bounds(self) -> None:
         self.has_readings = bool(self._offsets)
-        offsets = sorted(self._offsets.values()) or self._assumed
+        offsets = list(self._offsets.values())
+        if not offsets:
+            offsets = self._restored * 2 or self._assumed
+        elif len(offsets) == 1:
+            relayed = [at for peer, at in self._peer_median.items() if peer in self._offsets]
+            offsets += relayed or self._restored
+        else:
+            self._restored = []
+        offsets = sorted(offsets)
         middle = len(offsets) // 2
         self._high_ms = offsets[middle] if offsets else _FAR_MS
         self._low_ms = offsets[middle - 1] if middle else -_FAR_MS
@@ -101,6 +122,10 @@ class RingTime:
         if (near and wall_ms >= SET_MS) or self._high_ms == _FAR_MS:
             return wall_ms
         return now_ms + self._median_ms(now_ms, wall_ms)
+
+    def median(self, now_ms: int, wall_ms: int) -> int:
+        """Return the ring time if it is based on the readings of three clocks or more, or 0."""
+        return self.at(now_ms, wall_ms) if len(self._offsets) > 1 or self._restored else 0
 
     def latest(self, now_ms: int, wall_ms: int) -> int:
         """Return the latest time that it can be if one clock is wrong. A TTL starts then."""

@@ -6,7 +6,9 @@ them (see `ringtime`):
   * Requests wait for a probe response, for up to `replica_timeout_ms`, while any peer may be
     reachable. A request that a peer can acknowledge therefore has that peer's reading.
   * The node stores its clock's error and the ring time. After a restart, it assumes a second clock:
-    its own, corrected by that error, and no earlier than that time.
+    its own, corrected by that error, and no earlier than that time. If only the process has
+    restarted, the monotonic clock proves that the wall clock has not changed. An error that was
+    measured against three clocks then still holds, and the node uses it without that doubt.
 
 If the clock changes while the node is stopped, and no peer is reachable afterwards, the stored time
 is the only evidence. A slow clock then shortens a TTL by at most the time since it was stored, and
@@ -23,11 +25,13 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
-from dynamo.core.cluster.ringtime import SET_MS
+from dynamo.core.cluster.ringtime import SET_MS, SLACK_MS
 
 CLOCK = b"clock"
-_RECORD = struct.Struct(">qq")  # the correction to the wall clock, and the ring time
-SAVE_MS = 1_000  # a change of this much is stored
+# The correction to the wall clock, the ring time, and the wall clock minus the monotonic one. That
+# is 0 if the correction is not based on three clocks.
+_RECORD = struct.Struct(">qqq")
+SAVE_MS = 1_000  # how often the ring time is stored while there are writes
 WAIT_SHARE = 4  # a request waits for at most its timeout divided by this
 # The requests that timestamp a value or check its expiry.
 _NEED_TIME = (m.Put, m.Get, m.Forward, m.Scan, m.RelayScan, m.Range, m.ListRange)
@@ -45,15 +49,19 @@ class StartupClock:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         record = self._store.get(META, CLOCK) or b""
-        self._correction_ms, self._saved_ms = (
-            _RECORD.unpack(record) if len(record) == _RECORD.size else (0, 0)
+        self._correction_ms, self._saved_ms, self._offset_ms = (
+            _RECORD.unpack(record) if len(record) == _RECORD.size else (0, 0, 0)
         )
         self._delayed: Inbox = []
         self.due_ms: int | None = None  # when the delayed requests are released
 
     def assume_clock(self, now_ms: int, wall_ms: int) -> None:
         """Give ring time a second clock from the stored record. Call it before the first step."""
-        self._detector.clocks.assume(max(wall_ms + self._correction_ms, self._saved_ms), now_ms)
+        clocks, corrected_ms = self._detector.clocks, wall_ms + self._correction_ms
+        if self._offset_ms and abs(wall_ms - now_ms - self._offset_ms) <= SLACK_MS:
+            clocks.restore(corrected_ms, now_ms)
+        else:
+            clocks.assume(max(corrected_ms, self._saved_ms), now_ms)
 
     def save(self, has_written: bool) -> None:
         """Store the clock's error if it has changed, and the ring time along with other writes."""
@@ -64,9 +72,12 @@ class StartupClock:
         if wall_ms < SET_MS:
             correction_ms = 0  # it restarts from an arbitrary time
         is_outdated = has_written and abs(turn.wall_ms - self._saved_ms) >= SAVE_MS
-        if is_outdated or abs(correction_ms - self._correction_ms) >= SAVE_MS:
+        if is_outdated or abs(correction_ms - self._correction_ms) > SLACK_MS:
+            is_exact = wall_ms >= SET_MS and self._detector.clocks.median(turn.now_ms, wall_ms)
+            self._offset_ms = wall_ms - turn.now_ms if is_exact else 0
             self._correction_ms, self._saved_ms = correction_ms, turn.wall_ms
-            self._store.put(META, CLOCK, _RECORD.pack(correction_ms, turn.wall_ms))
+            record = _RECORD.pack(correction_ms, turn.wall_ms, self._offset_ms)
+            self._store.put(META, CLOCK, record)
 
     def delay_requests(self, inbox: Inbox, now_ms: int) -> Inbox:
         """Return the messages to handle in this step. Call it while `lacks_clock` or `due_ms`."""

@@ -76,6 +76,9 @@ def ttl_ignored(patcher: Patcher) -> None:
 def ttl_starts_at_the_earlier_clock(patcher: Patcher) -> None:
     """A node that has restarted during an outage sets expiries by the earlier of two clocks."""
     patcher.set(RingTime, "latest", RingTime.at)
+    patcher.set(
+        RingTime, "median", lambda self, now_ms, wall_ms: 0
+    )  # so no node relays or stores one
 
 
 @bug("I1: a saved field of a web session stays", "I1", trigger=SAVING, rare=True)

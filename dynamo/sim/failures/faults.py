@@ -11,7 +11,7 @@ down. Each fault reverts itself unless `heal` does so first.
     after      crash after the commit, before sending anything
     sending    crash after sending some frames
     loop       crash repeatedly, soon after each start
-    restart    a host restarts, and all others but the one with the worst wall clock stay down
+    restart    a host reboots, and all others but the one with the worst wall clock stay down
     blackout   all processes crash at once
     pause      the process is paused; its queue fills and its clock keeps running
     freeze     a pause that also stops the monotonic clock, as on a suspended machine

@@ -219,7 +219,10 @@ class Nemesis:
         return all(hosts[name].node for name in self._world.running) and self._kill(fault)
 
     def _restart_in_outage(self, fault: Fault) -> bool:
-        """Leave the host with the worst wall clock running, and restart another of its site."""
+        """Leave the host with the worst wall clock running, and reboot another of its site.
+
+        Half of the time, the first one is rebooted too, so that neither knows a third clock.
+        """
         world, hosts = self._world, self._world.hosts
         median_ms = median_low(host.wall_ms for host in hosts.values())
         worst = max(hosts, key=lambda name: abs(hosts[name].wall_ms - median_ms))
@@ -227,11 +230,15 @@ class Nemesis:
         others = [name for name in site if name != worst and hosts[name].node]
         if not others or not hosts[worst].node or world.now_ms < self._outage_ends_ms:
             return False
-        restarted = self._rng(fault).choice(others)
+        rng = self._rng(fault)
+        rebooted = [rng.choice(others), worst][: rng.choice((1, 2))]
         self._outage_ends_ms = world.now_ms + fault.for_ms
         for name in hosts:
-            if name != worst:
-                self._kill(Fault(0, fault.kind, name, 1 if name == restarted else fault.for_ms))
+            if name in rebooted:
+                self._kill(Fault(0, fault.kind, name, 1))
+                hosts[name].reboot()
+            elif name != worst:
+                self._kill(Fault(0, fault.kind, name, fault.for_ms))
         return True
 
     def _loop(self, fault: Fault) -> bool:

@@ -42,6 +42,7 @@ from dynamo.sim.hardware.network import Frame
 from dynamo.storage.contract import StoreFailed
 from dynamo.storage.memory import CorruptRange, MemoryStore
 
+REBOOT_MS = 123_456
 NEVER_MS = 1 << 60
 
 # The points at which a step may crash.
@@ -405,6 +406,11 @@ class Host:
         if self.drift_ppm:
             return self.clock_ms + now_ms + now_ms * self.drift_ppm // 1_000_000
         return self.clock_ms + now_ms
+
+    def reboot(self) -> None:
+        """Break the continuity of its monotonic clock, unless its node is still running."""
+        if self.node is None:
+            self.clock_ms += REBOOT_MS
 
     def when(self, clock_ms: int) -> int:
         """Return the world time at which its monotonic clock first reaches `clock_ms`."""

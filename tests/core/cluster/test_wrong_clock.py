@@ -36,7 +36,9 @@ def ring_with_wrong_clock(wrong: str, error_ms: int, **layout) -> Iterator[Ring]
 
 
 def restart(ring: Ring, name: str) -> None:
+    """Restart a node and its machine, whose monotonic clock then proves nothing."""
     ring.kill(name)
+    ring.world.hosts[name].reboot()
     ring.start(name)
 
 
@@ -221,3 +223,29 @@ def test_delayed_response_to_an_earlier_boot_is_not_a_clock_reading():
         node, now_ms = hosts["n1"].node, hosts["n1"].clock(ring.world.now_ms)
         node.detector.on_pong("n3", delayed, node.detector._peers["n3"].sent_ms)
         assert node.detector.clocks.latest(now_ms, ring.correct_ms()) == ring.correct_ms()
+
+
+@SLOW_OR_FAST
+@pytest.mark.parametrize("restarted", ["n1", "n2"])
+def test_ttl_is_exact_after_a_restart_if_the_only_peer_knows_three_clocks(restarted, error_ms):
+    with ring_with_wrong_clock("n2", error_ms, nodes=3) as ring:
+        ring.kill("n3")
+        restart(ring, restarted)
+        kv = ring.client(via=restarted)
+        kv.put("k", 1, ttl=2)
+        ring.advance(1.7)
+        assert kv.get("k") == 1
+        ring.advance(0.6)
+        assert kv.get("k") is None
+
+
+@SLOW_OR_FAST
+def test_ttl_is_exact_on_a_lone_node_if_only_its_process_has_restarted(error_ms):
+    with ring_with_wrong_clock("n1", error_ms, nodes=3) as ring:
+        for name in ring.nodes:
+            ring.kill(name)
+        ring.start("n1")
+        written_ms = ring.correct_ms()
+        ring.client(via="n1").put("k", 1, ttl=TTL_S, w=1)
+        (value,) = stored_values(ring, "n1")
+        assert value[dvv.EXPIRES_MS] - written_ms == pytest.approx(TTL_S * 1000, abs=1_000)
