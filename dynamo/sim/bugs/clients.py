@@ -145,7 +145,7 @@ def contexts_not_checked(patcher: Patcher) -> None:
     patcher.set(writes, "unseal", unseal)
 
 
-@bug("an expired value must not be returned", "I3", trigger=scenario_with(mortal=0.5))
+@bug("an expired value must not be returned", "I3", "I36", trigger=scenario_with(mortal=0.5))
 def expired_shown(patcher: Patcher) -> None:
     """An expired value is returned for as long as its row exists."""
     patcher.set(

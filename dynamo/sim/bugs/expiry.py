@@ -27,6 +27,8 @@ REWRITING = scenario_with(weights={"rewrite": 1}, clients=2, load_ms=300)
 CLEARING = scenario_with(
     weights={"clear_newest": 1}, nodes=3, wandering=True, weather=LATE, timeout_ms=900, lanes=8
 )
+# The invariants that an early expiry violates.
+UNREADABLE = ("I1", "I5", "I6", "I7", "I8", "I18", "I19", "I36")
 SYNCHRONISED: dict[str, Any] = {"weights": {"expire": 1}, "wall_spread_ms": 10, "think_ms": 50}
 EXPIRING = scenario_with(lanes=4, **SYNCHRONISED)
 SLOW_CLOCK = scenario_with("restart", nodes=3, wrong_clock=(("n2", -HOUR_MS),), **SYNCHRONISED)
@@ -59,20 +61,20 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     )
 
 
-@bug("I6: a value is readable until its expiry", "I6", "I1", trigger=EXPIRING, profile="swarm")
+@bug("I6: a value is readable until its expiry", *UNREADABLE, trigger=EXPIRING, profile="swarm")
 def expiring_values_unreadable(patcher: Patcher) -> None:
     """No value with a TTL is ever returned."""
     real = dvv.live
     patcher.set(dvv, "live", lambda clock, wall_ms, *more: real(clock, wall_ms and NEVER_MS, *more))
 
 
-@bug("I36: a value is absent after its expiry", "I36", trigger=EXPIRING, profile="swarm")
+@bug("I36: a value is absent after its expiry", "I36", "I20", trigger=EXPIRING, profile="swarm")
 def ttl_ignored(patcher: Patcher) -> None:
     """A put with a TTL stores a value that never expires."""
     patcher.set(writes, "with_expiry", lambda value, *_: (*value[:3], 0, value[dvv.PAYLOAD]))
 
 
-@bug("L3: one wrong clock loses nothing", "I36", "I6", "I1", trigger=SLOW_CLOCK, profile="swarm")
+@bug("L3: one wrong clock loses nothing", *UNREADABLE, trigger=SLOW_CLOCK, profile="swarm")
 def ttl_starts_at_the_earlier_clock(patcher: Patcher) -> None:
     """A node that has restarted during an outage sets expiries by the earlier of two clocks."""
     patcher.set(RingTime, "latest", RingTime.at)

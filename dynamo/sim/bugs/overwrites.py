@@ -166,7 +166,7 @@ def own_context_covers_siblings(patcher: Patcher) -> None:
     patcher.set(dvv, "dot_of", dot_of)
 
 
-@bug("L3", "L3", "I1", trigger=scenario_with("skew"))
+@bug("L3", "L3", "I1", "I6", "I36", trigger=scenario_with("skew"))
 def own_clock_believed(patcher: Patcher) -> None:
     """Nodes use their local wall clocks for timestamps and expiry."""
     patcher.set(RingTime, "at", lambda self, now_ms, wall_ms: wall_ms)
