@@ -206,3 +206,18 @@ def test_a_renewal_is_not_stored_while_a_member_cannot_merge_it(sites, monkeypat
     ((storage_key, _),) = ring.world.hosts["n1"].disk.scan(OBJECTS)
     for form in map(dvv.encode, (reconcile(row), row)):
         assert replica.merge(0, storage_key, form) == form
+
+
+def test_a_change_does_not_reveal_a_state_that_a_later_delete_has_hidden(sites):
+    ring, eu, us = sites
+    eu.set_properties(conflicts="newest")
+    ring.advance(2)
+    ring.cut_off("us")
+    eu.set("cart", ttl=60).add("tea")
+    ring.advance(0.5)
+    us.delete("cart")
+    ring.heal()
+    ring.wait_converged()
+    assert eu.get("cart") is None
+    eu.set("cart", ttl=60).add("jam")
+    assert eu["cart"] == {"jam"}

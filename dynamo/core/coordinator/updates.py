@@ -150,6 +150,8 @@ class CrdtUpdate:
 
     def _states_to_keep(self, clock: dvv.Clock) -> list[tuple[bytes, int]]:
         """The row dots of the latest expired states, which a renewal elsewhere may extend."""
+        if not all(value[dvv.FLAGS] & dvv.CRDT for value in dvv.values_of(clock)):
+            return []  # under last write wins, a state may be hidden without having expired
         expired = [
             (values[0][dvv.EXPIRES_MS], actor, n)
             for actor, n, values in clock

@@ -21,7 +21,8 @@ def visible_values(
     `is_last_write_wins` is the mode of the key's bucket. `superseded` has the put ids that are
     known to be superseded (D5).
     """
-    clock = reconcile(clock)
+    if len(clock) != 1 or len(clock[0][dvv.VALUES]) != 1:
+        clock = reconcile(clock)
     if is_last_write_wins:
         return last_write_wins.visible_values(clock, wall_ms, superseded)
     return dvv.live(clock, wall_ms, superseded)
