@@ -51,12 +51,12 @@ MESSAGES = {
 # Fields that later versions appended to messages, with the defaults for senders that omit them.
 ADDED = {
     "PUT": [0, 0, 0, 0, 0], "GET": [0], "RING": ["", ""], "STATUS": ["", []], "STATUS_IS": [""],
-    "PUT_OK": [b"", 0, 0, 0, 0], "GET_OK": [0, b"", 0, 0, 0], "CONFLICT": [0, 0],
+    "PUT_OK": [b"", 0, 0, 0, 0], "GET_OK": [0, b"", 0, 0, 0, None], "CONFLICT": [0, 0],
     "ASK_ID": [0], "ID_IS": [0, 1], "REPLICATE_OK": [0],
     "KEYS": [0], "PARENTS": [False], "LEAVES": [0, None],
     "ROOTS_ARE": [None], "KEYS_ARE": [None],
     "GOSSIP": [0, ""], "BUCKETS": [0, ""], "ITEMS": [0, 0, 0],
-    "PING": [{}, [], False], "PONG": [0, {}, [0, 0, 0]],
+    "PING": [{}, [], False], "PONG": [0, {}, [0, 0, 0], False, 0],
 }  # fmt: skip
 # Items are encoded as arrays, so only the order of these fields is part of the format.
 ITEMS = {

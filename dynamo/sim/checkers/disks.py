@@ -11,7 +11,7 @@ in `oracle`.
     LimitChecker         I15        every table is within its limit, and empty when idle
     AvailabilityChecker  I13        see `availability`
     OwnershipChecker     I10 I11    see `ownership`
-    CrdtChecker          I7 I8      see `crdts`
+    CrdtChecker          I7 I8 I36  see `crdts`
     LwwChecker           I1 I4 I5   see `lww`
     DegradedChecker      I22        see `degraded`
     EditChecker          I24        see `edits`

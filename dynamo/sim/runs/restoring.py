@@ -15,6 +15,7 @@ from dynamo.core.coordinator.requests import response_values
 from dynamo.core.rows.quarantine import without_covered
 from dynamo.core.tombstones.compared_rows import OUTDATED, ComparedRows
 from dynamo.core.values import dvv
+from dynamo.core.values.visible import visible_values
 from dynamo.sim.admin.inspector import AdminEndpoint
 from dynamo.sim.checkers import crdts
 from dynamo.sim.checkers.disks import DotChecker, clock_of, holds
@@ -142,5 +143,6 @@ def _check_crdt(world: World, checker: crdts.CrdtChecker, storage_key: bytes) ->
         write.exemption = None
     for name in world.table.owners(partition_of_storage_key(storage_key)):
         if (node := world.hosts[name].node) is not None:
-            values = dvv.live(dvv.decode(node.replica.obj(storage_key)), 0, ())
+            row = dvv.decode(node.replica.obj(storage_key))
+            values = visible_values(row, False, node.turn.wall_ms)
             checker.judge(key, [(name, response_values(values))])
