@@ -80,13 +80,21 @@ class LastContact:
             if is_due and not self._hints.uncounted and not self._is_repairing():
                 self._stored_ms[name] = at_ms
                 times = [self._turn.wall_ms - (now_ms - at_ms), *self._hints.oldest().values()]
-                times += [
-                    wall_ms
-                    for peer, (_, wall_ms) in self._contacts.items()
-                    if self._cluster.is_member(peer) and state(peer) is not UP
-                ]
+                times += self._contacts_of_unreachable(now_ms)
                 self._set(name, self._cluster.generation(name), min(times))
         exchanged.clear()
+
+    def _contacts_of_unreachable(self, now_ms: int) -> list[int]:
+        """For each member that is not up, the latest contact, or else its latest message."""
+        times = []
+        for peer in sorted(self._cluster.member_names):
+            if self._detector.state(peer) is UP:
+                continue
+            if peer in self._contacts:
+                times.append(self._contacts[peer][1])
+            elif (heard_ms := self._detector.heard_ms(peer)) >= 0:
+                times.append(self._turn.wall_ms - (now_ms - heard_ms))
+        return times
 
     def _is_worth_storing(self, name: str, at_ms: int) -> bool:
         if at_ms < self._first_ms.setdefault(name, at_ms) + self._margin_ms:

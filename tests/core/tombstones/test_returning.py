@@ -124,9 +124,10 @@ def test_contact_does_not_hide_writes_while_hints_are_undelivered():
     assert hand.listed("n5") == [key]
 
 
-def test_contact_does_not_hide_a_write_whose_other_replicas_are_unreachable():
+@pytest.mark.parametrize("healthy_ms", [1_500, 0], ids=["after contacts", "before any contact"])
+def test_contact_does_not_hide_a_write_whose_other_replicas_are_unreachable(healthy_ms):
     hand = RemovalRing("n5")
-    hand.run(1_500)
+    hand.run(healthy_ms)
     key = hand.key_of("n5")
     replicas = {*hand.owners(key)} - {"n5"}
     hand.lose = lambda src, dst, message: (
