@@ -478,8 +478,11 @@ class Fanout:
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
-        elif op.at_most_once and state.actor[:PREFIX_BYTES] in replica.identity.lost_prefixes:
-            # Rows have since been lost here, and the receiver's state may include this update.
+        elif op.at_most_once and (
+            op.value[dvv.PUT_ID] in replica.superseded_ids
+            or state.actor[:PREFIX_BYTES] in replica.identity.lost_prefixes
+        ):
+            # The receiver's state may include this update, through a later one from this node.
             self._operations.close(op)
             op.on_deadline()
             return True

@@ -11,7 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.rows.put_ids import EXPIRE_BATCH_MIN, EXPIRE_EVERY_MS
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
-from tests.support.manual_ring import ManualRing
+from tests.support.manual_ring import ManualRing, never
 
 BY_ONE = [[], INCREMENT, 1]
 
@@ -398,3 +398,20 @@ def test_delayed_first_attempt_is_applied_on_a_newly_started_ring():
     again = msgspec.structs.replace(message, attempt=1)
     hand.nodes[a].step(hand.now, [(b"client", again, hand.now)], 1_000_000 + hand.now)
     assert hand.merged(a) == 1
+
+
+def test_a_delayed_increment_is_not_applied_again_after_its_actor_was_retired():
+    """It reaches a replica whose state includes it, but which has never seen its put id."""
+    hand = at_work()
+    a, b, c = hand.owners()
+    hand.hold = lambda src, dst, message: (src, dst, type(message)) == (a, b, m.Replicate)
+    count(hand, a, "p1", ms=4)
+    count(hand, a, "p2", ms=4)
+    first, *_ = hand.held
+    hand.hold = never
+    count(hand, a, "p3", ms=4)
+    hand.nodes[a].replica.identity.retire(hand.partition(), "another key")
+    hand.flying.append(first)
+    hand.held.clear()
+    hand.settle()
+    assert [hand.merged(name) for name in (a, b, c)] == [3, 3, 3]
