@@ -145,6 +145,8 @@ class AckChecker:
         # "all" is fewer if a replica has left since, and a site may have gained or lost its last.
         views = [before, self._needed(put, world.table)]
         nodes = [world.hosts[name].node for name in acked if name in world.hosts]
+        # A clone has the view of the disk that it was copied from.
+        nodes += [x.node for y, x in world.clones.hosts.items() if world.clones.names[y] == node]
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
         if is_removed and not any(site in view for view in views):

@@ -124,7 +124,7 @@ class Clones:
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):
-            if write.key.hex() not in listed:
+            if write.key.hex() not in listed and not world.oracle.may_have_expired(write):
                 text = f"{write} exists only on the disk of {host.name}, which does not list it"
                 # It may have been copied with the disk, and then lost with its whole site.
                 is_lost = write.scope is UNSENT and write.ended_ms < self._started_ms[host.name]
