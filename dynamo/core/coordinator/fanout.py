@@ -466,7 +466,8 @@ class Fanout:
         """If a peer's higher counter proves a local rollback, assign a new dot and return True.
 
         It is no proof if the local row has superseded the value under a current actor. In that
-        case, later writes from this node reached the receiver first.
+        case, later writes from this node reached the receiver first. If the receiver is ahead of
+        those too, a superseded increment needs a new dot, because no later write replaces it.
         """
         state = op.replication
         replica = self._replica
@@ -474,7 +475,10 @@ class Fanout:
             return False
         record = replica.record(op.storage_key)
         if state.actor.startswith(replica.identity.prefix(op.partition)):
-            if op.value[dvv.PUT_ID] not in dvv.ids_of(dvv.decode(record[CHECKSUM_BYTES:])):
+            row = dvv.decode(record[CHECKSUM_BYTES:])
+            own_n, peer_n = (dvv.counter(x, state.actor) for x in (row, dvv.decode(returned)))
+            is_proven = op.at_most_once and state.n <= own_n < peer_n
+            if not (is_proven or dvv.has_id(row, op.value[dvv.PUT_ID])):
                 return False
             replica.identity.retire(op.partition, "a peer has a higher counter")
             self._stats["amnesia"] += 1
