@@ -60,6 +60,7 @@ from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import DynamoError
 from dynamo.client.merge import union
+from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.cluster import ring
 from dynamo.sim.admin.inspector import inspector_of
 from dynamo.sim.checkers import lww
@@ -168,6 +169,8 @@ def auto(client: SimClient) -> Lane:
 def storm(client: SimClient) -> Lane:
     result = yield from _overwrite(client, full(f"storm{client.world.now_ms // STORM_MS}"))
     write, siblings = result.write, result.known.payloads if result.known else []
+    if len(siblings) == 1 and len(write.payload or b"") > LARGE_BYTES:
+        siblings = []  # the value that has replaced it overtook its chunks
     is_contended = result.status != OK or siblings or write.requests > PUT_REQUESTS_MAX
     if is_contended and client.world.faultless and _are_ordered(client):
         text = f"{write} took {write.requests} requests and left {len(siblings)} siblings"
