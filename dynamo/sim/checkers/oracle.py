@@ -598,6 +598,11 @@ class Oracle:
             if write is not None and uid != last and write.status == OK:
                 self.accuse("I4", key, text, unless=lost or self._resent(write))
 
+    def covers(self, uids: Sequence[str], write: Write) -> bool:
+        """Whether a disk that holds these values has, or once had, that write."""
+        accounted = self.seen(write.key, uids) | bits_of(self.removals(write.key))
+        return bool(uids) and bool(write.bit & (accounted | self.of(write.key).perhaps))
+
     def on_disks(self, write: Write, w: int, disks: Sequence[str]) -> None:
         """Check the disks that hold a write just before it is acknowledged at `w` (I12)."""
         if len(disks) < w:
