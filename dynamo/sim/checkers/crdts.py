@@ -30,13 +30,13 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster import ring
 from dynamo.core.values import crdt as cv
-from dynamo.core.values import dvv
 from dynamo.core.values.causal_context import INDEX_BITS
-from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
+from dynamo.core.values.records import intact
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.crdt_expiry import FreedStates, has_expired, may_have_expired
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, LOCAL, OK, Scope, Write
+from dynamo.sim.checkers.released_values import clock_of_record
 from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -129,7 +129,7 @@ class CrdtChecker(Checker):
             freed = self._freed.get(full_key_of(storage_key)) if space in self.spaces else None
             after = host.disk.peek(space, storage_key) if freed else None
             if freed and before and after and intact(storage_key, before):
-                old, new = _clock_of(space, before), _clock_of(space, after)
+                old, new = clock_of_record(space, before), clock_of_record(space, after)
                 freed.note_commit(old, new, host.node.turn.wall_ms, self.world.now_ms)
 
     def read(
@@ -245,11 +245,6 @@ class CrdtChecker(Checker):
                 late = Exemption.LATE_SET_ADDITION.when(is_late) or unrenewed(added[element])
                 text = f"{element} was removed, but is present {where}"
                 self.oracle.accuse("I8", key, text, unless=lost[0] if all(lost) else late)
-
-
-def _clock_of(space: int, record: bytes) -> dvv.Clock:
-    body = record[CHECKSUM_BYTES:]
-    return dvv.decode(body if space == OBJECTS else decode_hint(body).obj)
 
 
 def _is_subset_sum(total: int, amounts: list[int]) -> bool:

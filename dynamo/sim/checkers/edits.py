@@ -2,7 +2,7 @@
 
 No disk loses a session's revocation marker or shortens its lifetime (T5). Without faults, each
 increment of an integer counts exactly once. An acknowledged value exists until its expiry, and
-so does every saved field of a session that nobody revoked (I1).
+so does every saved field of a web session that was not revoked (I1).
 """
 
 from __future__ import annotations

@@ -19,9 +19,14 @@ from dynamo.sim.checkers.world_view import WorldView
 from dynamo.sim.hardware.machine import Host
 
 
-def _values_of(space: int, record: bytes) -> list[dvv.Value]:
+def clock_of_record(space: int, record: bytes) -> dvv.Clock:
+    """Return the clock in a stored row or hint."""
     body = record[CHECKSUM_BYTES:]
-    return dvv.values_of(dvv.decode(body if space == OBJECTS else decode_hint(body).obj))
+    return dvv.decode(body if space == OBJECTS else decode_hint(body).obj)
+
+
+def _values_of(space: int, record: bytes) -> list[dvv.Value]:
+    return dvv.values_of(clock_of_record(space, record))
 
 
 class ReleaseChecker(Checker):
