@@ -160,9 +160,11 @@ class TestInstalled:
         assert python(site, "-c", late, DYNAMO_COMPILED="0") == ""
 
     def test_the_command_of_the_simulator_runs_the_sources(self, site: Path) -> None:
-        assert "no invariant was violated" in python(
-            site, "-m", "dynamo", "sim", "run", "--seeds", "7..7"
-        )
+        campaign = ("sim", "run", "--seeds", "7", "--profile", "short", "--coverage", "--json")
+        summary = json.loads(python(site, "-m", "dynamo", *campaign))
+        assert summary["clean"]
+        assert summary["coverage"]["run"] > summary["coverage"]["functions"] / 3
+        assert summary["coverage"]["import_only"]
 
     def test_old_names_of_compiled_modules_can_be_imported(self, site: Path) -> None:
         program = """if 1:

@@ -268,7 +268,8 @@ def use_without_a_ring(run: Any) -> None:
         "sim zoo nothing-superseded --profile short --jobs 1",
     ):
         run(line)
-    for line in ("run --seeds 2 --jobs 1 " + bug, "replay 2 " + bug, "shrink 5 --profile short"):
+    campaign = "run --seeds 2 --jobs 1 --coverage "
+    for line in (campaign + bug, "replay 2 " + bug, "shrink 5 --profile short"):
         run(f"sim {line}", exits.FAILED)
 
 

@@ -1,33 +1,41 @@
 """The swarm runs the production client's calls, with its context caches."""
 
 import asyncio
-from pathlib import Path
 
 import pytest
 
 import dynamo
 from dynamo.client import causality
-from dynamo.sim import draw, run
-from dynamo.sim.campaigns.line_coverage import LineCoverage
+from dynamo.sim import run
+from dynamo.sim.campaigns.function_coverage import (
+    CallRecorder,
+    FunctionCoverage,
+    implemented_functions,
+)
+from dynamo.sim.campaigns.worker_pool import read_sources
 from dynamo.sim.clients.workload import SimClient
 from dynamo.sim.runs.swarm import generate
 
 pytestmark = pytest.mark.thorough
 
 CALLERS = ("plain puts", "batches", "requests", "sessions", "small context caches", "idle threads")
+# With these features, clients also delete and modify values, and some calls fail.
+ACTIONS_AND_FAULTS = ("deletes", "modify", "crashes", "network partitions")
+SPECIAL_METHODS = (".__repr__", ".__len__", ".__eq__", ".__hash__")  # these decide nothing
 
 
-@pytest.mark.timeout(900)
-def test_25_seeds_reach_most_functions_that_decide_what_a_put_replaces() -> None:
-    files = Path(causality.__file__).parent.glob("*.py")
-    coverage = LineCoverage({str(file): file.read_text("utf-8") for file in files})
-    for seed in range(25):
-        with coverage:
-            run(draw(seed, "swarm"), tracing=False)
-        reached, total = coverage.function_counts()
-        if reached >= 0.8 * total:
+def test_swarm_clients_reach_most_functions_that_decide_what_a_put_replaces() -> None:
+    directory = causality.__path__[0]
+    defined = implemented_functions(read_sources(directory))
+    defined = {name for name in defined if not name.endswith(SPECIAL_METHODS)}
+    calls = CallRecorder(directory)
+    for seed in range(5):
+        with calls:
+            run(generate(seed, (*CALLERS, *ACTIONS_AND_FAULTS), "swarm"), tracing=False)
+        coverage = FunctionCoverage(defined, calls.functions())
+        if coverage.run >= 0.8 * len(defined):
             break
-    assert reached >= 0.8 * total
+    assert coverage.run >= 0.8 * len(defined), coverage.missed
 
 
 def test_seed_is_unaffected_by_earlier_calls_and_by_the_task_and_request_that_run_it() -> None:

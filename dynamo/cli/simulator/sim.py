@@ -29,6 +29,7 @@ from dynamo.client.formatting import duration_text, join_words, plural
 
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.bug_search import BugSearch
+    from dynamo.sim.campaigns.function_coverage import FunctionCoverage
     from dynamo.sim.campaigns.jobs import Job, Outcome
     from dynamo.sim.campaigns.totals import CampaignTotals
 
@@ -86,6 +87,7 @@ class SeedRange(show.ParamType):
     dynamo sim run --seeds 0..4999 --jobs 4
     dynamo sim run --minutes 30            run seeds for 30 minutes
     dynamo sim run --bug hint-erased-on-send      inject a known bug
+    dynamo sim run --seeds 0..99 --coverage       list the functions that no seed runs
     """,
 )
 @click.option(
@@ -115,6 +117,12 @@ class SeedRange(show.ParamType):
     show_default=True,
     help="Stop after this many failed seeds.",
 )
+@click.option(
+    "--coverage",
+    "with_coverage",
+    is_flag=True,
+    help="Count the functions of dynamo/core that ran, and list those that no seed ran.",
+)
 def run(
     shell: Shell,
     seeds: range | None,
@@ -125,6 +133,7 @@ def run(
     plant: str,
     limit: float,
     failures: int,
+    with_coverage: bool,
 ) -> int:
     """Run seeds until one violates an invariant.
 
@@ -138,6 +147,7 @@ def run(
     """
     from dynamo.sim.campaigns.rare_states import states_of
     from dynamo.sim.campaigns.totals import CampaignTotals
+    from dynamo.sim.campaigns.worker_pool import core_coverage
 
     if seeds is not None and count is not None:
         raise click.UsageError("--seeds cannot be used with --count")
@@ -152,7 +162,7 @@ def run(
     began_s = time.monotonic()
     until_s = began_s + minutes * 60 if minutes else None
     jobs = jobs or cores()
-    next_job = _job_source(chosen, profile, plant, totals, until_s, failures)
+    next_job = _job_source(chosen, profile, plant, totals, until_s, failures, with_coverage)
     total = len(chosen) if len(chosen) < SEED_LIMIT else None
     try:
         _campaign(shell, totals, next_job, jobs=jobs, limit=limit, start=chosen.start, total=total)
@@ -168,10 +178,12 @@ def run(
         "wall_s": round(time.monotonic() - began_s, 1),
         "interrupted": interrupted,
     }
+    functions = core_coverage(totals.functions) if with_coverage else None
     if shell.json:
-        shell.emit({**totals.plain(), **about})
+        measured = {"coverage": functions.plain()} if functions else {}
+        shell.emit({**totals.plain(), **about, **measured})
     else:
-        _table(shell, totals, about)
+        _table(shell, totals, about, functions)
     return exits.INTERRUPTED if interrupted else exits.OK if totals.clean else exits.FAILED
 
 
@@ -191,6 +203,7 @@ def _job_source(
     totals: CampaignTotals,
     until_s: float | None,
     failures: int,
+    with_coverage: bool,
 ) -> Callable[[], Job | None]:
     """Return a function that supplies jobs until the seed, time or failure limit is reached."""
     from dynamo.sim.campaigns.jobs import Job
@@ -203,7 +216,7 @@ def _job_source(
         if seed is None:
             return None
         twice = seed % TWICE_EVERY == 0
-        return Job(seed, profile, bug, twice=twice, digest=twice)
+        return Job(seed, profile, bug, twice=twice, digest=twice, coverage=with_coverage)
 
     return next_job
 
@@ -257,11 +270,17 @@ def _failure(outcome: Outcome) -> str:
     )
 
 
-def _table(shell: Shell, totals: CampaignTotals, about: dict[str, Any]) -> None:
+def _table(
+    shell: Shell, totals: CampaignTotals, about: dict[str, Any], functions: FunctionCoverage | None
+) -> None:
     if not totals.seeds:
         shell.print("No seed finished.")
         return
     rows = totals.rows()
+    if functions:
+        _list_functions(shell, "Functions of dynamo/core that did not run", functions.missed)
+        _list_functions(shell, "Functions that ran only on import", functions.import_only)
+        rows.append(("functions", functions.summary()))
     shell.print(show.table(("", ""), [*rows, ("took", f"{duration_text(about['wall_s'])}")]))
     if about["interrupted"]:
         shell.print("\nInterrupted; the results cover the seeds that finished.")
@@ -277,6 +296,11 @@ def _table(shell: Shell, totals: CampaignTotals, about: dict[str, Any]) -> None:
         shell.print(f"\nFAILED: no invariant was violated, but no seed exercised {missed}.")
     else:
         shell.print("\nClean: no invariant was violated.")
+
+
+def _list_functions(shell: Shell, heading: str, names: list[str]) -> None:
+    if names:
+        shell.print("\n  ".join([f"{heading}:", *names]) + "\n")
 
 
 # --- zoo --------------------------------------------------------------------------------------

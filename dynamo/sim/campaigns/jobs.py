@@ -31,6 +31,7 @@ class Job:
     twice: bool = False  # run it in two processes, and compare
     digest: bool = True  # hash all events; a campaign needs this only for the runs it compares
     brief: bool = False  # stop at the first violation, which is enough to detect a bug
+    coverage: bool = False  # record which functions of the core run
 
     def scenario(self) -> Draw:
         return PROFILES[self.profile](self.seed) if self.draw is None else self.draw
@@ -60,6 +61,7 @@ class Outcome:
     bug: str = ""
     features: list[str] = field(default_factory=list)  # those that took effect, in table order
     exemptions: dict[str, int] = field(default_factory=dict)  # the violations that each excused
+    functions: list[str] = field(default_factory=list)  # those that ran, if the job has `coverage`
 
     @property
     def numbers(self) -> list[str]:

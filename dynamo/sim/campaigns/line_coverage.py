@@ -25,7 +25,6 @@ class LineCoverage:
     def __init__(self, sources: Mapping[str, str]) -> None:
         self._left: dict[tuple[str, int, str], dict[int, None]] = {}  # not yet run, by function
         self._all: dict[str, dict[int, None]] = {}
-        self._entered: set[tuple[str, int, str]] = set()
         self._before: Any = None
         for file, text in sources.items():
             file_lines = self._all.setdefault(file, {})
@@ -52,10 +51,9 @@ class LineCoverage:
 
     def _enter(self, frame: FrameType, event: str, arg: Any) -> Tracer | None:
         code = frame.f_code
-        left = self._left.get(key := (code.co_filename, code.co_firstlineno, code.co_name))
+        left = self._left.get((code.co_filename, code.co_firstlineno, code.co_name))
         if not left:
             return None
-        self._entered.add(key)
 
         def watch(frame: FrameType, event: str, arg: Any) -> Any:
             left.pop(frame.f_lineno, None)
@@ -69,11 +67,6 @@ class LineCoverage:
         for (file, _, _), lines in self._left.items():
             by_file[file].update(lines)
         return {file: sorted(lines) for file, lines in by_file.items()}
-
-    def function_counts(self) -> tuple[int, int]:
-        """Return how many of the named functions have been called, and how many there are."""
-        named = [key for key in self._left if not key[2].startswith("<")]
-        return len(self._entered.intersection(named)), len(named)
 
     def counts(self) -> dict[str, tuple[int, int]]:
         """Return the executed and total line counts, by file."""

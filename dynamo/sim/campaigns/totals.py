@@ -38,6 +38,7 @@ class CampaignTotals:
         self.features: Counter[str] = Counter()  # the seeds that exercised each
         self.pairs: dict[Pair, int] = dict.fromkeys(legal_pairs(), 0)  # likewise
         self.exemptions = Counter({exemption.name.lower(): 0 for exemption in Exemption})
+        self.functions: set[str] = set()  # those of the core that ran, if jobs record them
         self.seeds = 0
         self.twice = 0
         self.failed: list[Outcome] = []
@@ -56,6 +57,7 @@ class CampaignTotals:
         self.violations += len(outcome.violations)
         self.features.update(outcome.features)
         self.exemptions.update(outcome.exemptions)
+        self.functions.update(outcome.functions)
         for pair in combinations(outcome.features, 2):
             self.pairs[pair] += 1
         self.steps += outcome.steps

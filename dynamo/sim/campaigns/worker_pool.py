@@ -26,7 +26,7 @@ import tempfile
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
@@ -34,8 +34,16 @@ from typing import IO, Self
 
 import msgspec
 
+from dynamo import sources
 from dynamo.core.base import groups
 from dynamo.sim.bugs import BUGS
+from dynamo.sim.campaigns import function_coverage
+from dynamo.sim.campaigns.function_coverage import (
+    CORE,
+    CallRecorder,
+    FunctionCoverage,
+    implemented_functions,
+)
 from dynamo.sim.campaigns.jobs import BROKEN, CRASHED, DIFFERS, HUNG, Job, Outcome
 from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.simulation import run
@@ -54,7 +62,9 @@ def perform(job: Job) -> Outcome:
     """Run a job in this process."""
     began_s = time.process_time()
     with BUGS[job.bug].injected() if job.bug else contextlib.nullcontext():
-        report = run(job.scenario(), tracing=job.digest or job.twice, brief=job.brief)
+        calls = CallRecorder(CORE)
+        with calls if job.coverage else contextlib.nullcontext():
+            report = run(job.scenario(), tracing=job.digest or job.twice, brief=job.brief)
         cpu_s = time.process_time() - began_s
         failed = bool(report.violations)
         return Outcome(
@@ -79,7 +89,30 @@ def perform(job: Job) -> Outcome:
             bug=job.bug,
             features=exercised(report.draw.features, report.marks),
             exemptions=dict(report.world.oracle.exemptions),
+            functions=sorted(calls.functions()),
         )
+
+
+def core_coverage(called: Set[str]) -> FunctionCoverage:
+    """Return the coverage of the core, given the functions that the jobs called.
+
+    The functions that run on import are recorded in a new process.
+    """
+    on_import = subprocess.check_output(
+        [sys.executable, "-P", function_coverage.__file__],
+        env=_environment(0) | {sources.VARIABLE: "0"},  # compiled functions cannot be recorded
+        text=True,
+    )
+    defined = implemented_functions(read_sources(CORE))
+    return FunctionCoverage(defined, called, set(on_import.splitlines()))
+
+
+def read_sources(directory: str) -> dict[str, str]:
+    """Return the text of each Python file under a directory, by its relative path."""
+    return {
+        file.relative_to(directory).as_posix(): file.read_text("utf-8")
+        for file in Path(directory).rglob("*.py")
+    }
 
 
 # A worker, its process, and one line of output; b"" means end of file.
