@@ -1,0 +1,52 @@
+"""A replica that may lack writes reports its partition as behind until its next sync."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.rows.replica import SMALL_BYTES
+from tests.support.manual_ring import ManualRing
+
+
+def behind(hand: ManualRing, name: str) -> int:
+    return hand.nodes[name].inspection.behind()["arcs"]
+
+
+def test_replica_is_behind_after_its_full_disk_has_refused_a_write() -> None:
+    hand = ManualRing(3, partitions=1, exchange_ms=1_000_000)
+    hand.settle(100)
+    assert behind(hand, "n3") == 0
+    hand.stores["n3"].disk_full = True
+    assert isinstance(hand.put("n1", "v" * SMALL_BYTES, put_id="large"), m.PutOk)
+    hand.stores["n3"].disk_full = False
+    assert (hand.values("n3"), behind(hand, "n3")) == ([], 1)
+    hand.settle(300)  # repairs the row
+    hand.settle(50)  # finds the replicas equal
+    assert (len(hand.values("n3")), behind(hand, "n3")) == (1, 0)
+
+
+@pytest.mark.parametrize("has_refilled", [False, True])
+def test_replica_is_behind_after_a_hint_if_a_peer_has_refilled(has_refilled: bool) -> None:
+    """The lost disk may have had the only other copy of the hinted write."""
+    hand = ManualRing(4, partitions=1, exchange_ms=1_000_000)
+    target, second, third = hand.owners()
+    (fallback,) = {*hand.names} - {*hand.owners()}
+    hand.put(target, "old", key="other")
+    hand.isolate(target, third)
+    hand.run(500)
+    assert isinstance(hand.put(second, "hinted"), m.PutOk)
+    hand.forget_row(second)
+    if has_refilled:
+        hand.kill(second)
+        hand.wipe(second)
+        hand.start(second)
+    hand.heal()
+    hand.hold = lambda source, _, x: source == fallback and isinstance(x, m.Replicate)
+    hand.run(500)
+    hand.nodes[target].exchange.hurry_all()
+    hand.run(50)
+    assert (hand.values(target), behind(hand, target)) == ([], 0)
+    hand.release()
+    hand.run(3)
+    assert (hand.values(target), behind(hand, target)) == (["hinted"], has_refilled)
