@@ -104,7 +104,7 @@ class AckChecker:
         stored = self.overwriters(write, message.context).values() if message.overwritten else [put]
         # With fallback nodes, a coordinator may not learn of a new N.
         acked = message.acked if put.flags & m.SLOPPY else ()
-        needed = self._needed_now(put, before, node, acked)
+        needed = self._needed_now(put, before, node, alias, acked)
         if needed.get(site) and world.network.sites and not message.overwritten:
             stored_by = tuple(x for x in message.acked if type(x) is str)
             self.acknowledged.append(Acknowledged(world.now_ms, site, write, node, stored_by))
@@ -113,7 +113,7 @@ class AckChecker:
         self._check(write, put, stored, node, self._removed_sites(put, alias) | needed)
         if put.pw:
             primary, before = self._primary[client, message.req]
-            needed = self._needed_now(primary, before, node, acked)
+            needed = self._needed_now(primary, before, node, alias, acked)
             self._check(write, primary, stored, node, self._removed_sites(primary, alias) | needed)
 
     def _removed_sites(self, put: m.Put, alias: str) -> dict[str, int]:
@@ -138,15 +138,15 @@ class AckChecker:
                     self._world.oracle.accuse("I12", b"", f"{host.name} returns an unsynced row")
 
     def _needed_now(
-        self, put: m.Put, before: dict[str, int], node: str, acked: Iterable[str]
+        self, put: m.Put, before: dict[str, int], node: str, alias: str, acked: Iterable[str]
     ) -> dict[str, int]:
         """Return the fewest disks per site that any valid view of the ring requires, possibly 0."""
         world, site = self._world, self._world.network.site_of(node)
         # "all" is fewer if a replica has left since, and a site may have gained or lost its last.
         views = [before, self._needed(put, world.table)]
         nodes = [world.hosts[name].node for name in acked if name in world.hosts]
-        # A clone has the view of the disk that it was copied from.
-        nodes += [x.node for y, x in world.clones.hosts.items() if world.clones.names[y] == node]
+        if clone := world.clones.hosts.get(alias):
+            nodes.append(clone.node)  # it responds with the view of the disk that was copied
         views += filter(None, (self._needed(put, x.table) for x in nodes if x is not None))
         is_removed = world.census.forced(node) or site in world.oracle.isolated_sites
         if is_removed and not any(site in view for view in views):

@@ -1,0 +1,98 @@
+"""The checkers of acknowledgements and ownership allow for what a node can know of the ring."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import IDS, RING
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
+from dynamo.core.safety.paxos import AcceptorState
+from dynamo.sim import Ring
+from dynamo.sim.checkers.disks import DotChecker
+from dynamo.sim.checkers.oracle import Oracle
+from dynamo.sim.checkers.ownership import OwnershipChecker
+from dynamo.sim.cluster.world import World
+from dynamo.sim.hardware.network import Network, NetworkConditions
+from tests.support.sim_config import CONFIG
+
+KEY = ring.full_key(b"sim", b"k")
+
+
+def numbers(world: World) -> list[str]:
+    return [violation.number for violation in world.oracle.violations]
+
+
+def acknowledge(world: World, coordinator: str, holders: list[str], sites: int = 0) -> list[str]:
+    """Acknowledge a put at w="all" that only `holders` have, and return the violations."""
+    world.judges = [DotChecker(world)]
+    write, put_id = world.oracle.begin_write(KEY, "a1", 0, world.now_ms), bytes(16)
+    put = m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", put_id, 0, m.ALL, 0, m.SLOPPY, 0, b"", sites=sites)
+    world.watch_put("c0", write, put)
+    for name in holders:
+        disk = world.at_home(name).disk
+        disk.put(IDS, put_id, b"")
+        disk.commit()
+    world.acks.before_answer("c0", m.PutOk(9, b"", [], [], []), coordinator)
+    return numbers(world)
+
+
+@pytest.mark.parametrize("is_clone", [False, True])
+@pytest.mark.parametrize(("remote_holders", "expected"), [(["n2"], []), ([], ["I12"])])
+def test_a_removed_site_counts_for_a_coordinator_that_does_not_know_of_the_removal(
+    is_clone: bool, remote_holders: list[str], expected: list[str]
+) -> None:
+    with Ring(sites={"eu": 1, "us": 1}, n=1, partitions=1) as cluster:
+        world, name = cluster.world, "n1"
+        if is_clone:
+            name = world.clones.start(name, world.hosts[name].disk.snapshot(), ())
+        world.oracle.isolated_sites.add("us")
+        world.census.wishes["n2"] = DesiredStatus(9, REMOVED, 1, FORCED, "us")
+        assert acknowledge(world, name, [name, *remote_holders], sites=2) == expected
+
+
+@pytest.mark.parametrize(("is_clone", "expected"), [(True, []), (False, ["I12"])])
+def test_only_a_clone_may_acknowledge_by_the_replicas_that_its_old_disk_lists(
+    is_clone: bool, expected: list[str]
+) -> None:
+    with Ring(nodes=2, n=1, partitions=1) as cluster:
+        world = cluster.world
+        (original,) = world.table.owners(0)
+        snapshot = world.hosts[original].disk.snapshot()
+        cluster.set_replicas(2)
+        clone = world.clones.start(original, snapshot, ())
+        name = clone if is_clone else original
+        assert acknowledge(world, name, [name]) == expected
+
+
+@pytest.mark.parametrize(
+    ("third_site_has", "expected"), [("proposal", []), ("vote", ["I10"]), ("switch", ["I10"])]
+)
+def test_a_switch_may_be_lost_only_with_every_node_that_stored_it_or_voted_for_it(
+    third_site_has: str, expected: list[str]
+) -> None:
+    network = Network(random.Random(1), NetworkConditions())
+    network.sites = {"n1": "eu", "n2": "us", "n3": "ap", "n4": "ap", "n5": "ap"}
+    world = World(1, ["n1", "n2", "n3"], CONFIG, network, Oracle())
+    world.judges = [OwnershipChecker(world)]
+
+    def store(name: str, key: bytes, record: tuple) -> None:
+        world.hosts[name].disk.put(RING, key, msgspec.msgpack.encode(record))
+        world.hosts[name].disk.commit()
+
+    owners = world.table.owners(0)
+    proposal = ring.proposal(1, ring.COPYING, owners, ("n1", "n2", "n4"))
+    store("n3", b"r/0", proposal)
+    for name in ["n1", "n2", "n3"] if third_site_has == "switch" else ["n1", "n2"]:
+        store(name, b"r/0", ring.advanced(proposal))
+    if third_site_has == "vote":
+        store("n3", b"b/0", AcceptorState(promised=1, about=proposal.ver, ballot=1))
+    world.wipe("n1")
+    world.census.wishes["n2"] = DesiredStatus(9, REMOVED, 1, FORCED, "us")
+    assert numbers(world) == []
+    store("n3", b"r/0", ring.proposal(2, ring.SWITCHED, owners, ("n1", "n2", "n5")))
+    assert numbers(world) == expected
