@@ -108,6 +108,16 @@ def test_plain_puts_with_different_bytes_conflict(ring: Any) -> None:
     assert ring.client().read("k").conflict
 
 
+def heal_with_empty_disks(ring: dynamo.sim.Ring, names: list[str]) -> None:
+    for name in names:
+        ring.wipe(name)
+    ring.heal()
+    for name in names:
+        ring.start(name)
+    ring.wait_converged()
+    ring.advance(5)
+
+
 @pytest.mark.parametrize("last", ["put", "delete", "other client"])
 def test_a_writer_replaces_the_second_copy_of_its_resent_put(last: str) -> None:
     with dynamo.sim.Ring(nodes=3, seed=1, partitions=1) as ring:
@@ -117,13 +127,7 @@ def test_a_writer_replaces_the_second_copy_of_its_resent_put(last: str) -> None:
         ring.partition([first])
         kv["k"] = "resent"  # `first` stores it too, and gets no acknowledgement
         kv["k"] = "second"
-        for name in others:  # only they knew that the put was replaced
-            ring.wipe(name)
-        ring.heal()
-        for name in others:
-            ring.start(name)
-        ring.wait_converged()
-        ring.advance(5)
+        heal_with_empty_disks(ring, others)  # only they knew that the put was replaced
         assert "resent" in ring.client().read("k", r="all").siblings
         if last == "delete":
             del kv["k"]
@@ -136,3 +140,19 @@ def test_a_writer_replaces_the_second_copy_of_its_resent_put(last: str) -> None:
             assert siblings >= {"resent", "third"}
         else:
             assert siblings == ({"third"} if last == "put" else set())
+
+
+def test_a_writer_replaces_the_second_copy_of_a_resent_put_that_had_a_sibling() -> None:
+    with dynamo.sim.Ring(nodes=3, seed=1, partitions=1) as ring:
+        first, *others = ring.world.table.owners(0)
+        kv = ring.client(timeout=3)
+        kv.get("k")
+        ring.client().put("k", "sibling", w="all")
+        ring.partition([first])
+        assert sorted(kv.put("k", "resent").siblings) == ["resent", "sibling"]
+        kv.read("k")
+        kv["k"] = "second"
+        heal_with_empty_disks(ring, others)
+        assert "resent" in ring.client().read("k", r="all").siblings
+        kv["k"] = "third"
+        assert ring.client().read("k", r="all").siblings == ["third"]

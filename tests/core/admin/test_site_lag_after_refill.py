@@ -1,0 +1,22 @@
+"""A node that has lost its disk verifies the other sites again after it has refilled (Z4)."""
+
+from tests.core.admin.test_site_lag import ROW_MESSAGES, put, small_sites, stop_rows
+
+
+def test_a_refilled_node_reports_no_bound_until_the_other_site_has_its_rows() -> None:
+    hand = small_sites()
+    stop_rows(hand)
+    put(hand, "n1")
+    hand.kill("n1")
+    hand.wipe("n1")
+    hand.lose = lambda source, target, message: isinstance(message, ROW_MESSAGES)
+    node, peer = hand.start("n1"), hand.nodes["n2"]
+    hand.until(lambda: node.site_lag.report()["view"] == peer.site_lag.report()["view"])
+    assert node.replica.keys == 0
+    hand.lose = lambda source, target, x: target == "u1" and isinstance(x, ROW_MESSAGES)
+    hand.until(lambda: node.exchange.ready)
+    assert hand.holders("v") == ["n1", "n2"]
+    assert node.site_lag.report()["own"] == {}
+    hand.heal()
+    hand.until(lambda: "us" in node.site_lag.report()["own"])
+    assert hand.holders("v") == ["n1", "n2", "u1"]
