@@ -14,8 +14,9 @@ import pytest
 
 import dynamo
 from dynamo.client import merge
-from dynamo.client.calls import operations, writing
+from dynamo.client.calls import clearing, operations, writing
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
+from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
@@ -590,3 +591,20 @@ def test_dict_union_on_a_put_prefers_the_value_being_put() -> None:
     client.put({"a": 1}, put_ok(b"c", {"a": 1}, {"a": 0}), context=None)
     client.put({"a": 2}, put_ok(b"d"))
     assert client.last[2] == {"a": 2}
+
+
+def test_delete_all_removes_a_retried_put_whose_second_copy_hides_the_scanned_one() -> None:
+    """The two copies have the same payload, but different timestamps."""
+    client, payload = ScriptedClient(), CODER.encode("k", "v")
+    scan = Op(m.Get, b"\7defaultk", 0)
+    scan.response = m.GetOk(1, b"scanned", [[100, payload]], ["n1", "n2"])
+    second_copy = [[105, payload]]
+    is_deleted = client.run(
+        clearing.delete_scanned(client._calls, ScannedKey(scan.key, scan, logical_time())),
+        m.Conflict(1, b"both", second_copy),
+        m.GetOk(1, b"both", second_copy, ["n1", "n2"]),
+        put_ok(b"deleted"),
+        get_ok(b"deleted"),
+    )
+    assert is_deleted
+    assert (client.ops[2].kind, client.ops[2].context) == (m.Put, b"scanned")

@@ -300,6 +300,15 @@ def test_a_watch_polls_when_the_waiter_table_is_full(ring, monkeypatch):
     assert watch.poll(watcher.POLL_MS / 1000).value == 1
 
 
+def test_a_read_need_not_cover_the_deleted_history_of_other_actors():
+    """The key was deleted, purged, written by another actor, and deleted again."""
+    version, purged, later = Version(), b"A" * 12, b"B" * 12
+    for actor in (purged, later):
+        version.accept(m.GetOk(0, seal_context(b"secret", b"k", {actor: 2}), [], []))
+    assert version.lacks({later: 3}) == {}
+    assert version.lacks({later: 1}) == {later: 2}
+
+
 def test_a_slower_clock_does_not_bring_an_expired_value_back():
     version, value = Version(), [1_000, b"payload", 2_000]
     context = seal_context(b"secret", b"k", {bytes(12): 1})

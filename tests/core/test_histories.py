@@ -597,6 +597,25 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     assert hand.answer().values == []
 
 
+def test_get_on_a_fallback_node_returns_the_hint_that_replaced_its_values():
+    """D5: the values that the get has read are hidden by the time it responds."""
+    hand = ManualRing(nodes=5)
+    owners = hand.owners()
+    first, second = (name for name in hand.names if name not in owners)
+    hand.isolate(first, second)
+    hand.run(500)
+    hand.put(first, "1", mode=m.BLIND)
+    hand.put(first, "2", mode=m.BLIND)
+    context = hand.context(first)
+    hand.hold = kinds(m.Fetched)
+    assert hand.get(first, ms=4) is None
+    get = hand._req
+    hand.put(first, "3", mode=m.CAUSAL, context=context, ms=4)
+    hand.release()
+    hand.run(4)
+    assert [payload for _, payload in hand.answer(get).values] == [b"3"]
+
+
 def superseded_under_one_dot() -> ManualRing:
     """On b, a retry's dot is overwritten just after the first attempt's dot has arrived."""
     hand = ManualRing()
@@ -853,9 +872,10 @@ def test_put_id_lookup_refused_for_a_stale_register_is_repeated():
 def test_record_with_a_corrupt_checksum_leaves_a_correct_root_hash():
     """M1 regression: the corrupt checksum skewed the root hash, so identical replicas compared the
     partition forever."""
-    hand = ManualRing()
+    hand = ManualRing(partitions=1)
     a, b, c = hand.owners()
     hand.put(a, "v1")
+    hand.put(a, "other", key="other")  # the tree of an empty partition would be discarded anyway
     record = bytearray(hand.record(b))
     record[0] ^= 1
     hand.stores[b].put(OBJECTS, hand.storage_key(), bytes(record))

@@ -53,6 +53,15 @@ def put(hand, via="n1", **options):
     return hand.now
 
 
+def test_a_read_between_steps_ages_the_bound():
+    hand = small_sites()
+    node, now_ms = hand.nodes["n1"], hand.now + 5
+    lag_ms = node.site_lag.report()["own"]["us"]
+    request = m.Get(1, 1_000, hand.full(), 1, 0, 0, 0, m.SLOPPY | m.DIRECT)
+    assert node.read_between_steps(now_ms, request, now_ms, hand.epoch_ms + now_ms) is not None
+    assert node.site_lag.report()["own"]["us"] == lag_ms + 5
+
+
 @thorough
 def test_a_ring_with_one_site_sends_no_polls():
     hand = SiteRing()

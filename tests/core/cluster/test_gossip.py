@@ -481,6 +481,18 @@ def test_only_the_address_is_accepted_from_a_removed_node():
     assert cluster.member("n1").peer_port == 7009
 
 
+def test_member_refutes_the_address_of_its_clone_that_only_a_removed_node_has_heard():
+    """The removed node could otherwise never reach that member again."""
+    some = Ring(gossip_ms=50)
+    removed(some)
+    some.start("n1", seeds=["n3"], run=100)
+    incarnation = some.cluster("n1").item("n/n2").incarnation
+    some.cluster("n1").merge_all([["n/n2", [incarnation + 1, "10.0.0.1", 6000, 7009, ""]]])
+    assert some.cluster("n1").member("n2").peer_port == 7009
+    some.run(500)
+    assert some.cluster("n1").member("n2").peer_port == some.places["n2"]
+
+
 def test_removed_node_learns_the_current_partition_owners():
     """It needs them for handoff: its stored registers still list it as an owner."""
     some = Ring()

@@ -436,13 +436,28 @@ def test_hint_does_not_count_toward_pr():
     hand = ManualRing(nodes=3, n=1)
     (owner,) = hand.owners()
     spare = next(name for name in hand.names if name != owner)
-    hand.lose = lambda src, dst, message: owner in (src, dst)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Forward | m.Fetch | m.Replicate)
     hand.put(spare, "kept", ms=400)
     assert hand.hints(spare) == 1
-    message = m.Get(77, 300, hand.full(), 1, 0, 1, 1, m.SLOPPY)
-    hand.flying.append(("client", spare, message))
-    hand.run(500)
-    assert not [reply for reply in hand.replies if isinstance(reply, m.GetOk) and reply.req == 77]
+    assert hand.read(spare, r=1, timeout_ms=300, ms=310) == ["kept"]
+    assert isinstance(hand.get(spare, r=1, pr=1, timeout_ms=300, ms=310), m.Failed)
+
+
+@pytest.mark.parametrize("maybe_applied", [0, 1])
+def test_forwarded_put_is_maybe_applied_if_an_earlier_replica_says_so(maybe_applied):
+    """I2: the last replica's rejection says nothing about the replica that was tried before it."""
+    hand = ManualRing(nodes=4)
+    (spare,) = {*hand.names} - {*hand.owners()}
+    hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
+    hand.put(spare, ms=1)
+    while len(hand.passed_on()) < 2:
+        assert hand.answer() is None
+        hand.run(1)
+    for (owner, req, put), maybe in zip(hand.passed_on(), (maybe_applied, 0), strict=True):
+        failed = m.Failed(put.req, m.OVERLOADED, "busy", maybe_applied=maybe)
+        hand.flying.append((owner, spare, m.Forwarded(req, frames.pack(failed))))
+    hand.run(2)
+    assert (type(hand.answer()), hand.answer().maybe_applied) == (m.Failed, maybe_applied)
 
 
 # --- client-coordinated reads ---------------------------------------------------------------------
