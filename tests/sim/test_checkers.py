@@ -23,7 +23,8 @@ from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.oracle import FAIL, OK, Oracle
 from dynamo.sim.clients.caller import Caller
-from dynamo.sim.cluster.world import World
+from dynamo.sim.clients.watchers import Delivered, WatchClients
+from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
 from dynamo.sim.hardware.machine import Disk, Host, SimulatedCrash
 from dynamo.sim.hardware.network import Network, NetworkConditions, across
 from dynamo.sim.runs import final_checks
@@ -212,6 +213,27 @@ def test_tombstone_may_be_purged_only_if_no_disk_has_the_deleted_value(
     assert bench.numbers() == numbers
 
 
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_write_that_the_ring_has_purged_is_not_unique_to_a_copy_of_a_disk(
+    bench: Bench, is_purged: bool
+) -> None:
+    world, write = bench.world, bench.world.oracle.writes["a1"]
+    world.watch_put(
+        "c0", write, m.Put(9, 0, KEY, 1, 0, m.BLIND, b"", put_id("a1"), 0, 1, 0, 0, 0, b"")
+    )
+    bench.store((A, 1, [value("a1")]))
+    world.oracle.end_write(write, OK, 310)
+    copy = Disk("fsync")
+    copy.restore(bench.disk().snapshot())
+    if is_purged:
+        bench.store((A, 2, [value("d", tombstone=True)]))
+        bench.disk().delete(OBJECTS, SKEY)
+        bench.disk().commit()
+    else:
+        world.wipe(bench.owners[0])
+    assert world.acks.only_on(copy) == ([] if is_purged else [write])
+
+
 def test_row_may_be_quarantined(bench: Bench) -> None:
     bench.store((A, 1, [value("a1")]))
     bench.disk().put(CORRUPT, SKEY, b"what was there")
@@ -283,6 +305,38 @@ def test_hint_for_the_local_row_covers_the_row_as_of_its_last_write(
     assert len(unbalanced(bench)) == written_again
 
 
+@pytest.mark.parametrize(("is_lost", "violations"), [(False, 1), (True, 0)])
+def test_hint_for_the_local_row_may_be_deleted_if_the_disk_has_lost_that_row(
+    bench: Bench, is_lost: bool, violations: int
+) -> None:
+    disk = bench.disk()
+    bench.store((A, 1, [value("a1")]))
+    hint = dvv.encode(([bench.owners[1]], 0, b""))  # type: ignore[arg-type]
+    disk.put(HINTS, SKEY, encode_record(SKEY, hint))
+    disk.commit()
+    bench.store((A, 2, [value("a2")]))
+    if is_lost:
+        disk.forget(OBJECTS, SKEY)
+    disk.delete(HINTS, SKEY)
+    disk.commit()
+    assert len(unbalanced(bench)) == violations
+
+
+@pytest.mark.parametrize(("holders", "violations"), [((1, 2), 0), ((1,), 1)])
+def test_hint_may_be_deleted_if_its_target_has_handed_the_row_to_all_new_replicas(
+    bench: Bench, holders: tuple[int, ...], violations: int
+) -> None:
+    """The fallback node has not heard of the move when the acknowledgement arrives."""
+    table, partition = bench.world.table, ring.partition_of(KEY, CONFIG.partitions)
+    bench.keep([bench.owners[0]], (A, 1, [value("a1")]))
+    for at in holders:
+        bench.store((A, 1, [value("a1")]), at=at)
+    before = table.ownerships[partition]
+    assert table.adopt(partition, before._replace(ver=before.ver + 1, current=bench.owners[1:]))
+    bench.keep([])
+    assert len(unbalanced(bench)) == violations
+
+
 def test_hint_counter_mismatch_is_reported(bench: Bench) -> None:
     node = bench.world.hosts[bench.other].node
     assert node is not None
@@ -344,8 +398,11 @@ def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
 
 
 @pytest.mark.thorough
-def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(bench: Bench) -> None:
+def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Peers drop its requests as too old until they adjust to its clock; it keeps resending."""
+    monkeypatch.setattr(final_checks, "DRAIN_MS", 500)  # too short for that adjustment
     world, (name, peer, *_) = bench.world, bench.owners
     world.run_until(10_000)
     world.pause(name, freeze=True)
@@ -481,6 +538,23 @@ def test_visible_expired_value_is_reported_at_rest(bench: Bench) -> None:
     assert bench.numbers() == []
     final_checks._check_expiry(bench.world, KEY, ["a1", "a2"], ends, "n1", 500)
     assert bench.numbers() == ["I3"]
+
+
+@pytest.mark.parametrize(("ttl_ms", "numbers"), [(100, []), (60_000, ["I19"])])
+def test_watch_may_omit_a_stored_value_only_after_its_ttl_in_true_time(
+    bench: Bench, ttl_ms: int, numbers: list[str]
+) -> None:
+    """The timestamps are an hour ahead of the replicas, as after their clocks have gone back."""
+    world = bench.world
+    watches = WatchClients(world, 1, 0, calm=True)
+    (client,) = watches._all
+    client.stop()
+    client.delivered = {KEY: Delivered()}
+    stamp_ms = WALL_ORIGIN_MS + 3_600_000
+    for at in range(3):
+        bench.store((A, 1, [(put_id("a1"), 0, stamp_ms, stamp_ms + ttl_ms, b"\0a1")]), at=at)
+    watches.check()
+    assert bench.numbers() == numbers
 
 
 def test_unsynced_data_does_not_count_for_a_durable_put(bench: Bench) -> None:
