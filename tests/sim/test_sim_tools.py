@@ -39,35 +39,11 @@ from dynamo.sim.runs.simulation import faults_of, run
 
 pytestmark = pytest.mark.thorough
 
-SEEDS = Path(__file__).parents[1] / "seeds"
+OLD_FILE = Path(__file__).with_name("regression_file_of_an_earlier_release.json")
 BUG = "nothing-superseded"  # caught by the first seed that overwrites a value
 
 
 # --- Regression files -----------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    "file",
-    [
-        *sorted(SEEDS.glob("*.json")),
-        *(pytest.param(x, marks=pytest.mark.thorough) for x in sorted(SEEDS.glob("long/*.json"))),
-    ],
-    ids=lambda file: file.stem,
-)
-def test_regression_file_has_its_expected_outcome(file: Path) -> None:
-    regression = regressions.read(file.read_text("utf-8"), file.name)
-    outcome = performed(Job(regression.draw.seed, draw=regression.draw))
-    assert regression.as_expected(outcome.numbers), f"{regression.sentence}\n{outcome.story}"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("file", sorted(SEEDS.glob("*.json")), ids=lambda file: file.stem)
-def test_regression_file_still_fails_with_its_bug_injected(file: Path) -> None:
-    """If this fails, the run has changed: shrink a new seed that catches the bug."""
-    regression = regressions.read(file.read_text("utf-8"), file.name)
-    if regression.plant:
-        job = Job(regression.draw.seed, draw=regression.draw, bug=regression.plant, story=False)
-        assert regression.violated in performed(job).numbers
 
 
 def performed(job: Job) -> Outcome:
@@ -130,12 +106,19 @@ def test_regression_file_can_expect_a_pass_or_a_violation() -> None:
 # --- Shrinking ------------------------------------------------------------------------------------
 
 
-def shrunk(shrinker: Shrinker, run_trial: Callable[[Draw], Trial], tries: int = 3_000) -> Draw:
+def shrunk(
+    shrinker: Shrinker,
+    run_trial: Callable[[Draw], Trial],
+    tries: int = 3_000,
+    until: Callable[[], bool] = lambda: False,
+) -> Draw:
     steps = shrinker.steps()
     try:
         candidate = next(steps)
         for _ in range(tries):
             candidate = steps.send(run_trial(candidate))
+            if until():
+                break
     except StopIteration:
         pass
     return shrinker.best
@@ -206,14 +189,18 @@ def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -
         outcome = performed(Job(1, bug=BUG, draw=candidate, story=False))
         return Trial(tuple(outcome.numbers), outcome.events, outcome.broke_ms)
 
+    def is_small() -> bool:
+        if shrinker.share > 0.1:
+            return False
+        again = performed(Job(1, bug=BUG, draw=shrinker.best))
+        assert shrinker.number in again.numbers
+        return len(again.story.splitlines()) < 60
+
     scenario = short(54)
     first = run_trial(scenario)
     shrinker = Shrinker(scenario, first.numbers[0], first)
-    best = shrunk(shrinker, run_trial, tries=150)
-    assert shrinker.share <= 0.1
-    again = performed(Job(1, bug=BUG, draw=best))
-    assert shrinker.number in again.numbers
-    assert len(again.story.splitlines()) < 60
+    best = shrunk(shrinker, run_trial, tries=150, until=is_small)
+    assert is_small(), f"{shrinker.share:.0%} of the events are left"
     assert not performed(Job(1, draw=best)).failure, "it passes without the injected bug"
 
 
@@ -480,6 +467,16 @@ def test_replay_of_a_clean_seed_shows_the_history_of_a_key(
     assert "Clean: no invariant was violated." in out
 
 
+def test_file_of_an_earlier_release_is_replayed(capsys: pytest.CaptureFixture[str]) -> None:
+    """It lacks the fields that were added since, including those that its profile implied."""
+    code, out, _ = called(capsys, "replay", str(OLD_FILE), "--json")
+    replayed, saved = json.loads(out), json.loads(OLD_FILE.read_text("utf-8"))["draw"]
+    assert (code, replayed["violations"]) == (0, [])
+    assert replayed["simulated_ms"] > saved["load_ms"]
+    assert replayed["draw"]["config"].items() >= saved["config"].items()
+    assert (replayed["draw"]["broken"], replayed["draw"]["buries"]) == (saved["broken"], True)
+
+
 @pytest.mark.net
 def test_shrunk_file_reproduces_the_failure(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -523,6 +520,19 @@ def test_shrunk_file_reproduces_the_failure(
     assert again["digest"] == regression.digest
     assert again["events"] == summary["events"]
     assert regression.violated in [violation["number"] for violation in again["violations"]]
+
+
+@pytest.mark.net
+def test_shrink_writes_to_the_current_directory_by_default(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    small = replace(short(2), load_ms=300, kinds=())
+    (tmp_path / "given.json").write_text(regressions.write(a_regression(draw=small, plant=BUG)))
+    monkeypatch.chdir(tmp_path)
+    code, out, _ = called(capsys, "shrink", "given.json", "--within", "1ms", "--json")
+    summary = json.loads(out)
+    assert (code, summary["file"]) == (0, f"{summary['number']}-2.json")
+    assert regressions.read((tmp_path / summary["file"]).read_text("utf-8")).plant == BUG
 
 
 @pytest.mark.net

@@ -1,11 +1,12 @@
 """Regression files: a failing scenario, with everything needed to run it again.
 
-A scenario that exposed a bug is known to exercise the checks. `dynamo sim shrink` saves it to
-`tests/seeds/`, where the ordinary test suite runs it from then on.
+`dynamo sim shrink` writes such a file and `dynamo sim replay` runs it, to diagnose a bug or to
+report it. The test suite keeps none, because a change in the nodes or the simulator alters the run,
+which then passes with or without the fix. A directed test covers the fix instead.
 
     {
       "violated": "I1",          the invariant that was originally violated
-      "expected": "clean",       the current result: "clean", or the invariant id until it is fixed
+      "expected": "clean",       the result for `as_expected`: "clean", or an invariant id
       "sentence": "A put was lost when ...",
       "found": "dynamo sim run, seed 4711 at 334f3bd; 38,515 events shrunk to 1,204",
       "date": "2025-11-24",
@@ -14,7 +15,7 @@ A scenario that exposed a bug is known to exercise the checks. `dynamo sim shrin
       "draw": {...}              every field of `scenario.Draw`
     }
 
-With `plant`, tests can verify that the scenario still detects the bug.
+`replay` and `shrink` inject the bug in `plant`, unless `--bug` names another one.
 
 All fields of the draw are written, so that changing a default does not change the run. An unknown
 field is an error, because ignoring it could make the run pass for the wrong reason.
