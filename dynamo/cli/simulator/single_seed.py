@@ -82,7 +82,7 @@ def job_for(what: int | Path, profile: str | None, bug_name: str) -> Job:
     examples="""
     dynamo sim replay 4711                 the timeline of the key that failed
     dynamo sim replay 4711 --key k3        the timeline of another key
-    dynamo sim replay tests/seeds/I1-4711.json
+    dynamo sim replay I1-4711.json         the scenario that `shrink` saved
     """,
 )
 @SEED_OR_FILE
@@ -193,7 +193,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 @command(
     ring=False,
     examples="""
-    dynamo sim shrink 4711                 writes tests/seeds/I1-4711.json
+    dynamo sim shrink 4711                 writes I1-4711.json
     dynamo sim shrink 4711 --out small.json --description "A put was lost after two crashes."
     """,
 )
@@ -377,7 +377,8 @@ def _shrunk_text(summary: dict[str, Any]) -> str:
     return (
         f"\n{summary['events_before']:,} events before, {summary['events']:,} now: "
         f"{summary['share']:.1%} ({summary['tried']} runs tried, {ended}).\n"
-        f"Written to {summary['file']}. Again: {suggest.command('sim replay', summary['file'])}"
+        f"Written to {summary['file']}. Again: {suggest.command('sim replay', summary['file'])}\n"
+        "Use the timeline to find the bug, and then write a directed test for it."
     )
 
 
