@@ -80,7 +80,7 @@ class ClosedLoop:
             wait_s = 0 if engine.operations.completed else min(due_ms, 100) / 1_000
             for descriptor, _ in self._poll.poll(wait_s):
                 address = self._addresses.get(descriptor, "")
-                while self._sockets.arrived(address, True):
+                while self._sockets.arrived(address):
                     pass
             for op in engine.take_completed():
                 self._record(op)

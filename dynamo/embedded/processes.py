@@ -25,6 +25,7 @@ from typing import IO, Any
 
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
+from dynamo.embedded.child_process import ChildProcess
 from dynamo.fsync import make_directory, update_synced
 from dynamo.net.addresses import Address
 from dynamo.ownership import acting_as, check_links, owner_of
@@ -96,7 +97,7 @@ class NodeProcess:
         self._directory = directory
         self._log = directory / "node.log"
         self._log_began = 0  # offset at which the current process's output starts
-        self._popen: subprocess.Popen[bytes] | None = None
+        self._popen: ChildProcess | None = None
 
     # --- lifecycle
 
@@ -124,7 +125,7 @@ class NodeProcess:
             stdin = self._open_stdin() if self._open_stdin is not None else subprocess.PIPE
             with open(self._log, "ab") as log:
                 self._log_began = log.tell()
-                self._popen = subprocess.Popen(
+                self._popen = ChildProcess(
                     [_python(), *_COMMAND, "-c", str(file)],
                     stdin=stdin,
                     stdout=subprocess.PIPE,
@@ -209,7 +210,7 @@ class NodeProcess:
         return self.running and not self.paused
 
     @property
-    def _child(self) -> subprocess.Popen[bytes] | None:
+    def _child(self) -> ChildProcess | None:
         """The process, if this object started it and it is still running."""
         if self._popen is None:
             return None

@@ -12,6 +12,7 @@ import dis
 import functools
 import gc
 import os
+import signal
 import sys
 import threading
 import traceback
@@ -21,12 +22,15 @@ from types import CodeType, FrameType, TracebackType
 from typing import Any
 
 import pytest
+import zmq
 
 import dynamo
+from dynamo.client.calls.responses import left_ms
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
 from tests.support.client_fakes import HOLD, FakeRing
+from tests.support.ports import free_ports
 
 pytestmark = [
     pytest.mark.thorough,
@@ -82,8 +86,6 @@ class CtrlC:
     def _trace(self, frame: FrameType, event: str, arg: Any) -> Any:
         if frame.f_code.co_filename == __file__ or frame.f_code.co_filename in CALLBACKS:
             return None
-        if frame.f_code.co_filename.startswith("zmq/backend/cython/"):
-            return None  # compiled code reports events on Python 3.14, but runs no bytecode
         if event == "call":
             frame.f_trace = self._trace  # Python 3.13 and later ignore the next line without it
             frame.f_trace_opcodes = True
@@ -92,6 +94,8 @@ class CtrlC:
             self._last.pop(frame, None)
             if frame.f_back in self._last:
                 self._last[frame.f_back] = 0  # no signal check follows a call to Python code
+        elif event == "exception":
+            self._last[frame] = 0  # none precedes a handler either, as in a closing generator
         elif event == "opcode":
             looked = self._last.get(frame, BEGINNING) in looks_after(frame.f_code)
             self._last[frame] = frame.f_lasti
@@ -127,6 +131,50 @@ def usable(kv: dynamo.Client) -> None:
 
 def descriptors() -> int:
     return len(os.listdir("/proc/self/fd"))
+
+
+def test_no_point_lies_in_the_closing_of_a_generator() -> None:
+    """Python discards exceptions there, but does not check for signals."""
+    assert at_each_place(lambda: left_ms([[1, b"value"]]), lambda: None, lambda: None) > 1
+
+
+def test_ordinary_calls_cause_no_exception_in_pyzmq(monkeypatch: pytest.MonkeyPatch) -> None:
+    """On Python 3.12 and later, pyzmq discards a Ctrl-C that arrives while it raises one."""
+    raised: list[str] = []
+
+    def record(method: Callable[..., Any]) -> Callable[..., Any]:
+        def recorded(socket: zmq.Socket, *args: Any, **options: Any) -> Any:
+            try:
+                return method(socket, *args, **options)
+            except zmq.ZMQError:
+                if threading.current_thread() is threading.main_thread():
+                    raised.append(method.__name__)
+                raise
+
+        return recorded
+
+    monkeypatch.setattr(zmq.Socket, "send", record(zmq.Socket.send))
+    monkeypatch.setattr(zmq.Socket, "recv", record(zmq.Socket.recv))
+    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+        for number in range(100):
+            kv.put_many({f"{number}:{item}": item for item in range(5)})
+            usable(kv)
+    (port,) = free_ports(1)
+    with dynamo.connect(f"dynamo://127.0.0.1:{port}", timeout=0.2) as kv:
+        pytest.raises(dynamo.ConnectionFailed, kv.get, "k")
+    assert raised == []
+
+
+def test_node_can_be_stopped_after_ctrl_c_while_its_process_was_checked() -> None:
+    """An embedded client checks the nodes' processes while it connects."""
+    with dynamo.local(nodes=1) as ring:
+        process = ring._process("n1")
+        at_each_place(lambda: process.running, lambda: None, lambda: None)
+        os.kill(process.pid, signal.SIGKILL)
+        has_ended = until(lambda: not process.running, 30)
+        process.forget()  # otherwise a failure would block the ring's cleanup
+        assert has_ended
+        assert process.exit_code == -signal.SIGKILL
 
 
 def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:

@@ -12,6 +12,9 @@ leaves a socket without querying it, which is safe because the next send does so
 ZeroMQ behaviour that shapes this module:
   * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after
     every send, until nothing is left to receive.
+  * On Python 3.12 and later, pyzmq runs bytecode while it builds a traceback, and discards a
+    KeyboardInterrupt that is raised there. `zmq.Again` is therefore avoided: EVENTS is read before
+    every receive, and before a send to a node that is not known to be connected.
   * IMMEDIATE rejects a frame while there is no connection. Otherwise the frame would be queued and
     delivered when the node returns, long after its deadline.
   * A broken connection clears POLLOUT and signals the descriptor, so requests in flight move to
@@ -113,6 +116,11 @@ def key_path(path: str) -> str:
     return str(Path(path).expanduser().absolute()) if path else ""
 
 
+def _events(socket: zmq.Socket[bytes]) -> int:
+    events: Any = socket.get(_EVENTS)
+    return int(events)
+
+
 class Sockets:
     """The sockets of one client. `opened` and `closing` tell the driver about descriptors."""
 
@@ -155,6 +163,8 @@ class Sockets:
             for address, messages in frames:
                 try:
                     socket = self._sockets.get(address) or self._open(address)
+                    if address not in self._up and not _events(socket) & _OUT:
+                        raise zmq.Again
                     for frame in engine.frames(now, address, messages):
                         socket.send(frame, _DONTWAIT)
                 except zmq.ZMQError as error:
@@ -198,7 +208,7 @@ class Sockets:
                     self._on_send_failed(now, address, messages, error)
                     is_usual = False
             for node in single.nodes:
-                is_usual = is_usual and sockets[node.address].get(_EVENTS) == _OUT
+                is_usual = is_usual and _events(sockets[node.address]) == _OUT
         return is_usual
 
     def receive_single(self) -> None:
@@ -208,8 +218,11 @@ class Sockets:
         """
         engine, now = self.engine, now_ms()
         for node in engine.single.nodes:
+            socket = self._sockets[node.address]
+            if not _events(socket) & _IN:
+                return
             try:
-                frame = self._sockets[node.address].recv(_DONTWAIT)
+                frame = socket.recv(_DONTWAIT)
                 messages = decode_frame(frame, engine.discovery.ring_id.tag, TO_CLIENT)[3]
             except zmq.Again:
                 return
@@ -219,22 +232,17 @@ class Sockets:
                 engine.receive(now, node.address, frame)
                 return
 
-    def arrived(self, address: str, is_signalled: bool = False) -> bool:
-        """Receive from a node and update its connection state. Return True if more is waiting.
-
-        If its descriptor `is_signalled`, a frame is likely, and the first query is skipped.
-        """
+    def arrived(self, address: str) -> bool:
+        """Receive from a node and update its connection state. Return True if more is waiting."""
         socket = self._sockets.get(address)
         if socket is None:
             return False
         for _ in range(DRAIN_MAX):
-            if not is_signalled:
-                events: Any = socket.get(_EVENTS)
-                if not events & _IN:
-                    if (events == _OUT) != (address in self._up):
-                        self._on_connection_changed(address, events == _OUT)
-                    return False
-            is_signalled = False
+            events = _events(socket)
+            if not events & _IN:
+                if (events == _OUT) != (address in self._up):
+                    self._on_connection_changed(address, events == _OUT)
+                return False
             try:
                 frame = socket.recv(_DONTWAIT)
             except zmq.Again:
@@ -412,7 +420,7 @@ class Sockets:
         for address in [a for a in self._monitors if a not in self._up]:
             since = self._denied.get(address)
             if since is None:
-                if int(self._monitors[address].getsockopt(_EVENTS)) & _IN:
+                if _events(self._monitors[address]) & _IN:
                     self._denied[address] = now
                     log.info("%s rejected this client's access key", address)
                     self.engine.denied(now, address)
