@@ -20,16 +20,9 @@ def script(
     records: Records, path: Path | None, timeout: float, write: Callable[[str], None] | None
 ) -> tuple[bool, dict[str, Any]]:
     """Run the scripted demo, printing through `write` if given. Return (passed, results)."""
-    stop_signals = StopSignals()
-
-    def write_line(line: str) -> None:
-        stop_signals.raise_if_signalled()
-        if write is not None:
-            write(line)
-
-    transcript = Transcript(write_line)
+    transcript = Transcript(write or (lambda line: None))
     with ExitStack() as opened:
-        opened.enter_context(stop_signals)
+        stop_signals = opened.enter_context(StopSignals())
         demo_ring = _opened(opened, stop_signals, path, records)
         scenario = Scenario(demo_ring, transcript, timeout, stop_signals.deferred)
         try:

@@ -6,7 +6,8 @@ While nodes are starting, the first two signals are deferred and only a third ra
 exception between forking a node and recording its process would leave that node running in a
 directory that is being deleted.
 
-Python discards an exception that is raised during a finalizer, so the signal is then sent again.
+An exception from a signal handler can be discarded: by Python during a finalizer, and by pyzmq while
+it raises an error of its own. A signal is therefore repeated until cleanup begins.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from typing import Any, Self
 
 STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DEFERRED_MAX = 2  # signals deferred while nodes are starting
-RESEND_S = 0.05
+RESEND_S = 0.5
 
 
 class StopSignals:
@@ -33,6 +34,8 @@ class StopSignals:
         self._holding = False
         self._noted: list[int] = []
         self._last = 0  # the latest signal
+        self._closing = threading.Event()
+        self._resender = threading.Thread(target=self._resend, name="dynamo-signals", daemon=True)
         self._unraisable_before = sys.unraisablehook
 
     def __enter__(self) -> Self:
@@ -42,6 +45,7 @@ class StopSignals:
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     self._before[number] = signal.signal(number, self._stop)
             sys.unraisablehook = self._on_unraisable
+            self._resender.start()
         return self
 
     @contextmanager
@@ -55,15 +59,11 @@ class StopSignals:
         if self._noted:
             _raise(self._noted[0])
 
-    def raise_if_signalled(self) -> None:
-        """Raise again for an earlier signal, in case other code has caught its exception."""
-        if self._last and not self._holding:
-            _raise(self._last)
-
     def closing(self) -> None:
         """Ignore all further stop signals."""
         for number in self._before:
             signal.signal(number, signal.SIG_IGN)
+        self._closing.set()
 
     def __exit__(
         self,
@@ -71,19 +71,25 @@ class StopSignals:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        self.closing()
+        if self._resender.is_alive():
+            self._resender.join()
         for number, handler in self._before.items():
             signal.signal(number, handler)
-        self._last, sys.unraisablehook = 0, self._unraisable_before
+        sys.unraisablehook = self._unraisable_before
 
     def _on_unraisable(self, event: sys.UnraisableHookArgs) -> None:
-        if self._last and isinstance(event.exc_value, KeyboardInterrupt | SystemExit):
-            threading.Timer(RESEND_S, self._resend).start()
-        else:
+        """Print no traceback for a signal that will be repeated."""
+        if not (self._last and isinstance(event.exc_value, KeyboardInterrupt | SystemExit)):
             self._unraisable_before(event)
 
     def _resend(self) -> None:
-        if number := self._last:
-            os.kill(os.getpid(), number)
+        """Repeat a signal whose exception has had a whole interval to reach the cleanup."""
+        overdue = 0
+        while not self._closing.wait(RESEND_S):
+            if overdue and not self._holding:
+                os.kill(os.getpid(), overdue)
+            overdue = 0 if self._holding else self._last
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
         self._last = number
