@@ -121,12 +121,12 @@ class Config:
 
     def __post_init__(self) -> None:
         check_site_name(self.first_site)
-        for field in fields(self)[:-1]:
-            value = getattr(self, field.name)
+        for name in [field.name for field in fields(self) if type(field.default) is int]:
+            value = getattr(self, name)
             if type(value) is not int:
-                raise ValueError(f"{field.name} must be a whole number, not {value!r}")
-            if value < (0 if field.name in ("r", "w") else 1):
-                raise ValueError(f"{field.name} must be at least 1, not {value}")
+                raise ValueError(f"{name} must be a whole number, not {value!r}")
+            if value < (least := 0 if name in ("r", "w") else 1):
+                raise ValueError(f"{name} must be at least {least}, not {value}")
         if self.partitions & (self.partitions - 1) or self.partitions > 1 << 16:
             raise ValueError(
                 f"partitions must be a power of two up to 65536, not {self.partitions}"
