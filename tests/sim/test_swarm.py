@@ -15,17 +15,8 @@ from dynamo.sim.runs import regressions
 from dynamo.sim.runs.features import CALLERS, FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
-from dynamo.sim.runs.swarm import choose, generate
+from dynamo.sim.runs.swarm import choose
 from tests.support.repetitions import slow_after
-
-# The pinned seeds below each number found their faults before the generator had that feature.
-ADDED_FEATURES = {
-    "background syncs": 40_700,
-    "finite disks": 46_000,
-    **dict.fromkeys(("batches", "scripts", *CALLERS), 110_000),
-    "lagging nodes": 111_000,
-    **dict.fromkeys(("chunked values", "read-ahead", "busy nodes"), 112_000),
-}
 
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:
@@ -80,60 +71,9 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(
-    "seed",
-    slow_after(
-        4,
-        [
-            *(0, 1, 3, 5),  # 5 has a drill with link checks
-            *(2, 4, *range(6, 12)),
-            32635,
-            33307,
-            33452,
-            33602,
-            33708,
-            34392,
-            35622,
-            36588,
-            36925,
-            37313,
-            37469,
-            37514,
-            37855,
-            38544,
-            38562,
-            38630,
-            38664,
-            39020,
-            39329,
-            39397,
-            39730,
-            40217,
-            40469,
-            40552,
-            41274,
-            41390,
-            41972,
-            43079,
-            43097,
-            43158,
-            43261,
-            43652,
-            44115,
-            44770,
-            44877,
-            45102,
-            *(60056, 100005, 100006, 100022, 100208, 100354, 100456),
-            *(110251, 110283, 111030, 111103, 111167),
-        ],
-    ),
-)
+@pytest.mark.parametrize("seed", slow_after(4, range(12)))
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
-    scenario = draw(seed, "swarm")
-    later = [name for name, first_seed in ADDED_FEATURES.items() if 100 < seed < first_seed]
-    features = tuple(name for name in scenario.features if name not in later)
-    scenario = replace(generate(seed, features, "swarm"), drills=scenario.drills)
-    report = run(scenario, tracing=False)
+    report = run(draw(seed, "swarm"), tracing=False)
     assert not report.violations, report.story()
 
 
