@@ -6,8 +6,8 @@ While nodes are starting, the first two signals are deferred and only a third ra
 exception between forking a node and recording its process would leave that node running in a
 directory that is being deleted.
 
-An exception from a signal handler can be discarded: by Python during a finalizer, and by pyzmq while
-it raises an error of its own. A signal is therefore repeated until cleanup begins.
+An exception from a signal handler can be discarded: by Python during a finalizer, and by pyzmq
+while it raises an error of its own. A signal is therefore repeated until cleanup begins.
 """
 
 from __future__ import annotations

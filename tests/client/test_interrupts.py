@@ -160,8 +160,11 @@ def test_ordinary_calls_cause_no_exception_in_pyzmq(monkeypatch: pytest.MonkeyPa
             kv.put_many({f"{number}:{item}": item for item in range(5)})
             usable(kv)
     (port,) = free_ports(1)
-    with dynamo.connect(f"dynamo://127.0.0.1:{port}", timeout=0.2) as kv:
-        pytest.raises(dynamo.ConnectionFailed, kv.get, "k")
+    with (
+        dynamo.connect(f"dynamo://127.0.0.1:{port}", timeout=0.2) as kv,
+        pytest.raises(dynamo.ConnectionFailed),
+    ):
+        kv.get("k")
     assert raised == []
 
 
