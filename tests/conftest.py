@@ -85,6 +85,7 @@ pytest_plugins = (
     "tests.support.cpu_times",
     "tests.support.engines",
     "tests.support.forked_nodes",
+    "tests.support.passed_tests",
     "tests.support.shared_builds",
 )
 

@@ -106,7 +106,6 @@ def printed_names(source: str) -> Iterator[str]:
                 yield from (key.value for key in keys if isinstance(key, ast.Constant))
 
 
-@pytest.mark.thorough
 def test_the_source_and_the_reference_name_the_same_fields() -> None:
     """This also covers the branches that the test against a ring does not reach."""
     fields = [item for each in json_fields.objects().values() for item in each.fields.items()]

@@ -1,0 +1,87 @@
+"""`.ci/run --failed` repeats what failed or did not run, and nothing else."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.passed_tests import VARIABLE
+
+pytestmark = pytest.mark.thorough
+
+ROOT = Path(__file__).resolve().parent.parent
+TESTS = """
+import pathlib, pytest
+
+IS_FIXED = pathlib.Path("fixed").exists()
+
+@pytest.fixture(autouse=True)
+def logged(request):
+    with open("ran", "a") as file:
+        print(request.node.name, file=file)
+    yield
+    assert IS_FIXED or request.node.name != "test_teardown"
+
+def test_passes(): pass
+def test_teardown(): pass
+def test_fails(): assert IS_FIXED
+"""
+
+
+def bash(folder: Path, script: str) -> subprocess.CompletedProcess[str]:
+    prelude = f"set -euo pipefail; source '{ROOT}/.ci/steps'; results=$PWD scratch=$PWD\n"
+    return subprocess.run(
+        ["bash", "-c", prelude + script], cwd=folder, capture_output=True, text=True
+    )
+
+
+def take_log(folder: Path) -> list[str]:
+    log = folder / "ran"
+    names = log.read_text().split() if log.exists() else []
+    log.unlink(missing_ok=True)
+    return sorted(names)
+
+
+def test_only_checks_that_failed_or_did_not_run_are_repeated(tmp_path: Path) -> None:
+    script = """
+        log() { echo "$1" >> ran; [ "$1" != b ] || [ -e fixed ]; }
+        left() { check "check a" log a; }
+        right() { check "check b" log b; }
+        step setup log setup
+        in_parallel left right
+        check "check c" log c
+    """
+    assert (bash(tmp_path, script).returncode, take_log(tmp_path)) == (1, ["a", "b", "setup"])
+    assert (bash(tmp_path, script).returncode, take_log(tmp_path)) == (1, ["b", "setup"])
+    (tmp_path / "fixed").touch()
+    assert (bash(tmp_path, script).returncode, take_log(tmp_path)) == (0, ["b", "c", "setup"])
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_only_tests_that_failed_or_did_not_run_are_repeated(tmp_path: Path, workers: int) -> None:
+    def run(*options: str) -> tuple[int, list[str]]:
+        command = [sys.executable, "-m", "pytest", "-n", str(workers), *options]
+        command += ["-p", "xdist", "-p", "tests.support.passed_tests"]
+        env = {VARIABLE: str(tmp_path / "passed"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        done = subprocess.run(command, cwd=tmp_path, env=os.environ | env, capture_output=True)
+        return done.returncode, take_log(tmp_path)
+
+    (tmp_path / "test_example.py").write_text(TESTS)
+    assert run() == (1, ["test_fails", "test_passes", "test_teardown"])
+    (tmp_path / "test_example.py").write_text(TESTS + "def test_new(): pass\n")
+    (tmp_path / "fixed").touch()
+    assert run() == (0, ["test_fails", "test_new", "test_teardown"])
+    assert run() == (0, [])
+
+
+def test_slowest_files_are_summed_over_their_tests(tmp_path: Path) -> None:
+    (tmp_path / "times").write_text("30 a.py::x\n20 b.py::x[1 2]\n25 b.py::y\n1 c.py::x\n")
+    lines = bash(tmp_path, "slowest_files times 2").stdout.splitlines()
+    assert [line.split() for line in lines[1:]] == [["45", "s", "b.py"], ["30", "s", "a.py"]]
+
+
+def test_unknown_option_is_rejected_before_anything_runs() -> None:
+    done = subprocess.run(["bash", ROOT / ".ci/run", "--faild"], capture_output=True, text=True)
+    assert (done.returncode, done.stderr) == (2, "usage: .ci/run [--failed]\n")
