@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from multiprocessing import get_context
 from typing import Any
 
@@ -88,15 +88,25 @@ def _fault(ring: OneNodeBehindLink, fault: str) -> AbstractContextManager[object
     return _link_setting(ring, *settings[fault]) if fault in settings else nullcontext()
 
 
-def _load(url: str, port: int, rate: float, start: float, end: float) -> list[Call]:
-    """Make each kind of call from its own thread. Runs in a worker process."""
+def _connect(url: str, port: int) -> None:
+    """Create the worker process's clients. The schedule starts only once that has finished."""
     connect = zmq.Socket.connect
 
     def connect_through_link(socket: Any, address: str) -> Any:
         return connect(socket, f"tcp://{HOST}:{port}" if address.endswith(f":{port}") else address)
 
     zmq.Socket.connect = connect_through_link
-    stores = Stores(url)
+    _stores(url)
+
+
+@cache
+def _stores(url: str) -> Stores:
+    return Stores(url)
+
+
+def _load(url: str, rate: float, start: float, end: float) -> list[Call]:
+    """Make each kind of call from its own thread. Runs in the worker process."""
+    stores = _stores(url)
     kv = stores.kv
     calls: dict[str, Callable[[str], object]] = {
         "get": kv.get,
@@ -124,6 +134,8 @@ def _load(url: str, port: int, rate: float, start: float, end: float) -> list[Ca
 
 def _summary(calls: list[Call], start: float, end: float) -> Json:
     calls = [call for call in calls if start <= call[0] < end]
+    if not calls:
+        raise ValueError("no call began during one of the phases; use more --seconds")
     errors = Counter(f"{kind}: {error}" for _, _, kind, error in calls if error)
     p99_ms = Latencies.of([seconds for _, seconds, _, _ in calls]).at(99)
     return {"calls": len(calls), "errors": dict(errors), "p99_ms": p99_ms}
@@ -138,10 +150,11 @@ def _measure(config: Config, nodes: int, fault: str) -> Json:
         ring.link.send(f"open {port} clients")
         ring.link.send("quiet")
         primaries = sum(owners[0] == ring.bad for owners in owners_of(ring))
+        worker.submit(_connect, ring.url, port).result()
         start = time.monotonic() + LEAD_S
         faulty = start + config.seconds
         end = faulty + DETECTION_S + config.seconds
-        load = worker.submit(_load, ring.url, port, config.rate, start, end)
+        load = worker.submit(_load, ring.url, config.rate, start, end)
         time.sleep(faulty - time.monotonic())
         with _fault(ring, fault):
             calls = load.result()
