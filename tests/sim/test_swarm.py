@@ -12,7 +12,7 @@ from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.failures import force
 from dynamo.sim.failures.faults import KINDS, ON_REQUEST
 from dynamo.sim.runs import regressions
-from dynamo.sim.runs.features import CALLERS, FEATURES, exercised, legal_pairs
+from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
 from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose
