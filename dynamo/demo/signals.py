@@ -6,8 +6,7 @@ While nodes are starting, the first two signals are deferred and only a third ra
 exception between forking a node and recording its process would leave that node running in a
 directory that is being deleted.
 
-An exception from a signal handler can be discarded: by Python during a finalizer, and by pyzmq
-while it raises an error of its own. A signal is therefore repeated until cleanup begins.
+Python discards an exception that is raised during a finalizer, so the signal is then sent again.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from typing import Any, Self
 
 STOP = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 DEFERRED_MAX = 2  # signals deferred while nodes are starting
-RESEND_S = 0.5
+RESEND_S = 0.1
 
 
 class StopSignals:
@@ -34,6 +33,7 @@ class StopSignals:
         self._holding = False
         self._noted: list[int] = []
         self._last = 0  # the latest signal
+        self._discarded = 0  # a signal that must be sent again
         self._closing = threading.Event()
         self._resender = threading.Thread(target=self._resend, name="dynamo-signals", daemon=True)
         self._unraisable_before = sys.unraisablehook
@@ -79,17 +79,17 @@ class StopSignals:
         sys.unraisablehook = self._unraisable_before
 
     def _on_unraisable(self, event: sys.UnraisableHookArgs) -> None:
-        """Print no traceback for a signal that will be repeated."""
-        if not (self._last and isinstance(event.exc_value, KeyboardInterrupt | SystemExit)):
+        if self._last and isinstance(event.exc_value, KeyboardInterrupt | SystemExit):
+            # A thread that was started here could send it too early: this hook's errors are lost.
+            self._discarded = self._last
+        else:
             self._unraisable_before(event)
 
     def _resend(self) -> None:
-        """Repeat a signal whose exception has had a whole interval to reach the cleanup."""
-        overdue = 0
         while not self._closing.wait(RESEND_S):
-            if overdue and not self._holding:
-                os.kill(os.getpid(), overdue)
-            overdue = 0 if self._holding else self._last
+            if number := self._discarded:
+                self._discarded = 0
+                os.kill(os.getpid(), number)
 
     def _stop(self, number: int, frame: FrameType | None) -> None:
         self._last = number
