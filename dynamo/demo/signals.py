@@ -40,12 +40,12 @@ class StopSignals:
 
     def __enter__(self) -> Self:
         if threading.current_thread() is threading.main_thread():
+            self._resender.start()
             for number in STOP:
                 # Under nohup SIGHUP is ignored, and should stay so.
                 if signal.getsignal(number) is not signal.SIG_IGN:
                     self._before[number] = signal.signal(number, self._stop)
             sys.unraisablehook = self._on_unraisable
-            self._resender.start()
         return self
 
     @contextmanager
