@@ -168,6 +168,25 @@ def test_writes_and_deletes_do_not_change_the_count():
     assert gone(hand) == {"n1": 10}
 
 
+def test_a_second_loss_in_a_partition_is_added_to_the_first():
+    hand = filled(nodes=1)
+    lost = damage(hand, "n1", 2, 6)
+    discover(hand, "n1")
+    assert gone(hand) == {"n1": 4}
+    first_found_ms = hand.nodes["n1"].latest_loss_ms
+
+    lost += damage(hand, "n1", 20, 27)
+    discover(hand, "n1")
+    assert gone(hand) == {"n1": 11}
+    restart(hand, "n1")
+    (loss,) = hand.nodes["n1"].replica.ledger.losses[0]
+    assert (loss.missing, loss.counted) == (11, True)
+    assert loss.found_ms > first_found_ms
+    for ranges in loss.ranges, loss.uncovered:
+        inside = [x for x in KEYS if any(a <= hand.storage_key(x) < b for a, b in ranges)]
+        assert sorted(inside) == sorted(lost)
+
+
 def test_deleted_keys_are_not_counted_as_lost():
     hand = filled(nodes=1)
     write(hand, sorted(KEYS, key=hand.storage_key)[5:8], "delete", flags=m.DELETE)

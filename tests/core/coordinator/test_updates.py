@@ -355,6 +355,25 @@ def test_update_that_would_exceed_the_value_limit_is_rejected():
     assert len(hand.merged(a)) == 4
 
 
+def test_a_set_that_a_merge_took_over_the_value_limit_accepts_only_removals():
+    hand = at_work(value_bytes_max=330)
+    a, b, _ = hand.owners()
+    elements = [b"%060d" % number for number in range(8)]
+    hand.isolate(a)
+    for number, element in enumerate(elements):
+        response = add(hand, (a, b)[number % 2], element, put_id=f"p{number}", w=1)
+        assert isinstance(response, m.PutOk)
+    hand.settle()
+    assert add(hand, a, b"more", put_id="add").code == m.TOO_LARGE
+
+    read = hand.get(a)
+    merged = crdt.merge([crdt.decode(payload) for _, payload, *_ in read.values])
+    dots = [part for dot in merged.store[elements[0]] for part in dot]
+    removal = [[], REMOVE, elements[0], dots]
+    assert isinstance(hand.update(a, SET, removal, put_id="remove", context=read.context), m.PutOk)
+    assert hand.merged(a) == {element.decode() for element in elements[1:]}
+
+
 def test_put_ids_expire_in_bounded_batches():
     """Ids learned together also expire together; dropping 40,000 at once would stall clients."""
     hand = at_work()

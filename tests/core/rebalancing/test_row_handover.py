@@ -9,9 +9,10 @@ import pytest
 from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS
-from dynamo.core.base.spaces import CORRUPT, OBJECTS
+from dynamo.core.base.spaces import CORRUPT, DUE, HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import DISCARD, FORCED, IN, LEAVING, LEFT, REMOVED, DesiredStatus
+from dynamo.core.hints.hint_delivery import REROUTE_ROWS
 from dynamo.core.rebalancing.row_handover import FRESH_MS, SCAN_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -509,6 +510,23 @@ def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
     assert hand.hints("n1") == 0
     assert hand.nodes["n1"].stats["rows_discarded"] == 4, "the count includes the hint"
     hand.nodes["n1"].check_rows()
+
+
+def test_a_node_removed_with_discard_keeps_no_hint_index_entry_or_sync_state(hand):
+    hand.put("n1", "v", ttl_ms=60_000)
+    hand.isolate("n1")
+    node, store = hand.nodes["n1"], hand.stores["n1"]
+    obj = node.replica.obj(hand.storage_key())
+    for number in range(3 * REROUTE_ROWS):  # more than the node converts to rows in two steps
+        node.hints.add(hand.storage_key(f"h{number}"), "n2", obj, True, 0)
+    hand.run(2)
+    assert all(list(store.scan(space)) for space in (OBJECTS, HINTS, DUE))
+    hand.desired_status("n1", REMOVED, DISCARD, only=("n1",))
+    hand.run(2)
+    assert [list(store.scan(space)) for space in (OBJECTS, HINTS, DUE)] == [[], [], []]
+    assert node.replica.keys == 0
+    hand.kill("n1")
+    assert not hand.start("n1").replica.identity.synced(0)
 
 
 def test_offer_from_an_unknown_node_is_ignored(hand):
