@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 import sys
+import tomllib
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from dynamo.cli.main import main
 from dynamo.sim.campaigns.function_coverage import (
+    CORE,
     CallRecorder,
     FunctionCoverage,
     implemented_functions,
@@ -19,6 +22,7 @@ from dynamo.sim.campaigns.jobs import Job, Outcome
 from dynamo.sim.campaigns.totals import CampaignTotals
 from dynamo.sim.campaigns.worker_pool import perform
 from dynamo.sim.runs.profiles import short
+from tests.support import ROOT
 
 MODULE = """
 import abc, functools, typing
@@ -99,6 +103,19 @@ def test_coverage_merges_all_seeds_and_separates_functions_that_ran_only_on_impo
     coverage = FunctionCoverage({*"abcde"}, totals.functions, {"b", "c", "<module>"})
     assert coverage.plain() == {"functions": 5, "run": 2, "import_only": ["c"], "missed": [*"de"]}
     assert coverage.summary() == "2 of 5 ran, 1 ran only on import, 2 did not run"
+
+
+def test_functions_that_the_swarm_does_not_reach_and_their_tests_exist() -> None:
+    table = tomllib.loads(Path(__file__).with_name("not_reached_by_swarm.toml").read_text("utf-8"))
+    rows = [row for section in table.values() for row in section.items()]
+    functions = {name for _, names in rows for name in names}
+    files = {name.partition(":")[0] for name in functions}
+    sources = {file: Path(CORE, file).read_text("utf-8") for file in files}
+    assert functions
+    assert functions - implemented_functions(sources) == set()
+    for test, _ in rows:
+        file, name = test.split("::")
+        assert f"\ndef {name}(" in (ROOT / file).read_text("utf-8"), f"{test} does not exist"
 
 
 @pytest.mark.thorough
