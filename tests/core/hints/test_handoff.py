@@ -619,6 +619,27 @@ def test_hint_added_to_a_marker_includes_the_local_row():
     ]
 
 
+def test_a_marker_keeps_its_row_targets_and_ids_when_an_unrelated_object_is_added():
+    hand = ManualRing()
+    a, b, c = hand.owners()
+    hand.put(a, "local")
+    hints, storage_key = hand.nodes[a].hints, hand.storage_key()
+    hints.add_own(storage_key, b, 5, [value_id("replaced")])
+    other = [(b"A" * dvv.ACTOR_BYTES, 1, [(value_id("other"), 0, 1, 0, b"other")])]
+    hints.add(storage_key, c, dvv.encode(other), True, 9)
+    both = dvv.encode(dvv.merge(hand.row(a), other))
+    assert hints.row(storage_key) == (sorted([b, c]), 5, both, (value_id("replaced"),))
+
+
+def test_a_hint_keeps_its_value_when_a_concurrent_one_is_added():
+    hand = ManualRing()
+    hints, storage_key = hand.nodes["n1"].hints, hand.storage_key()
+    entries = [(x.encode() * dvv.ACTOR_BYTES, 1, [(value_id(x), 0, 1, 0, b"v")]) for x in "AB"]
+    for entry in entries:
+        hints.add(storage_key, "n2", dvv.encode([entry]), True, 0)
+    assert dvv.decode(hints.peek(storage_key)) == entries
+
+
 def test_fallback_that_becomes_a_replica_applies_its_hint_locally(to_reroute):
     hand, hint_target, spare, _ = to_reroute
     a, b, _ = hand.owners()

@@ -66,6 +66,18 @@ def test_replicas_keep_ids_until_a_reachable_member_has_delivered_its_hints():
     assert not any(node.replica.superseded_ids for node in hand.nodes.values())
 
 
+def test_a_node_reports_to_its_peers_whether_it_has_hints():
+    hand = ManualRing(nodes=4)
+    a, *_ = hand.owners()
+    (outsider,) = set(hand.names) - set(hand.owners())
+    hand.put(a)
+    hand.lose = lambda src, dst, message: is_hint_delivery(message)
+    obj = hand.nodes[a].replica.obj(hand.storage_key())
+    hand.nodes[outsider].hints.add(hand.storage_key(), a, obj, True, 0)
+    hand.run(4 * hand.config.probe_ms)
+    assert hand.nodes[a].detector.peers_with_hints == {outsider}
+
+
 def test_a_delivered_hint_extends_retention_if_its_sender_does_not_report_hints():
     hand = ManualRing(nodes=4, timeout_ms_max=200)
     a, *_ = hand.owners()

@@ -10,7 +10,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing
+from tests.support.manual_ring import ManualRing, value_id
 
 
 def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
@@ -76,6 +76,31 @@ def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
     hand.settle()
     hand.run(3_000)  # longer than ids are kept
     assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
+
+
+def test_a_refilled_replica_hides_a_duplicate_for_longer_than_ids_are_kept():
+    hand = ManualRing(2, n=2, timeout_ms_max=200, background_timeout_ms=100, exchange_ms=200)
+    old, resent, newer = [(value_id(x), 0, 0, 0, x.encode()) for x in ("old", "resent", "newer")]
+    clock = [(b"A" * dvv.ACTOR_BYTES, 2, [resent, old]), (b"B" * dvv.ACTOR_BYTES, 2, [newer])]
+    replica = hand.nodes["n1"].replica
+    replica.merge(hand.partition(), hand.storage_key(), dvv.encode(clock), [value_id("resent")])
+    hand.kill("n2")
+    hand.wipe("n2")
+    hand.start("n2")
+    hand.settle(5 * hand.config.id_memory_ms)
+    hand.kill("n1")
+    assert hand.read("n2", r=1) == ["newer", "old"]
+
+
+@pytest.mark.parametrize("scope", [(), (3,)], ids=["all partitions", "one partition"])
+def test_the_id_history_is_complete_only_after_the_millisecond_of_a_loss(scope):
+    """An update that was sent in that millisecond may have been applied before the loss."""
+    hand = ManualRing(1)
+    ids = hand.nodes["n1"].replica.ids
+    ids.mark_incomplete(*scope)
+    assert not ids.is_complete_since(3, hand.now)
+    assert ids.is_complete_since(3, hand.now + 1)
+    assert ids.is_complete_since(4, hand.now) == bool(scope)
 
 
 def test_a_future_replica_returns_the_successor_of_a_value_that_it_hides():

@@ -199,6 +199,33 @@ def test_old_hints_are_quarantined_and_new_ones_delivered():
     assert_ring_holds(hand, k=["new"])
 
 
+def test_a_repaired_store_serves_its_rows_until_it_meets_a_peer():
+    hand = outdated_ring(has_purged=False)
+    hand.kill("n1")
+    hand.stores["n1"].undeleted = True
+    start_apart(hand, "n1")
+    assert hand.values("n1", "live") == ["old live"]
+
+
+@pytest.mark.parametrize(
+    ("action", "limit", "values"),
+    [("offer", "PAGE_BYTES", ["old k"]), ("forget", "BATCH_KEYS", [])],
+)
+def test_a_member_restores_or_purges_its_quarantined_keys_in_batches(
+    action, limit, values, monkeypatch
+):
+    monkeypatch.setattr(f"dynamo.core.tombstones.quarantined_keys.{limit}", 1)
+    hand = outdated_ring("n1", has_purged=False)
+    quarantined = hand.start("n1").quarantined_keys
+    run_until(hand, lambda: quarantined.count == len(KEYS))
+    assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": True}
+    assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": False}
+    assert quarantined.page("")["rows"] == []
+    hand.settle(300)
+    assert [hand.values(name) for name in hand.names] == [values] * 3
+    assert hand.read("n2", "live") == ["old live"]
+
+
 def test_intact_node_serves_with_one_peer_and_quarantines_nothing():
     hand = outdated_ring()
     for name in hand.names:

@@ -97,6 +97,22 @@ def test_an_expired_sibling_of_a_permanent_value_is_released():
     assert not any(list(store.scan(DUE)) for store in hand.stores.values())
 
 
+def test_a_hint_keeps_the_unexpired_sibling_of_a_released_value():
+    hand = ClockedRing()
+    first, _, away = hand.owners()
+    (fallback,) = set(hand.names) - set(hand.owners())
+    hand.stop(away)
+    hand.put(first, "stays", ttl_ms=HOUR_MS)
+    hand.put_large(first, mode=m.BLIND, ttl_ms=100)
+    hand.run(5 * QUIET_MS + 100)
+    assert hand.nodes[fallback].stats["hints_released"] == 1
+
+    hand.start(away)
+    hand.settle(QUIET_MS)
+    assert hand.hints(fallback) == 0
+    assert [hand.values(name) for name in hand.owners()] == [["", "stays"]] * 3
+
+
 def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
     hand = ClockedRing()
     first, _, away = hand.owners()

@@ -9,6 +9,7 @@ from dynamo.core.base.spaces import META
 from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
+from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
 from tests.support.tombstones import collecting_ring, delete
 
@@ -60,6 +61,30 @@ def test_alternating_coordinators_keep_one_actor_each(records, monkeypatch):
         purge(hand)
     assert len(peek(context)) == 2
     assert total(hand, "actors_retired") == 0
+
+
+@pytest.mark.parametrize("has_reappeared", [False, True])
+def test_the_final_counters_of_the_lowest_and_highest_actor_survive_a_restart(has_reappeared):
+    store, finals = MemoryStore(), {bytes(12): 3, b"\xff" * 12: 1 << 60}
+    before = retired_actors.RetiredActors(store)
+    for actor, final in finals.items():
+        before.add(b"key", [(actor, final, [])], b"prefix")
+        if has_reappeared:
+            assert before.note_reappearance(actor, 1, True)
+    after = retired_actors.RetiredActors(store)
+    assert {actor: after.final(actor) for actor in finals} == finals
+    assert len(after) == len(finals)
+
+
+@pytest.mark.parametrize("has_dropped", [False, True])
+def test_a_restarted_node_knows_whether_it_has_dropped_records_of_actors(has_dropped, monkeypatch):
+    hand = collecting_ring(1, partitions=1)
+    if has_dropped:
+        overflow(hand, monkeypatch)
+    hand.kill("n1")
+    replica = hand.start("n1").replica
+    unrecorded = replica.identity.prefix(0) + b"random"
+    assert replica.unresumable(0, [], [unrecorded]) == [unrecorded] * has_dropped
 
 
 @pytest.mark.parametrize("restarts", [False, True])

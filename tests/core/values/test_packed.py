@@ -65,6 +65,16 @@ def change(state: packed.PackedState, *ops: Any, actor: bytes = b"m" * 12) -> pa
     return packed.apply(state, ops, actor, state.known.get(actor, 0) + 1, 1, {})
 
 
+@pytest.mark.parametrize(
+    ("low", "high", "expected"),
+    [(b"b", b"c", True), (b"a", b"c", True), (b"a", b"b", False), (b"c", b"d", False)],
+)
+def test_a_range_of_elements_includes_only_its_lower_bound(low, high, expected):
+    state = change(packed.empty(cv.SET), [[], cv.ADD, b"b"], [[], cv.ADD, b"d"])
+    elements = packed.Branch(cv.SET, packed.decode(packed.encode(state)).store)
+    assert elements.has_between(low, high) == expected
+
+
 def test_the_stored_format_is_unchanged():
     state = change(packed.empty(cv.MAP), [[[cv.SET, "s"]], cv.ADD, b"x"])
     assert packed.encode(state) == (

@@ -1,0 +1,41 @@
+"""What a replica stores about each partition: whether it is synced, and whether it lost rows."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.cluster.ring import partition_range
+from dynamo.core.rows.coverage import LOST, Coverage
+from tests.support.manual_ring import ManualRing
+
+PARTITIONS = range(32)  # their flags take several bytes
+
+
+@pytest.mark.parametrize("partition", [0, 7, 8, 21, 31])
+def test_each_partition_has_its_own_sync_flag(partition):
+    identity = ManualRing(1, partitions=len(PARTITIONS)).nodes["n1"].replica.identity
+
+    def unsynced() -> list[int]:
+        assert all(identity.synced(x) == identity.counts_toward_r(x) for x in PARTITIONS)
+        return [x for x in PARTITIONS if not identity.synced(x)]
+
+    identity.set_synced(partition, False)
+    assert unsynced() == [partition]
+    identity.set_synced(partition, True)
+    assert unsynced() == []
+    identity.mark_unsynced(partition)
+    assert unsynced() == [partition]
+
+
+def test_a_restart_keeps_an_inherited_loss_unless_it_was_resolved():
+    hand = ManualRing()
+    ledger = hand.nodes["n1"].replica.ledger
+    for partition in (1, 2):
+        ledger.mark_empty(partition)
+        lost = Coverage(LOST, (partition_range(partition),), "n2")
+        ledger.record_sync(partition, "n2", lost, peer_synced=True)
+    (resolved,), (unresolved,) = ledger.losses[1], ledger.losses[2]
+    ledger.remove(1, resolved)
+    hand.stores["n1"].commit()
+    hand.kill("n1")
+    assert hand.start("n1").replica.ledger.losses == {2: [unresolved]}

@@ -1,0 +1,76 @@
+"""Which parts of an outdated or corrupt row or hint are quarantined, and which stay in service."""
+
+from __future__ import annotations
+
+import pytest
+
+from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, OBJECTS
+from dynamo.core.rows.quarantine import clock_of, split_outdated
+from dynamo.core.values import dvv
+from tests.support.manual_ring import ManualRing, value_id
+
+A, B = b"a" * dvv.ACTOR_BYTES, b"b" * dvv.ACTOR_BYTES
+
+
+def value(name: str) -> dvv.Value:
+    return value_id(name), 0, 1, 0, name.encode()
+
+
+OLD, RECENT = (A, 1, [value("old")]), (B, 1, [value("recent")])
+
+
+def is_of_b(entry: dvv.Entry) -> bool:
+    return entry[dvv.ACTOR] == B
+
+
+def test_the_part_in_service_supersedes_only_what_the_whole_row_superseded():
+    quarantined = (A, 3, [value("third"), value("second")])
+    kept, outdated = split_outdated([quarantined, RECENT], is_of_b)
+    assert outdated == [quarantined]
+
+    other_replica = [(A, 3, [value("third"), value("second"), value("first")])]
+    assert dvv.merge(other_replica, kept) == [quarantined, RECENT]
+
+
+@pytest.mark.parametrize(("kept", "outdated"), [([RECENT], []), ([RECENT], [OLD]), ([], [OLD])])
+def test_a_hint_keeps_its_recent_values_and_is_counted_if_others_are_quarantined(kept, outdated):
+    """Without the count, the node would not report the quarantined keys."""
+    hand = ManualRing()
+    hints, storage_key = hand.nodes["n1"].hints, hand.storage_key()
+    hints.add(storage_key, "n2", dvv.encode(outdated + kept), True, 0)
+    assert hints.quarantine_partition(hand.partition(), is_of_b) == len(outdated)
+    assert dvv.decode(hints.peek(storage_key)) == kept
+    assert clock_of(storage_key, hand.stores["n1"].get(ASIDE, storage_key) or b"") == outdated
+
+
+def test_a_row_is_not_quarantined_for_an_entry_without_values():
+    clock = [(A, 1, []), RECENT]
+    assert split_outdated(clock, is_of_b) == (clock, [])
+
+
+def test_every_outdated_hint_of_a_partition_is_quarantined_and_no_other():
+    hand = ManualRing(partitions=2)
+    node = hand.nodes["n1"]
+    keys = sorted(hand.storage_key(f"k{n}") for n in range(30) if hand.partition(f"k{n}") == 0)
+    marker, recent, with_row, marker_without_row, old = keys[:5]
+    elsewhere = next(hand.storage_key(f"k{n}") for n in range(30) if hand.partition(f"k{n}"))
+    for key in marker, with_row:
+        node.replica.merge(0, key, dvv.encode([RECENT]))
+    for key in marker, marker_without_row:
+        node.hints.add_own(key, "n2", 0)
+    for key, entry in (recent, RECENT), (with_row, OLD), (old, OLD), (elsewhere, OLD):
+        node.hints.add(key, "n2", dvv.encode([entry]), True, 0)
+
+    assert node.hints.quarantine_partition(0, is_of_b) == 3
+    assert [key for key, _ in hand.stores["n1"].scan(HINTS)] == [marker, recent, elsewhere]
+    assert [key for key, _ in hand.stores["n1"].scan(ASIDE)] == [with_row, old]
+
+
+def test_a_corrupt_row_is_quarantined_and_has_no_record():
+    hand = ManualRing(1)
+    hand.put("n1")
+    store, storage_key = hand.stores["n1"], hand.storage_key()
+    corrupt = hand.record("n1")[:-1] + b"?"
+    store.put(OBJECTS, storage_key, corrupt)
+    assert hand.nodes["n1"].replica.record(storage_key) == b""
+    assert store.get(CORRUPT, storage_key) == corrupt
