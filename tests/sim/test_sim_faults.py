@@ -24,6 +24,7 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hint_delivery import HintDelivery
+from dynamo.core.rows import replica
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.operators import Step, StepRunner
 from dynamo.sim.checkers.oracle import Oracle
@@ -612,40 +613,53 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
 # --- Forced branches ------------------------------------------------------------------------------
 
 
-def with_forced(name: str, runs_min: int) -> dict[str, int]:
-    """Return the marks of runs that force this branch as often as allowed, until it is taken."""
-    point, marks = force.POINTS[name], {}
-    for seed in range(1, 20):
-        scenario = short(seed)
-        report = run(
-            replace(
-                scenario,
-                nodes=5,
-                config=replace(scenario.config, n=3, r=0, w=0),
-                forced=((name, point.chance),),
-                singly=False,
-                load_ms=2_000,
-                kinds=("kill", "full", "split", "pause"),
-                every_ms=200,
-                longest_ms=500,
-            )
+def run_forcing(name: str, seed: int) -> dict[str, int]:
+    """Return the marks of a run that forces this branch as often as allowed."""
+    scenario = short(seed)
+    report = run(
+        replace(
+            scenario,
+            nodes=5,
+            config=replace(scenario.config, n=3, r=0, w=0),
+            forced=((name, force.POINTS[name].chance),),
+            singly=False,
+            load_ms=2_000,
+            kinds=("kill", "full", "split", "pause"),
+            every_ms=200,
+            longest_ms=500,
         )
-        assert not report.violations, "\n" + report.story()
-        for what, count in report.marks.items():
-            marks[what] = marks.get(what, 0) + count
-        if seed >= runs_min and marks.get(f"forced {name}"):
-            break
-    return marks
+    )
+    assert not report.violations, "\n" + report.story()
+    return report.marks
 
 
 @pytest.mark.parametrize("runs_min", slow_after(1, [1, 3]))
 @pytest.mark.parametrize("name", [name for name in force.POINTS if name != "nothing small"])
 def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: int) -> None:
-    assert with_forced(name, runs_min)[f"forced {name}"] > 0
+    taken = 0
+    for seed in range(1, 20):
+        taken += run_forcing(name, seed).get(f"forced {name}", 0)
+        if taken and seed >= runs_min:
+            break
+    assert taken > 0
 
 
-def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant() -> None:
-    with_forced("nothing small", 3)
+def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant(monkeypatch) -> None:
+    """This point replaces a constant, so it leaves no mark."""
+    accepts, small_bytes, rejected = replica.Replica.has_room, replica.SMALL_BYTES, []
+
+    def watched(self: replica.Replica, obj: bytes, storage_key: bytes = b"") -> bool:
+        is_accepted = accepts(self, obj, storage_key)
+        if not is_accepted and len(obj) <= small_bytes:
+            rejected.append(obj)
+        return is_accepted
+
+    monkeypatch.setattr(replica.Replica, "has_room", watched)
+    for seed in range(1, 20):
+        run_forcing("nothing small", seed)
+        if rejected and seed >= 3:
+            break
+    assert rejected
 
 
 def test_sites_are_added_without_forced_branches() -> None:
