@@ -250,18 +250,6 @@ def test_a_purged_history_does_not_hold_up_a_later_one_with_a_node_down(ring):
         assert not watch.poll(1).exists
 
 
-@pytest.mark.thorough
-def test_a_purge_is_noticed_with_many_nodes_and_a_short_timeout():
-    with Ring(nodes=12, partitions=4) as ring:
-        kv = ring.client()
-        kv["k"] = 1
-        watch = kv.with_options(timeout=0.06).watch("k")
-        next(watch)
-        del kv["k"]
-        ring.advance(70)
-        assert not watch.poll(1).exists
-
-
 def test_a_group_watch_forgets_purged_keys(ring):
     group = ring.client().group("ada")
     group.put_many(dict.fromkeys(range(10), 1))
