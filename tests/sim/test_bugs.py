@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from types import ModuleType
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -27,13 +28,23 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.sim import bugs, run
 from dynamo.sim.bugs import triggers
 from dynamo.sim.campaigns.bug_search import INVARIANTS, BugSearch
+from dynamo.sim.checkers.oracle import StopRun
+from dynamo.sim.cluster.world import World
+from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import PROFILES, short
+from dynamo.sim.runs.simulation import Draw
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 TRIED_MAX = 100  # seeds; one in ten would do
-# Bugs that need many seeds: together they take a third as long as all the others.
-RARE = ("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put")
+MARGIN_MS = 100
+# Bugs that are too expensive for the thorough tests.
+RARE = (
+    # These need many seeds.
+    *("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put"),
+    # These are caught only when a long time limit of the simulator has passed.
+    *("target-derived-again", "phase-2-left-to-its-driver", "own-record-not-refuted"),
+)
 USUAL = [name for name in bugs.BUGS if name not in RARE]
 # Where to start the search, for bugs that the first seeds miss. An outdated entry only costs time.
 FIRST_SEED = {
@@ -96,9 +107,42 @@ FIRST_SEED = {
 # --- Every bug is caught --------------------------------------------------------------------------
 
 
+def first_violation(bug: bugs.InjectedBug, seed: int) -> tuple[str, str, int | None]:
+    """Return the invariant and text of the first violation, and its time if the load caused it."""
+    load, caught_ms = simulation._load, []
+
+    def watched_load(scenario: Draw, world: World, *others: Any) -> Any:
+        try:
+            return load(scenario, world, *others)
+        except StopRun:
+            caught_ms.append(world.now_ms)
+            raise
+
+    with mock.patch.object(simulation, "_load", watched_load):
+        number, text = bugs.run_with_bug(bug, bug.tailored(seed))
+    return number, text, max(caught_ms, default=None)
+
+
+def clean(trigger: triggers.Trigger, seed: int, caught_ms: int | None) -> bool:
+    """Return whether the seed passes without the bug. If not, its failure proves nothing.
+
+    If the bug was caught during the load, the run ends shortly after that time.
+    """
+    if caught_ms is None:
+        return clean_to_the_end(trigger, seed)
+    run_until, end_ms = World.run_until, caught_ms + MARGIN_MS
+
+    def run_until_the_end(world: World, until_ms: int) -> None:
+        run_until(world, min(until_ms, end_ms))
+        if until_ms > end_ms:
+            raise StopRun
+
+    with mock.patch.object(World, "run_until", run_until_the_end):
+        return not run(trigger(short(seed)), tracing=False, brief=True).violations
+
+
 @cache
-def clean(trigger: triggers.Trigger, seed: int) -> bool:
-    """Return whether the seed passes without the bug. If not, its failure proves nothing."""
+def clean_to_the_end(trigger: triggers.Trigger, seed: int) -> bool:
     return not run(trigger(short(seed)), tracing=False, brief=True).violations
 
 
@@ -108,10 +152,19 @@ def seen(name: str) -> str:
     bug = bugs.BUGS[name]
     first = FIRST_SEED.get(name, 0)
     for seed in [*range(first, TRIED_MAX), *range(first)]:
-        number, text = bugs.run_with_bug(bug, bug.tailored(seed))
-        if bug.explains(number, text) and clean(bug.trigger, seed):
+        number, text, caught_ms = first_violation(bug, seed)
+        if bug.explains(number, text) and clean(bug.trigger, seed, caught_ms):
             return number
     return ""
+
+
+def test_violation_that_also_occurs_without_the_bug_is_not_clean() -> None:
+    bug = bugs.BUGS["nothing-superseded"]
+    *_, caught_ms = first_violation(bug, 0)
+    assert caught_ms is not None
+    assert clean(bug.trigger, 0, caught_ms)
+    with bug.injected():
+        assert not clean(bug.trigger, 0, caught_ms)
 
 
 @pytest.mark.parametrize(

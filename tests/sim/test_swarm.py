@@ -71,7 +71,7 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("seed", slow_after(4, range(12)))
+@pytest.mark.parametrize("seed", slow_after(2, range(12)))
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
     report = run(draw(seed, "swarm"), tracing=False)
     assert not report.violations, report.story()
