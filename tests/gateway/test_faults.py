@@ -1,6 +1,7 @@
 """A checked workload through three gateways, a node failure and a network partition."""
 
 import random
+import re
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +20,7 @@ from tests.support.serving import served
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
 KEYS, CALLERS, WRITES_PER_PHASE = 12, 6, 120
+RESENT_AFTER_S = 0.1  # a quicker put has not waited for a timeout
 STATES = {204: ACKED, 429: FAILED, 503: FAILED, 504: UNKNOWN}
 
 
@@ -76,6 +78,18 @@ def items(values):
     return {tuple(item) for value in values for item in value["items"]}
 
 
+def is_resent_put(finding, callers, final):
+    """Whether a false sibling fits the limit "A resent put may reappear" in the manual.
+
+    The put must have waited long enough to be resent, and must be gone after convergence.
+    """
+    key, number, seq = map(int, re.match(r"key (\d+) held \((\d+), (\d+)\)", finding).groups())
+    writes = callers[number].writes
+    seconds = writes.ended[seq] - writes.begun[seq]
+    print(f"{finding}; the first put took {seconds:.3f} s")
+    return seconds >= RESENT_AFTER_S and (number, seq) not in tags(final[key])
+
+
 def run_through_faults(ring, callers):
     stop = threading.Event()
 
@@ -122,6 +136,8 @@ def test_no_acknowledged_write_is_lost_through_a_kill_and_a_partition():
             is_present = (caller.number, seq) in items(final[caller.writes.key[seq]])
             assert state == UNKNOWN or is_present == (state == ACKED)
     findings = verify(history, {key: tags(values) for key, values in final.items()})
+    unexplained = [x for x in findings.false_siblings if not is_resent_put(x, callers, final)]
+    findings.false_siblings = unexplained
     assert findings.good, findings.to_json()["examples"]
     increments = sum((caller.increments for caller in callers), Counter())
     assert increments[ACKED] <= total <= increments[ACKED] + increments[UNKNOWN]
