@@ -381,7 +381,9 @@ def _describe_values(view: KeyView) -> str:
     if not view.values:
         if any(version.corrupt for version in view.versions):
             return "no intact replica"
-        return "never written" if not any(h.clock for h in view.versions) else "no value"
+        if any(version.clock for version in view.versions):
+            return "no value"
+        return "no value (deleted, expired or never written)"  # a purge leaves no record of a key
     return "deleted" if any(value.tombstone for value in view.values) else "expired"
 
 

@@ -850,7 +850,7 @@ def test_explain_distinguishes_deleted_expired_and_never_written() -> None:
     old = obj(entry(A, 2, value(2, "p2", expires_ms=NOW_MS - 1)))
     assert key_view.headline(view(*(key_reply(name, old) for name in three))).startswith("expired;")
     assert key_view.headline(view(*(key_reply(name) for name in three))).startswith(
-        "never written;"
+        "no value (deleted, expired or never written);"
     )
     assert key_view.headline(view(key_reply("n4"))).startswith("no replica responded")
 
