@@ -29,8 +29,8 @@ if TYPE_CHECKING:
 
 # Commands that do not use --url.
 OFFLINE = (
-    *("completion", "config", "demo", "node start", "node stop", "restore", "salvage", "sim"),
-    *("keys init", "keys renew", "keys update", "verify"),
+    *("completion", "config", "demo", "docs", "node start", "node stop", "restore", "salvage"),
+    *("keys init", "keys renew", "keys update", "sim", "verify"),
 )
 # Commands that inherit --group, and those that inherit --bucket.
 IN_GROUP = frozenset({
@@ -97,7 +97,8 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
             options.setdefault("bucket", current.bucket_name)
         if name in IN_GROUP and current.group is not None:
             options.setdefault("group", argument(current.group, grouped=False))
-        uses_environment = not current.url and _READ_ONLY.match(" --".join([name, *options]))
+        is_named = current.url or options.get("url")
+        uses_environment = not is_named and _READ_ONLY.match(" --".join([name, *options]))
         if not name.startswith(OFFLINE) and not uses_environment:
             options["url"] = _url(current, options.pop("url", None))
     flags: list[str] = []
@@ -140,9 +141,15 @@ def from_node(text: str) -> str:
 def in_error(text: str) -> str:
     """Add the connection options to the commands in backticks in a client's error message.
 
-    Quoted text, such as a key, is left as it is.
+    Quoted text, such as a key, is left as it is. So is a command with its own --url, which advice
+    about any other ring than that of the running command must have.
     """
-    return _QUOTED.sub(lambda x: f"`{command(x['command'])}`" if x["command"] else x[0], text)
+
+    def complete(match: re.Match[str]) -> str:
+        words = match["command"]
+        return f"`{command(words)}`" if words and " --url " not in words else match[0]
+
+    return _QUOTED.sub(complete, text)
 
 
 def error_message(error: Exception) -> str:

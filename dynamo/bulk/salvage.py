@@ -237,7 +237,8 @@ def open_stores(
     except StoreLocked as error:
         reason = str(error).partition(". ")[0]
         raise Refused(
-            f"{reason}: stop it first. For a running ring, use `dynamo export` or `dynamo backup`",
+            f"{reason}: stop it first. For a running ring, use `dynamo export FILE --url RING` or "
+            "`dynamo backup DIR --url RING`",
             code="node_up",
         ) from None
     finally:

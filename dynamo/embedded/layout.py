@@ -177,7 +177,8 @@ def adopt_auth(path: Path, options: dict[str, Any], existing: Mapping[str, Any])
     if options.pop(AUTH, actual) != actual:
         raise ConfigurationError(
             f"{path} holds a ring with auth={actual}, which cannot be changed",
-            hint="Omit auth, or use `dynamo export` and `dynamo import` with a new ring",
+            hint="Omit auth, or move the data to a new ring with "
+            "`dynamo export FILE --url SOURCE_RING` and `dynamo import FILE --url NEW_RING`",
         )
     if actual:
         options[AUTH] = True

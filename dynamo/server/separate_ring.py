@@ -35,7 +35,10 @@ from dynamo.textfile import read_text
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # concurrent connection attempts
-ALTERNATIVE = "; or create a new ring and move the data with `dynamo export` and `dynamo import`"
+ALTERNATIVE = (
+    "; or create a new ring and move the data with `dynamo export FILE --url SOURCE_RING` and "
+    "`dynamo import FILE --url NEW_RING`"
+)
 
 
 class RestoreError(ValueError):

@@ -282,16 +282,28 @@ def test_restore_warns_if_the_running_nodes_have_another_secret(
     ],
 )
 def test_restore_with_different_ring_settings_is_refused_without_changes(
-    saved: Path, staging: Site, old: str, new: str, said: str
+    saved: Path, staging: Site, monkeypatch: pytest.MonkeyPatch, old: str, new: str, said: str
 ) -> None:
+    monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:9")
     change(staging, old, new)
     before = sorted(staging.folder.rglob("*"))
     for more in ([], ["--dry-run"]):
         argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), *more]
         _, err = run_text(staging.capsys, *argv, code=exits.REFUSED)
         assert said in err
-        assert "`dynamo export`" in err
+        assert "`dynamo import FILE --url NEW_RING`" in " ".join(err.split())
+        assert "127.0.0.1:9" not in err, "DYNAMO_URL names production"
     assert sorted(staging.folder.rglob("*")) == before
+
+
+def test_steps_for_a_joining_node_name_its_ring_rather_than_that_of_the_environment(
+    staging: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:9")
+    steps = run_json(staging.capsys, "config", "init", "--join", staging.file("n1"))["next"]
+    assert [x for x in steps if x.startswith("dynamo cluster")] == [
+        f"dynamo cluster {words} --url {staging.url}" for words in ("join n4", "plan", "commit")
+    ]
 
 
 def test_backup_of_another_ring_is_refused_while_the_target_ring_is_running(

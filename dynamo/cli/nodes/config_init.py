@@ -30,6 +30,7 @@ from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
+    from dynamo.core.cluster.ring import Member
     from dynamo.server.config import Settings
 
 HOST = "127.0.0.1"
@@ -203,7 +204,8 @@ def write_joiners(
     members = _members(hosts, number, client_port, peer_port)
     files = {directory / f"{member['name']}.toml": member for member in members}
     _refuse_existing(list(files), force)
-    others = [*_joiners_beside(join, known), *(member["peer"] for member in members)]
+    joiners = [*_joiners_beside(join, known)]
+    others = [*(str(x.peer) for x in joiners), *(member["peer"] for member in members)]
     make_directory(directory, 0o777)
     key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
     for file, member in files.items():
@@ -225,16 +227,26 @@ def write_joiners(
     is_local = is_loopback(known.me.host)
     if is_local and known.members and known.key is None and not known.data_dir.exists():
         load(join, {})  # creates the secret, so that all nodes can start in any order
-    changes = [suggest.command("cluster join", member["name"], site=site) for member in members]
+    url = _other_ring_url([known.me, *known.members, *(x.me for x in joiners)])
+    changes = [suggest.command("cluster join", x["name"], site=site, url=url) for x in members]
     if site not in (None, known.config.first_site) and f"f/{site}".encode() not in stored.rows:
-        changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}"))
-    _print_joiners(shell, files, known.key is not None, changes)
+        changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}", url=url))
+    _print_joiners(shell, files, known.key is not None, changes, url)
     if site not in (None, known.config.first_site) and not is_local:
         shell.notify(
             "\nThen run `dynamo doctor`, and replace [[members]] in the first site's files as it "
             "shows. Otherwise, that site may start as an empty ring after losing its machines."
         )
     _warn_of_ports(shell, members)
+
+
+def _other_ring_url(nodes: list[Member]) -> str | None:
+    """Return the URL of these nodes if DYNAMO_URL names none of them, as for a staging ring."""
+    addresses = dict.fromkeys(f"{x.host}:{x.client_port}" for x in nodes)
+    named = os.environ.get("DYNAMO_URL", "").removeprefix("dynamo://")
+    if not named or not addresses.keys().isdisjoint(re.split("[,/?]", named)):
+        return None
+    return f"dynamo://{','.join(addresses)}"
 
 
 def _first_port(known: Settings, kind: str) -> int:
@@ -284,15 +296,15 @@ def _port(address: object) -> str:
     return str(address).rpartition(":")[2][:5]
 
 
-def _joiners_beside(join: Path, known: Settings) -> Iterator[str]:
-    """Yield the peer addresses of the same ring's joining nodes that are configured nearby."""
+def _joiners_beside(join: Path, known: Settings) -> Iterator[Settings]:
+    """Yield the settings of the same ring's joining nodes that are configured nearby."""
     from dynamo.server.config import ConfigError, load
 
     for file in sorted(join.parent.glob("*.toml")):
         with suppress(ConfigError):
             other = load(file, {}, make=False)
             if other.cluster == known.cluster and not other.members:
-                yield str(other.peer)
+                yield other
 
 
 def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) -> dict[str, Any]:
@@ -314,11 +326,15 @@ def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) ->
 
 
 def _print_joiners(
-    shell: Shell, files: dict[Path, MemberAddresses], keys: bool, changes: list[str]
+    shell: Shell,
+    files: dict[Path, MemberAddresses],
+    keys: bool,
+    changes: list[str],
+    url: str | None,
 ) -> None:
-    commands = [suggest.command("keys admit", f.with_suffix(".key")) for f in files]
+    commands = [suggest.command("keys admit", f.with_suffix(".key"), url=url) for f in files]
     commands = [*(commands if keys else []), *_starts(files)]
-    commands += [*changes, suggest.command("cluster plan"), suggest.command("cluster commit")]
+    commands += [*changes, *(suggest.command(f"cluster {x}", url=url) for x in ("plan", "commit"))]
     if shell.json:
         shell.emit({"files": [str(file) for file in files], "next": commands})
         return
