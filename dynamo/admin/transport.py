@@ -81,10 +81,11 @@ class Pin:
 
 
 class _Response(NamedTuple):
-    """A node's response, and the cluster tag of its ring."""
+    """A node's response, the cluster tag of its ring, and its name."""
 
     message: Message
     tag: bytes
+    sender: str = ""
 
 
 class AdminTransport:
@@ -198,12 +199,17 @@ class AdminTransport:
 
     def ring(self, nodes: Mapping[str, Address], timeout: float, enough: int = 1) -> dict[str, Any]:
         """Return the RING_IS, with all sites, of the first nodes that respond (see `request`)."""
-        request = m.Ring(req=REQ, timeout_ms=_ms(timeout), known_version=0, site=m.ALL_SITES)
-        messages = dict.fromkeys(nodes, request)
-        responses = self._exchange(nodes, messages, timeout, enough)
+        responses = self.identify(nodes, timeout, enough)
         if self.pin is not None and not self.pin.tag:
             self.pin.tag = next((response.tag for response in responses.values()), b"")
         return {name: x.message for name, x in responses.items() if self._tag in (b"", x.tag)}
+
+    def identify(
+        self, nodes: Mapping[str, Address], timeout: float, enough: int = 0
+    ) -> dict[str, _Response]:
+        """Return each node's response to RING, which every client access key may request."""
+        request = m.Ring(req=REQ, timeout_ms=_ms(timeout), known_version=0, site=m.ALL_SITES)
+        return self._exchange(nodes, dict.fromkeys(nodes, request), timeout, enough)
 
     def probe(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, str]:
         """Diagnose unresponsive nodes by connecting to their ports (see `tcp_probe`)."""
@@ -402,12 +408,12 @@ def _read(
     for socket in ready:
         frame = socket.recv()
         try:
-            *_, replies = decode_frame(frame, b"", TO_CLIENT)
+            sender, *_, replies = decode_frame(frame, b"", TO_CLIENT)
         except Malformed:
             continue
         tag = frame_tag(frame)
         if replies and isinstance(replies[0], m.OtherRing):
             tag = replies.pop(0).tag
         if replies and isinstance(replies[0], m.Answer) and replies[0].req == REQ:
-            responses[sockets[socket]] = _Response(replies[0], tag)
+            responses[sockets[socket]] = _Response(replies[0], tag, sender)
     return responses

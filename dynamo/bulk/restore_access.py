@@ -52,16 +52,8 @@ def check_access(
     backup: Path, note: reports.BackupNote, settings: Settings, file: Path
 ) -> AccessFindings:
     """Check the node as it will be after the restore. `file` is its configuration file."""
-    saved = _read_secret(backup / SECRET)
-    secret = _read_secret(settings.secret_file) or saved
-    if secret is None:
-        raise BackupError(
-            f"{backup} has no valid secret file: first copy the ring's to {settings.secret_file}"
-        )
-    rows: dict[bytes, bytes] = {}
-    with suppress(StoreError):  # reported as corruption
-        rows = read_space(backup / DATA, spaces.RING)[1]
-    records = {} if has_moved(backup, settings) else _items(rows, "n")
+    secret, rows = secret_for(backup, settings), ring_rows(backup)
+    records = {} if has_moved(backup, settings) else items_of(rows, "n")
     known = {member.name: member for member in settings.members} | records
     peers = {name: known[name] for name in islice(known, PEERS_MAX) if name != settings.name}
     warnings = []
@@ -75,21 +67,38 @@ def check_access(
     running = _check_running_ring(settings, settings.key, secret, peers)
     if running is not None:
         return AccessFindings(warnings + running, [])
-    publics = {public for record in _items(rows, "k").values() for public in record.publics}
+    publics = {public for record in items_of(rows, "k").values() for public in record.publics}
     if publics and settings.key.public not in publics:
         warnings.append(
             f"the access key of {settings.name} is not in the backup, so nodes restored from it "
             f"will reject this node. Put back the key file that it had then, or {NEW_KEYS}"
         )
-    clients = _client_keys(file)
+    clients = client_keys(file)
     warnings += _check_clients(settings, secret, publics, clients)
     notes = ["the backup has the access keys of its time: issue or revoke again any changed since"]
-    if not clients and secret == saved:
+    if not clients and secret == _read_secret(backup / SECRET):
         notes.append(
             "if the ring's secret was rotated after the backup, current key files will not "
             f"connect. In that case, {_secret_remedy(settings, ['KEY...'])}"
         )
     return AccessFindings(warnings, notes)
+
+
+def secret_for(backup: Path, settings: Settings) -> RingSecret:
+    """The secret that the node will have after the restore. Raises BackupError."""
+    secret = _read_secret(settings.secret_file) or _read_secret(backup / SECRET)
+    if secret is None:
+        raise BackupError(
+            f"{backup} has no valid secret file: first copy the ring's to {settings.secret_file}"
+        )
+    return secret
+
+
+def ring_rows(backup: Path) -> dict[bytes, bytes]:
+    """The stored cluster state of a backup, which is empty if it cannot be read."""
+    with suppress(StoreError):  # reported as corruption
+        return read_space(backup / DATA, spaces.RING)[1]
+    return {}
 
 
 def _read_secret(path: Path) -> RingSecret | None:
@@ -98,7 +107,7 @@ def _read_secret(path: Path) -> RingSecret | None:
     return None
 
 
-def _items(rows: dict[bytes, bytes], kind: str) -> dict[str, Any]:
+def items_of(rows: dict[bytes, bytes], kind: str) -> dict[str, Any]:
     """The items of one kind in the cluster state, by name."""
     items = {}
     for key, row in rows.items():
@@ -148,7 +157,7 @@ def _check_running_ring(
     return [_outdated_secret(settings)]
 
 
-def _client_keys(file: Path) -> dict[str, ClientKey]:
+def client_keys(file: Path) -> dict[str, ClientKey]:
     """The caller's key file, and the client key files next to a configuration file, by path."""
     paths = sorted(islice(file.parent.glob("*.key"), KEY_FILES_MAX))
     with suppress(ConfigurationError):

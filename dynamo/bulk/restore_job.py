@@ -12,6 +12,7 @@ from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.bulk.backup_check import check_files, check_node
 from dynamo.bulk.progress import start_step
 from dynamo.bulk.restore_access import check_access
+from dynamo.bulk.restore_duplicates import check_duplicates
 from dynamo.bulk.salvage import salvage_store
 from dynamo.client.formatting import join_words
 from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
@@ -31,13 +32,14 @@ from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.offline import is_store
 
 LISTED_MAX = 5  # problems in an error message
+COPY_PROCEDURE = "backup-and-repair#create-a-staging-ring-from-a-backup"
 UNREADABLE = "use another backup, or start the node with an empty directory"
 
 
 def _salvage_hint(backup: Path) -> str:
     return (
         f"Use another backup. Or run `{suggest.command('salvage', backup)}` to print its readable "
-        "keys for `dynamo import`"
+        "keys for `dynamo import FILE --url TARGET_RING`"
     )
 
 
@@ -70,8 +72,13 @@ class RestoreJob:
         """Whether the node becomes part of another ring than that of its backup."""
         return self._convert is not None
 
-    def prepare(self, force: bool, progress: ProgressCallback) -> None:
-        """Read the whole backup, and choose the ring. `force` accepts a corrupt backup."""
+    def prepare(
+        self, force: bool, progress: ProgressCallback, allow_duplicate: bool = False
+    ) -> None:
+        """Read the whole backup, and choose the ring.
+
+        `force` accepts a corrupt backup, and `allow_duplicate` a node that is running elsewhere.
+        """
         backup, settings = self.backup, self.settings
         _, self.keys, self.problems = check_node(backup, progress)
         if self.problems:
@@ -84,9 +91,30 @@ class RestoreJob:
                 "deleted ones: restore all nodes from one run"
             )
         if not self.is_separate:
+            self._check_duplicates(allow_duplicate)
             access = check_access(backup, self.note, settings, self._file)
             self.warnings += access.warnings
             self.notes += access.notes
+
+    def _check_duplicates(self, is_allowed: bool) -> None:
+        """Raise Refused if the node is running at another address, unless that is allowed."""
+        running, note = check_duplicates(self.backup, self.settings, self._file)
+        if running and not is_allowed:
+            raise Refused(
+                f"{running}. The restored node would be a duplicate in the same ring, and its "
+                "clients would read and write the data of the running ring",
+                hint="For a drill or another copy, give the new ring its own secret: see "
+                f"`dynamo docs {COPY_PROCEDURE}`. To move the node, stop it first, or add "
+                "--allow-duplicate and stop it before you start the restored one",
+                code="node_up",
+            )
+        if running:
+            self.warnings.append(
+                f"{running}. Stop it before you start the restored node, whose clients would "
+                "otherwise read and write the data of the running ring"
+            )
+        if note:
+            self.notes.append(note)
 
     def _accept_problems(self, force: bool) -> None:
         """Raise Refused unless the corrupt backup can be restored, and `force` allows it."""

@@ -24,6 +24,10 @@ OWN_RING = (
     "The node now belongs to a separate ring, which cannot connect to the original ring.",
     "The node would belong to a separate ring, which cannot connect to the original ring.",
 )  # the second one for a dry run
+UNDONE_DELETES = (
+    "Deletes made after the backup can be undone: a deleted key returns if every other replica of "
+    "it is also restored or empty."
+)
 
 
 @command(
@@ -41,22 +45,32 @@ OWN_RING = (
     help="Restore what is readable of a corrupt backup. The ring reports the rest as lost, unless "
     "other replicas have it.",
 )
-def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool) -> int:
+@click.option(
+    "--allow-duplicate",
+    is_flag=True,
+    help="Restore even if the node is running at another address. Stop it there before you start "
+    "the restored node.",
+)
+def restore(
+    shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool, allow_duplicate: bool
+) -> int:
     """Restore the data directory of a stopped node from its backup.
 
     BACKUP is the node's subdirectory of a directory from `dynamo backup`. This command recovers a
     lost disk or ring. It does not undo writes, because the other replicas keep the newer values:
-    use `dynamo rollback` for that.
+    use `dynamo rollback` for that. It can undo deletes that were made after the backup.
 
-    The backup is verified first, and refused if it is corrupt. The command warns if the restored
-    node would reject your key files: the one in DYNAMO_KEY, and those next to the node's file.
+    The backup is verified first, and refused if it is corrupt. The command also refuses while the
+    node is running at another address. It warns if the restored node would reject your key files:
+    the one in DYNAMO_KEY, and those next to the node's file.
 
     Start the node afterwards. In a running ring, anti-entropy brings it up to date and replicates
     any data that only the backup had. To recover a lost ring, restore every node. An existing data
     directory is kept next to the new one.
 
-    To clone a ring, for example for staging, restore every node using the new ring's configuration
-    files before you start any of them. The clone and the original cannot connect to each other.
+    To clone a ring, for example for staging or a drill, restore every node using the new ring's
+    configuration files and secret before you start any of them. The clone and the original cannot
+    connect to each other.
     """
     from dynamo.bulk.restore_job import RestoreJob
     from dynamo.server.backup import BackupError
@@ -68,7 +82,7 @@ def restore(shell: Shell, backup: Path, config: Path, dry_run: bool, force: bool
         _check_stopped(job.settings, config)
         launch = usual_launch(job.settings, config, os.environ)  # before its record is replaced
         with shell.progress_callback() as progress:
-            job.prepare(force, progress)
+            job.prepare(force, progress, allow_duplicate)
             kept = None if dry_run else job.run(progress)
     except BackupError as error:
         raise Refused(str(error)) from None
@@ -105,6 +119,8 @@ def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
         )
     elif dry_run:
         shell.print("The node belongs to the original ring.")
+    if not job.is_separate:
+        shell.print(UNDONE_DELETES)
     for label, texts in (("CORRUPT", job.problems), ("WARNING", job.warnings), ("NOTE", job.notes)):
         for text in texts:
             shell.print(f"{label}: {text}.")
