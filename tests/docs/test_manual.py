@@ -85,10 +85,11 @@ def test_commit_hashes_appear_only_in_the_internals() -> None:
     assert matches(COMMIT, FOR_USERS) == []
 
 
-def test_old_releases_appear_only_on_the_upgrade_page_and_in_the_internals() -> None:
+def test_old_releases_appear_only_on_the_upgrade_pages_and_in_the_internals() -> None:
     sample = "In 0.4.0. Nodes before 0.3 use 10.0.0.1, 127.0.0.1 and 0.2 s, or wait until 0.5 s."
     assert OLD_RELEASE.findall(sample) == ["0.4.0", "before 0.3"]
-    assert matches(OLD_RELEASE, [page for page in FOR_USERS if page.name != "upgrade.md"]) == []
+    pages = [page for page in FOR_USERS if page.name not in ("upgrade.md", "release-notes.md")]
+    assert matches(OLD_RELEASE, pages) == []
 
 
 def test_prose_lines_fit_100_columns() -> None:
