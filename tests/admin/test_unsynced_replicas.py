@@ -16,6 +16,7 @@ from dynamo.admin.membership import Membership
 from dynamo.admin.survey import Survey
 from dynamo.cli.main import main
 from dynamo.core.base.messages import SERVING, Site
+from dynamo.core.base.trust import Partition
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.net.addresses import Address
 from dynamo.storage.runs import FAILURE_MARKER
@@ -146,12 +147,12 @@ def test_the_advice_for_a_crashed_site_resumes_reads_until_it_has_synced(sites):
     assert (kv["k"], kv.get("absent"), "k" in [x.key for x in kv.scan()]) == (1, None, True)
     assert health_of(sites).level == "degraded"
     assert "us" not in sites.status()["lag"]["eu"]
-    assert not any(node.replica.identity.counts_toward_r(0) for node in nodes)  # no votes or purges
+    assert not any(node.trust.counts_toward_r(0) for node in nodes)  # no votes or purges
     del kv["k"]
     sites.heal()
     sites.wait_converged()
     assert "k" not in sites.client(site="eu")
-    assert not any(node.replica.identity.served_unsynced for node in nodes)
+    assert not any(Partition.OVERRIDDEN in node.trust.partitions for node in nodes)
 
 
 def test_a_site_that_lost_its_disks_while_cut_off_is_reported_and_cannot_be_overridden(sites):

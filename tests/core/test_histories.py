@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.trust import DiskTrust
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import Reads
@@ -495,7 +496,7 @@ def test_wiped_replica_does_not_count_toward_r_until_synced(monkeypatch):
     assert all(node.ready for node in hand.nodes.values())
     assert hand.read(hand.owners()[1]) == ["v2"]
 
-    monkeypatch.setattr(ReplicaIdentity, "counts_toward_r", lambda self, partition: True)
+    monkeypatch.setattr(DiskTrust, "counts_toward_r", lambda self, partition: True)
     _, answer = wiped_reader()
     assert [payload for _, payload in answer.values] == [b"v1"], (
         "the bug allows a stale read after an acknowledged write"

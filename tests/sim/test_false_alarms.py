@@ -11,6 +11,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, RING
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, REMOVED, DesiredStatus
 from dynamo.sim.admin.operators import Operator, Step
@@ -86,7 +87,7 @@ def test_replica_counts_as_synced_if_it_was_when_a_degraded_read_began(
     checker, client = DegradedChecker(world), Caller("c0", world, random.Random(1))
     checker.stepped(host, host.node)
     world.now_ms = 310
-    host.node.replica.identity.set_synced(PARTITION, False)
+    host.node.trust.report_partition(WRITES_MISSED, PARTITION)
     checker.stepped(host, host.node)
     op = Op(m.Get, KEY, 1_000, GetParams(flags=m.SLOPPY | m.ALWAYS_AVAILABLE))
     op.started_ms = began_ms

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Store
+from dynamo.core.base.trust import NEED_NOT_ASK
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
@@ -22,4 +23,5 @@ def cluster_state(
     keys: Mapping[str, AccessKeyRecord] | None = None,
 ) -> ClusterState:
     context = NodeContext(config, me.name, store or MemoryStore(), random.Random(1))
+    context.trust.report(NEED_NOT_ASK)
     return ClusterState(context, me, founders, keys)

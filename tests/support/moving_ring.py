@@ -90,7 +90,7 @@ class MovingRing(ManualRing):
         for name in owners:
             if name in self.nodes:
                 assert all(self.values(name, key) for key in keys), name
-                assert self.nodes[name].replica.identity.synced(self.partition())
+                assert self.nodes[name].trust.synced(self.partition())
                 assert self.nodes[name].ready
         for name in self.nodes:
             assert self.read(name, r=min(2, len(owners))) == self.values(

@@ -68,8 +68,8 @@ def test_a_wiped_founder_refills_before_it_serves_after_replicas_were_added():
         ring.world.held_down.clear()
         ring.world.start("n1")
         replica = ring.world.hosts["n1"].node.replica
-        while not all(map(replica.identity.counts_toward_r, range(4))):
-            assert not any(map(replica.identity.counts_toward_r, range(4))) or replica.keys
+        while not all(map(replica.trust.counts_toward_r, range(4))):
+            assert not any(map(replica.trust.counts_toward_r, range(4))) or replica.keys
             ring.advance(0.001)
         assert replica.keys == len(DATA)
 
@@ -89,12 +89,12 @@ def test_founders_that_were_wiped_together_sync_again_when_they_reach_the_ring(s
             world.start(name)
         ring.advance(5)
         nodes = [world.hosts[name].node for name in founders]
-        assert all(node.replica.identity.serves_any_reads for node in nodes)
+        assert all(node.trust.serves_any_reads for node in nodes)
         del world.held_down["n3"]
         world.start("n3")
         while any(node.cluster.table.n < 3 for node in nodes):
             ring.advance(0.001)
-        assert not any(node.replica.identity.serves_any_reads for node in nodes)
+        assert not any(node.trust.serves_any_reads for node in nodes)
         assert {key: kv.get(key) for key in DATA} == DATA
 
 

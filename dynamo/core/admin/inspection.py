@@ -225,13 +225,13 @@ class Inspection:
 
     def _unsynced(self) -> list[int]:
         """Return the partitions that this node serves reads of, but without counting toward R."""
-        identity = self._replica.identity
-        if self._exchange.ready and self._replica.trust.confirmed and not identity.has_work:
+        trust = self._replica.trust
+        if self._exchange.ready and trust.confirmed and not trust.has_work:
             return []
         return [
             partition
             for partition, ownership in enumerate(self._table.ownerships)
-            if self._name in ownership.readers and not identity.serves_reads(partition)
+            if self._name in ownership.readers and not trust.serves_reads(partition)
         ]
 
     def settings(self) -> dict[str, int]:
@@ -383,7 +383,7 @@ class Inspection:
             "owners": list(ownership.current),
             "fallbacks": self._table.fallbacks(partition, lambda name: True),
             "owner": self._name in ownership.current,
-            "synced": self._name in ownership.current and self._replica.identity.synced(partition),
+            "synced": self._name in ownership.current and self._replica.trust.synced(partition),
             "corrupt": corrupt or self._store.get(CORRUPT, storage_key) is not None,
             "row": self._object(storage_key, record[CHECKSUM_BYTES:])
             if record and not corrupt

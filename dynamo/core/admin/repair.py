@@ -109,7 +109,7 @@ class RepairControl:
         elif what == "restored":
             self._losses.end_restore(body.get("from_backup") is True, body.get("whole") is True)
         elif what == "serve-unsynced":
-            if self._replica.identity.is_new:
+            if self._replica.trust.is_unexpectedly_empty:
                 raise Refusal(f"{self._me} started empty, so it would report keys as missing")
             self._exchange.sync_status.serve_unsynced()
         else:

@@ -20,7 +20,6 @@ from dynamo.core.cluster.ring import pack_owners
 from dynamo.core.coordinator.relay import Relay
 from dynamo.core.coordinator.requests import Rejected
 from dynamo.core.quorum.levels import default_level, quorum
-from dynamo.core.rows.replica import Replica
 
 
 class _Listing(NamedTuple):
@@ -43,7 +42,7 @@ class RingListing:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._busy = context.component(BusyNodes)
-        self._identity = context.component(Replica).identity
+        self._trust = context.trust
         self._releases = context.component(Gossip).releases
         self._relay = context.component(Relay)
         self._relay.handlers[m.Ring] = self.on_ring
@@ -146,7 +145,7 @@ class RingListing:
             site=listing.site if is_supported else "",
             sites=self._sites if is_supported else [],
             slow=list(self._detector.outliers),
-            unsynced=int(not (cluster.confirmed and self._identity.serves_any_reads)),
+            unsynced=int(not (cluster.confirmed and self._trust.serves_any_reads)),
         )
 
     def _down(self, names: list[str]) -> list[str]:

@@ -100,7 +100,7 @@ class Usage:
             if len(start) < 2 or partition >= table.partitions:
                 raise ValueError(f"cursor {cursor[:16]!r} is in no partition")
             is_replica = self._cluster.name in table.ownerships[partition].readers
-            if not is_replica or not self._replica.identity.counts_toward_r(partition):
+            if not is_replica or not self._replica.trust.counts_toward_r(partition):
                 page["unsynced"].append(partition)
                 continue
             summary = self._replica.trees.buckets(partition)

@@ -81,10 +81,10 @@ class Exchange:
         self._followed = [UNKNOWN] * context.config.partitions
         for partition, ownership in enumerate(self._table.ownerships):
             # A transfer that completed before a restart is still complete.
-            whole = gaining(ownership) == context.name and self._replica.identity.synced(partition)
+            whole = gaining(ownership) == context.name and self._replica.trust.synced(partition)
             self.follow(partition, context.started_ms)
             if whole:
-                self._replica.identity.set_synced(partition, True)
+                self._replica.trust.report_sync(partition)
         self.ready = not self.sync_status.unsynced
 
     # --- shared partitions
@@ -290,7 +290,7 @@ class Exchange:
         for copy in self.copies.take_completed():
             self.stats["copies_whole"] += 1
             if gaining(self._table.ownerships[copy.partition]) == self._me:
-                self._replica.identity.set_synced(copy.partition, True)
+                self._replica.trust.report_sync(copy.partition)
                 self._ledger.mark_filled(copy.partition)
 
     # --- responses

@@ -43,6 +43,7 @@ from dynamo.core.base.spaces import (
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
+from dynamo.core.base.trust import CORRUPTION
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
@@ -106,7 +107,7 @@ class LostRows:
                 elif space != CORRUPT:
                     replica.trees.begin(partition)
                 if space != TREES and not self._is_sole_replica(partition):
-                    replica.identity.mark_unsynced(partition)
+                    replica.trust.report_corruption(partition)
 
     def _is_sole_replica(self, partition: int) -> bool:
         """Return whether this node is the partition's only remaining replica."""
@@ -148,7 +149,7 @@ class LostRows:
         replica, partition_ids = self._replica, partitions_between(start, end, self._partitions)
         for partition in partition_ids:
             if not self._is_sole_replica(partition):
-                replica.identity.set_synced(partition, False)
+                replica.trust.report_partition(CORRUPTION, partition)
             self._outcomes.open(partition, start, end)
             replica.expiry_index.schedule_check(partition)
         if len(replica.identity.lost_prefixes) > LAPSED_MAX:
@@ -176,7 +177,7 @@ class LostRows:
         if self._starting:
             for partition in partitions_between(start, end, self._partitions):
                 if not self._is_sole_replica(partition):
-                    self._replica.identity.set_synced(partition, False)
+                    self._replica.trust.report_partition(CORRUPTION, partition)
 
     # --- between steps --------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from typing import Any, TypeVar, cast
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.base.store import Store
+from dynamo.core.base.trust import DiskTrust
 from dynamo.core.base.turn import Turn
 
 T = TypeVar("T")
@@ -40,6 +41,7 @@ class NodeContext:
         self.rng = rng
         self.started_ms = started_ms
         self.turn = Turn()
+        self.trust = DiskTrust(store, self.turn, config.partitions)
         self.outbox: list[tuple[Any, Message]] = []  # (receiver, message), sent after the commit
         self.events: list[tuple[Any, ...]] = []
         self.stats: Counter[str] = Counter()

@@ -115,6 +115,7 @@ class ClusterState:
         self._config = config = context.config
         self.store = context.store
         self.turn = context.turn
+        self._trust = context.trust
         self.events = context.events
         self.stats = context.stats
         self._initial_members = initial_members
@@ -155,7 +156,6 @@ class ClusterState:
         self.draining = False  # an operator is about to stop this node
         # Why the ring rejects this process, by the component that found it (see `block_requests`).
         self.block_reasons: dict[str, str] = {}
-        self.boot_verified = True  # no peer knows of a later boot of this node (see `rollback`)
         self.overtaken_boot = Boot(0, 0)  # the latest other run of this node to lose a merge
         self.table = OwnershipTable((), config.n, config.partitions, [UNKNOWN] * config.partitions)
         # A list longer than n suggests sites. It may also mean that this node's n is wrong.
@@ -296,9 +296,8 @@ class ClusterState:
             self.block_reasons.pop(reason, None)
         self.closed = self._closed_reason()
 
-    def set_boot_verified(self, verified: bool) -> None:
-        """Set whether this node's disk is known not to have been rolled back."""
-        self.boot_verified = verified
+    def on_phase_changed(self) -> None:
+        """Start or stop rejecting requests, as the new phase requires (see `trust`)."""
         self.closed = self._closed_reason()
 
     # --- derived state ----------------------------------------------------------------------------
@@ -450,7 +449,7 @@ class ClusterState:
             )
         if self._unknown_partitions:
             return NOT_READY, f"{self.name} is still receiving the partition ownership table"
-        if not self.boot_verified:
+        if not self._trust.confirmed:
             return NOT_READY, (
                 f"{self.name} has just started and is checking its state with its peers"
             )

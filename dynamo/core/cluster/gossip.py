@@ -111,6 +111,7 @@ class Gossip:
         self._config = context.config
         self._outbox = context.outbox
         self.stats = context.stats
+        self._trust = context.trust
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self.releases = Releases(self._cluster)
@@ -131,8 +132,7 @@ class Gossip:
         self._peer_records: dict[str, _PeerRecord] = {}
         self._peers: list[str] = []
         self._membership_version = -1
-        # Whether this node is querying all peers (see `rollback`), and which have fully replied.
-        self.querying_all = False
+        # The peers that have fully replied while this node was querying all (see `rollback`).
         self.replied: dict[str, None] = {}
         # Set by `marks`: a listener for merged ITEMS, and the time of the latest known purge.
         self.on_state: Callable[[str, m.Items, int], None] = lambda sender, message, at_ms: None
@@ -147,7 +147,7 @@ class Gossip:
         if now_ms >= self._due_ms:
             self.rounds += 1
             self._detector.muted = self._cluster.has_departed(self._cluster.name)
-            if self._cluster.confirmed and not self.querying_all:
+            if self._cluster.confirmed and not self._is_querying_all():
                 self._round(now_ms)
             else:
                 self._query_all(now_ms)
@@ -176,6 +176,10 @@ class Gossip:
         self.hurry(reachable)
         self._cluster.turn.awake = True
         return reachable == names
+
+    def _is_querying_all(self) -> bool:
+        """Members tell a removed node only of its removal, so it does not ask."""
+        return self._trust.is_asking and not self._cluster.has_departed(self._cluster.name)
 
     def request_state(self, name: str) -> None:
         """Ask a peer for its state now."""
@@ -413,7 +417,7 @@ class Gossip:
                 # G5. A sender that has lost its disk too may know only that it is a member.
                 if self._cluster.knows_all_partitions:
                     self._cluster.confirm()
-                if self.querying_all:
+                if self._is_querying_all():
                     self.replied[sender] = None
 
     def _send_back(

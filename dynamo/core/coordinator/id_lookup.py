@@ -50,7 +50,7 @@ class IdLookup:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.ownership.next and self._me not in op.ownership.readers:
             return False
-        return self._replica.identity.serves_reads(op.partition)
+        return self._replica.trust.serves_reads(op.partition)
 
     def ask_quorum(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask these nodes, and wait for a quorum. Return False if no response is needed."""

@@ -179,7 +179,7 @@ class Ranges:
         page = self._pages.read(head, span)
         if self._replica.has_lost_rows:  # the store dropped unreadable rows during that read
             self._replica.handle_lost_rows()
-        counts = self._me in self._table.owners(partition) and self._replica.identity.serves_reads(
+        counts = self._me in self._table.owners(partition) and self._replica.trust.serves_reads(
             partition
         )
         return page if counts else None

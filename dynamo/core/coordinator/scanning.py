@@ -360,7 +360,7 @@ class Scanning:
         lack writes that the others have acknowledged since (F1).
         """
         ownership, local = self._table.ownerships[partition], self._table.local(partition)
-        is_synced = self._replica.identity.serves_reads(partition)
+        is_synced = self._replica.trust.serves_reads(partition)
         if self._me not in local.readers or local.refusal or not is_synced:
             return 0
         return (ownership.ver << 2 | ownership.phase) << 8 | len(local.readers)

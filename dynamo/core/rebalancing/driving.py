@@ -447,7 +447,7 @@ class MoveDriver:
             self.stats["moves_done"] += 1
             self._publish(move, ring.advanced(ownership))
             return
-        synced = self._replica.identity.synced(move.partition)
+        synced = self._replica.trust.synced(move.partition)
         if rules.gaining(ownership) == self._me:
             if synced:  # the transfer completed before a restart
                 self._request_switch(move)
@@ -484,7 +484,7 @@ class MoveDriver:
             if self.now_ms - move.taken_ms >= ATTEMPT_MS:
                 self._fail(move)  # V7
                 return
-            if rules.gaining(ownership) == self._me and not self._replica.identity.synced(
+            if rules.gaining(ownership) == self._me and not self._replica.trust.synced(
                 move.partition
             ):
                 self._fail(move)  # corrupt rows were found in the meantime

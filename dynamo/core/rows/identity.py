@@ -1,4 +1,4 @@
-"""A store's vector clock actors, and which of its partitions are synced.
+"""A store's vector clock actors.
 
 An actor is a 6-byte prefix derived from (store incarnation, partition, generation), plus 6 random
 bytes. A write continues this store's actor if the row has one, and otherwise draws new random bytes
@@ -30,9 +30,17 @@ import msgspec
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
+from dynamo.core.base.trust import (
+    DISK_REPLACED,
+    EXPECTED_EMPTY,
+    FOUND_EMPTY,
+    LATER_RUN,
+    UNCLEAN_STOP,
+    WRITES_MISSED,
+    Transition,
+)
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.retired_actors import RetiredActors
-from dynamo.core.rows.trust import DiskTrust
 
 PREFIX_BYTES = 6  # the part of an actor that identifies its store and partition
 FORMER_MAX = 8
@@ -47,22 +55,16 @@ def _prefix(incarnation: bytes, partition: int, generation: int) -> bytes:
 
 
 class ReplicaIdentity:
-    """A replica's actors, boot number and per-partition sync flags."""
+    """A replica's actors and boot number."""
 
     def __init__(self, context: NodeContext, ids: PutIds) -> None:
-        self._config = context.config
         self._store = context.store
         self._rng = context.rng
-        self.turn = context.turn
         self.events = context.events
         self.stats = context.stats
+        self._trust = context.trust
         self._ids = ids
         self._prefixes: dict[int, bytes] = {}
-        self._to_resync: dict[int, None] = {}  # partitions that became unsynced in this step
-        self.has_work = False  # `_to_resync` has entries, or the first new data was just stored
-        self.trust = DiskTrust()
-        # Unsynced partitions that count toward R at an operator's request (see `sync_status`).
-        self.served_unsynced: set[int] = set()
         self.lost_prefixes: dict[bytes, None] = {}  # of actors whose rows were lost from disk
         self._new_incarnations = 0  # begun in this run
         self.retired_actors = RetiredActors(context.store)
@@ -72,8 +74,6 @@ class ReplicaIdentity:
         get, put = self._store.get, self._store.put
         self.boot = int.from_bytes(get(META, b"boot") or b"", "big") + 1
         put(META, b"boot", self.boot.to_bytes(8, "big"))
-        whole = (self._config.partitions + 7) // 8
-        self._synced = bytearray(whole)
         self._incarnation = get(META, b"incarnation") or b""
         self._retired: dict[int, int] = msgspec.msgpack.decode(
             get(META, b"retired") or b"\x80", type=dict[int, int]
@@ -81,27 +81,25 @@ class ReplicaIdentity:
         self._former = msgspec.msgpack.decode(
             get(META, b"former") or b"\x90", type=list[Incarnation]
         )
-        # A persistent store that started empty.
-        self.is_new = not self._incarnation and self._store.durability != "memory"
         self.began_empty = get(META, BEGAN_EMPTY) is not None
-        if not self._incarnation or self._store.unclean:
-            self.reset()
+        if not self._incarnation:
+            self.reset(FOUND_EMPTY)
+            if self._store.durability == "memory":
+                self._trust.report(EXPECTED_EMPTY)
+        elif self._store.unclean:
+            self.reset(UNCLEAN_STOP)
         elif self._store.may_have_lost_unsynced or self._store.undeleted:
             self.new_incarnation()
-        self._synced = bytearray(get(META, b"synced") or bytes(whole))
-        assert len(self._synced) == whole, "the number of partitions is fixed for a store's life"
 
-    def reset(self) -> None:
+    def reset(self, cause: Transition) -> None:
         """Retire all actors and mark all partitions unsynced.
 
         After losing writes, this store could reuse a dot that a peer holds, and it cannot know what
         it is missing.
         """
         self.new_incarnation()
-        self.trust.has_new_actors = True
-        self.served_unsynced.clear()
-        self._synced = bytearray(len(self._synced))
-        self._store.put(META, b"synced", bytes(self._synced))
+        self._trust.report(cause)
+        self._trust.report_all(WRITES_MISSED)
 
     def new_incarnation(self) -> None:
         """Start a new incarnation with new actors, and mark the put id history incomplete."""
@@ -125,11 +123,12 @@ class ReplicaIdentity:
 
     def roll_back(self) -> None:
         """Recover from a rollback by replacing all actors and resyncing every partition."""
-        self.reset()
-        self._to_resync.update(dict.fromkeys(range(self._config.partitions)))
+        self.reset(LATER_RUN)
+        self._trust.resync_all()
 
     def record_empty_start(self) -> None:
         """Record that this store replaced a member's lost one, rather than being a first one."""
+        self._trust.report(DISK_REPLACED)
         self.began_empty = True
         self._store.put(META, BEGAN_EMPTY, b"")
 
@@ -179,67 +178,3 @@ class ReplicaIdentity:
         self._retired[partition] = self._retired.get(partition, 0) + 1
         self._store.put(META, b"retired", msgspec.msgpack.encode(self._retired))
         self._prefixes.pop(partition, None)
-
-    def synced(self, partition: int) -> bool:
-        """Return whether the partition has synced since it last could have missed data."""
-        return bool(self._synced[partition >> 3] & 1 << (partition & 7))
-
-    def counts_toward_r(self, partition: int) -> bool:
-        """Return whether this replica's responses for the partition count toward R."""
-        return self.trust.confirmed and bool(self._synced[partition >> 3] & 1 << (partition & 7))
-
-    def serves_reads(self, partition: int) -> bool:
-        """Like `counts_toward_r`, with an operator's override. Votes and purges must not use it."""
-        return self.counts_toward_r(partition) or (
-            partition in self.served_unsynced and self.trust.confirmed
-        )
-
-    @property
-    def serves_any_reads(self) -> bool:
-        """Whether `serves_reads` holds for some partition."""
-        return self.trust.confirmed and (any(self._synced) or bool(self.served_unsynced))
-
-    def mark_unsynced(self, partition: int) -> None:
-        """Mark a partition unsynced in memory. `set_synced` persists the flag."""
-        self._synced[partition >> 3] &= ~(1 << (partition & 7))
-        self._to_resync[partition] = None
-        self.served_unsynced.discard(partition)
-        self.has_work = self.turn.awake = True
-
-    @property
-    def synced_partitions(self) -> bytes:
-        """The sync flags as a bitmap, with partition 0 in the lowest bit of the first byte."""
-        return bytes(self._synced)
-
-    def set_synced(self, partition: int, synced: bool) -> None:
-        self.served_unsynced.discard(partition)
-        if synced and partition not in self._to_resync:  # an earlier sync does not count
-            self._synced[partition >> 3] |= 1 << (partition & 7)
-        else:
-            self._synced[partition >> 3] &= ~(1 << (partition & 7))
-        self._store.put(META, b"synced", bytes(self._synced))
-
-    def resync(self, partition: int) -> None:
-        """Mark a partition as unsynced and queue it for anti-entropy."""
-        if self.synced(partition) or partition in self.served_unsynced:
-            self.set_synced(partition, False)
-        self._to_resync[partition] = None
-
-    def forget(self, partition: int) -> None:
-        """Clear the sync state of a partition that this node has dropped."""
-        self._to_resync.pop(partition, None)
-        self.set_synced(partition, False)
-
-    def forget_all(self) -> None:
-        """Clear the sync state of every partition."""
-        self._to_resync.clear()
-        self.served_unsynced.clear()
-        self._synced = bytearray(len(self._synced))
-        self._store.put(META, b"synced", bytes(self._synced))
-
-    def take_unsynced(self) -> list[int]:
-        """The partitions that became unsynced since the last call."""
-        self.has_work = False
-        unsynced = list(self._to_resync)
-        self._to_resync.clear()
-        return unsynced

@@ -106,7 +106,7 @@ class LossLedger:
         # One bit per partition that has been received. An earlier release may have run since.
         stored = store.get(META, _FILLED_KEY)
         filled = -(identity.boot > 1) if stored is None else int.from_bytes(stored, "little")
-        self._filled = filled | int.from_bytes(identity.synced_partitions, "little")
+        self._filled = filled | int.from_bytes(context.trust.synced_partitions, "little")
 
     def open_partitions(self, table: OwnershipTable) -> None:
         """At startup, count only the partitions that this node still holds as received."""

@@ -18,6 +18,7 @@ from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.trust import PURGE_MISSED
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
@@ -67,7 +68,7 @@ class Replica:
         # The same dict: every read and merge consults it.
         self.superseded_ids = self.ids.superseded_ids
         self.identity = ReplicaIdentity(context, self.ids)
-        self.trust = self.identity.trust
+        self.trust = context.trust
         self.refused_ms = -1  # when an object was last refused for lack of space
         self.hinted_ms = -1  # when a hint was last delivered to this node
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
@@ -92,7 +93,7 @@ class Replica:
 
     def counts_toward_r(self, partition: int, storage_key: bytes, stored: bytes) -> bool:
         """Whether `stored` counts toward R. The absence of a quarantined row does not."""
-        return self.identity.serves_reads(partition) and (
+        return self.trust.serves_reads(partition) and (
             stored != b"" or storage_key not in self.missing
         )
 
@@ -156,8 +157,8 @@ class Replica:
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
         self.trees.forget(partition, missing_rows=1)
         self.stats["records_corrupt"] += 1
-        self.identity.mark_unsynced(partition)
-        self.identity.set_synced(partition, False)
+        self.trust.report_corruption(partition)
+        self.trust.save()
         self.identity.retire(partition, "corrupt record")
 
     def has_room(self, obj: bytes, storage_key: bytes = b"") -> bool:
@@ -190,7 +191,7 @@ class Replica:
         if self.watched:
             self.written.append(storage_key)
         if not self.trust.has_new_data:
-            self.trust.has_new_data = self.identity.has_work = self.turn.awake = True
+            self.trust.has_new_data = self.trust.has_work = self.turn.awake = True
         if self.missing and self.missing.pop(storage_key, self) is None:
             self._store.delete(CORRUPT, storage_key)
         elif self.ledger.losses:
@@ -265,7 +266,7 @@ class Replica:
         self.ids.mark_incomplete(partition)
         # The recorded final counters are as old as the rows.
         self.identity.begin_generation(partition)
-        self.identity.resync(partition)
+        self.trust.resync(PURGE_MISSED, partition)
         self.ledger.forget_counts(partition)
         return rows
 
@@ -286,7 +287,7 @@ class Replica:
         ]:
             del self.missing[storage_key]
         self.trees.drop(partition)
-        self.identity.forget(partition)
+        self.trust.forget(partition)
         self.ledger.mark_empty(partition)
 
     def discard(self) -> None:
@@ -297,7 +298,7 @@ class Replica:
         self.expiry_index.clear()
         self.trees.clear()
         self.missing.clear()
-        self.identity.forget_all()
+        self.trust.forget_all()
         for partition in range(self._config.partitions):
             self.ledger.mark_empty(partition)
 
@@ -590,7 +591,7 @@ class Replica:
         recorded = {actor: final for actor in actors if (final := retired.final(actor))}
         unrecorded = (
             self.unresumable(partition, clock, actors)
-            if self.identity.counts_toward_r(partition)
+            if self.trust.counts_toward_r(partition)
             else []
         )
         return recorded | dict.fromkeys(unrecorded, dvv.COUNTER_MAX)

@@ -42,6 +42,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META
+from dynamo.core.base.trust import DUPLICATE_AT_START, DUPLICATE_LATER, NEW_ADDRESS, Phase
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, NAME
@@ -77,6 +78,7 @@ class DuplicateDetector:
         """`ident` is the random part of this process's boot id."""
         self._store = context.store
         self._outbox = context.outbox
+        self._trust = context.trust
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._remind_ms = REMIND_ROUNDS * context.config.gossip_ms
@@ -104,8 +106,8 @@ class DuplicateDetector:
         before = context.store.get(META, b"place")
         last = before.decode() if before is not None else self._cluster.previous_address
         self._addresses = [last] if last not in ("", own) else []
-        # While this is true, the process sends only claims to other nodes.
-        self.claims_only = bool(self._addresses)
+        if self._addresses:
+            self._trust.report(NEW_ADDRESS)
         self._until_ms = context.started_ms + context.config.probe_timeout_ms
         self._due_ms = context.started_ms
 
@@ -116,10 +118,9 @@ class DuplicateDetector:
         """The node name that this process claims or has yielded."""
         return self._me.name
 
-    @property
-    def has_yielded(self) -> bool:
-        """Return whether this process has yielded its name to another."""
-        return self.yielded_to is not None
+    def is_checking(self, now_ms: int) -> bool:
+        """Return whether a process at this node's previous address may still respond."""
+        return self._trust.phase is Phase.CLAIMING and now_ms < self._until_ms
 
     def _own_claim(self, answers: int) -> m.Claim:
         number = self._cluster.boots[self._me.name].number
@@ -137,9 +138,9 @@ class DuplicateDetector:
         )
 
     def run(self, now_ms: int) -> None:
-        """Send due claims, and end the startup check when its time is up."""
+        """Send the claims that are due."""
         if now_ms >= self._due_ms:
-            soon = now_ms < self._until_ms and not self.has_yielded
+            soon = now_ms < self._until_ms and not self._trust.is_duplicate
             self._due_ms = now_ms + (ASK_EVERY_MS if soon else self._remind_ms)
             if self.rank >= ASKING:
                 self._send_claim(self._cluster.peers(), self._addresses + self.seeds())
@@ -147,8 +148,6 @@ class DuplicateDetector:
                 self._send_claim(unheard, self._addresses + self.seeds())
         if self._address_report is not None and now_ms >= self._address_report[1]:
             self.rival_claim, self._address_report = self._address_report[0], None
-        if self.claims_only and not self.has_yielded and now_ms >= self._until_ms:
-            self.claims_only = False
 
     def _unheard(self) -> list[str]:
         """Return the unresponsive peers, which may be using another address for this node."""
@@ -159,13 +158,15 @@ class DuplicateDetector:
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
         due_ms = self._due_ms
-        if self.claims_only and not self.has_yielded:
+        if self._trust.phase is Phase.CLAIMING:
             due_ms = min(due_ms, self._until_ms)
         return due_ms if self._address_report is None else min(due_ms, self._address_report[1])
 
     def admit(self, number: int, alone: bool) -> None:
         """Start serving. `alone` means without confirmation from peers."""
-        if not self.has_yielded and (self.rank == ASKING or (self.rank >= ALONE and not alone)):
+        if not self._trust.is_duplicate and (
+            self.rank == ASKING or (self.rank >= ALONE and not alone)
+        ):
             self.rank = ALONE + number if alone else number
             address = f"@{self._me.host}:{self._me.peer_port}".encode()
             if self._store.get(META, b"place") != address:
@@ -251,9 +252,13 @@ class DuplicateDetector:
 
     def _on_rival_claim(self, claim: m.Claim, now_ms: int) -> None:
         """Handle another process's claim to this node's name."""
-        if claim.rank != ADDRESS_REPORT and self._note(claim, now_ms) and not self.has_yielded:
+        if (
+            claim.rank != ADDRESS_REPORT
+            and self._note(claim, now_ms)
+            and not self._trust.is_duplicate
+        ):
             self._cluster.events.append(("runs twice", self._own_claim(0).client, claim.client))
-        if self.has_yielded:
+        if self._trust.is_duplicate:
             if claim.answers == self._ident:
                 self._heard_ms = now_ms
                 if now_ms - self._yielded_ms > self._remind_ms:
@@ -286,7 +291,7 @@ class DuplicateDetector:
         """
         own = self._own_claim(0)
         newer = claim.number > own.number or claim.incarnation >= own.incarnation
-        return newer and not self.claims_only
+        return newer and not self._trust.claims_only
 
     def _answer(self, claim: m.Claim, now_ms: int) -> None:
         """Respond to another process's claim. Rate-limited, because it responds in turn."""
@@ -299,9 +304,9 @@ class DuplicateDetector:
 
     def _yield_to(self, claim: m.Claim, now_ms: int) -> None:
         self._heard_ms = self._yielded_ms = now_ms
-        self.rank = REFUSED if self.claims_only else YIELDED
+        self.rank = REFUSED if self._trust.claims_only else YIELDED
         self.yielded_to = claim
-        self.claims_only = True
+        self._trust.report(DUPLICATE_LATER if self._trust.confirmed else DUPLICATE_AT_START)
         self.rival_claim = self._address_report = None
         name, own = self._me.name, f"{self._me.host}:{self._me.client_port}"
         self._cluster.block_requests(
@@ -314,7 +319,7 @@ class DuplicateDetector:
     def should_restart(self, now_ms: int) -> bool:
         """Return whether this process has yielded and should now restart because the other is
         gone."""
-        return self.has_yielded and now_ms - self._heard_ms > GONE_MS
+        return self._trust.is_duplicate and now_ms - self._heard_ms > GONE_MS
 
     # --- other nodes
 

@@ -243,7 +243,7 @@ class Ballots:
         partitions = self._cluster.table.partitions
         # Partitions for which this store may have lost its promises (V7).
         self._unsure = bytes(
-            0 if self._replica.identity.synced(partition) else 1 for partition in range(partitions)
+            0 if self._replica.trust.synced(partition) else 1 for partition in range(partitions)
         )
         self._held: dict[int, AcceptorState] = {}
         for key, value in list(context.store.scan(RING, b"b/", b"b0")):
@@ -277,7 +277,7 @@ class Ballots:
     def abstains(self, partition: int) -> bool:
         """Return whether this node must currently abstain for the partition (V7)."""
         owners = self._cluster.table.ownerships[partition].current
-        if self._me not in owners or not self._replica.identity.counts_toward_r(partition):
+        if self._me not in owners or not self._replica.trust.counts_toward_r(partition):
             return True
         return bool(self._unsure[partition]) and self.now_ms < self._new_ms + ABSTAIN_MS
 

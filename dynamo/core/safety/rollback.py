@@ -41,6 +41,17 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.trust import (
+    EXPECTED_EMPTY,
+    MUST_ASK,
+    NEED_NOT_ASK,
+    PEERS_REPLIED,
+    PEERS_SILENT,
+    REPLICAS_CHANGED,
+    Disk,
+    Phase,
+    Transition,
+)
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN, Boot
@@ -66,12 +77,11 @@ class RollbackDetector:
         self._replica = context.component(Replica)
         self._ballots = context.component(Ballots)
         self._gossip = context.component(Gossip)
-        self._trust = self._replica.trust
+        self._trust = context.trust
         self._ident = ident
         self._partitions = context.config.partitions
         self.lost_boot: Boot | None = None  # the peers' record of a boot that this disk lost
         self._empty_since_ms = -1  # when the disk was found unexpectedly empty, or -1
-        self._empty_pending = False  # the empty disk has not been logged yet
         # Synced partitions whose moves this node may be about to learn of, and until when.
         self._maybe_moved: list[int] = []
         self._maybe_moved_until_ms = 0
@@ -81,23 +91,24 @@ class RollbackDetector:
         self._beat_ms = BEAT_ROUNDS * context.config.gossip_ms
         self._beat_due_ms = context.started_ms + self._beat_ms
         self._wait_ms = min(WAIT_MS, context.config.suspicion_ms)
-        self._due_ms = context.started_ms + self._wait_ms
-        self._verified = (
-            self._trust.has_new_actors and not self._trust.may_have_missed_gc
-        ) or not self._others()
-        self._gossip.querying_all = not self._verified
-        # The rollback check waits until the check for a duplicate process has finished.
-        self._awaits_duplicate_check = self._duplicates.claims_only
-        if self._awaits_duplicate_check:
+        self._due_ms = context.started_ms
+        if self._trust.phase is Phase.CLAIMING:
             if not self._trust.has_new_actors:
                 # The original may still use the old actors.
                 self._replica.identity.new_incarnation()
             self._replica.identity.forget_former()
-        if self._verified and not self._awaits_duplicate_check:
-            self._begin_to_serve()
         else:
-            self._trust.await_confirmation()
-            self._cluster.set_boot_verified(False)
+            self._begin_check(context.started_ms)
+
+    def _begin_check(self, now_ms: int) -> None:
+        """Start asking the peers, unless there is none or this disk has nothing to lose."""
+        has_risk = self._trust.may_have_missed_gc or not self._trust.has_new_actors
+        self._due_ms = now_ms + self._wait_ms
+        self._advance(MUST_ASK if has_risk and self._others() else NEED_NOT_ASK)
+
+    def _advance(self, transition: Transition) -> None:
+        self._trust.report(transition)
+        self._cluster.on_phase_changed()
 
     def _begin(self, number: int) -> None:
         self.boot = number << IDENT_BITS | self._ident
@@ -128,20 +139,9 @@ class RollbackDetector:
         has_old_actors = not self._trust.confirmed and not self._trust.has_new_actors
         return has_old_actors and bool(far) and self._gossip.replied.keys().isdisjoint(far)
 
-    def _begin_to_serve(self) -> None:
-        self._trust.confirm()
-        self._cluster.set_boot_verified(True)
-
-    def _on_verified(self) -> None:
-        """Start serving, now that enough peers have sent their state."""
-        self._verified = True
-        self._gossip.querying_all = False
-        self._set_number(self._next_epoch())
-        self._begin_to_serve()
-
     def _has_listeners(self) -> bool:
         """Return whether any peer would record a boot number increment. If not, it is useless."""
-        return self._verified or bool(self._gossip.replied)
+        return not self._trust.is_asking or bool(self._gossip.replied)
 
     def _next_epoch(self) -> int:
         return ((self._item.number >> EPOCH_BITS) + 1) << EPOCH_BITS
@@ -154,13 +154,11 @@ class RollbackDetector:
     def run(self, now_ms: int) -> None:
         """Check for a rollback, and start serving once enough peers have responded."""
         self._duplicates.run(now_ms)
-        if self._duplicates.claims_only:
+        trust = self._trust
+        if trust.is_duplicate or self._duplicates.is_checking(now_ms):
             return
-        if self._awaits_duplicate_check:
-            self._awaits_duplicate_check = False
-            self._due_ms = now_ms + self._wait_ms
-            if self._verified:
-                self._begin_to_serve()
+        if trust.phase is Phase.CLAIMING:
+            self._begin_check(now_ms)
         held, overtaken = self._cluster.boots[self._cluster.name], self._cluster.overtaken_boot
         if held is not self._item:
             self._on_other_boot(held, now_ms)
@@ -168,27 +166,26 @@ class RollbackDetector:
             self._on_other_boot(overtaken, now_ms)
         if self._maybe_moved:
             self._resync_moved_partitions(now_ms)
-        if self._verified and self._item.number < GROWN << EPOCH_BITS and self._is_outgrown():
+        if not trust.is_asking and self._item.number < GROWN << EPOCH_BITS and self._is_outgrown():
             self._set_number(GROWN << EPOCH_BITS)
-        if self._has_listeners() and self._trust.has_new_data and now_ms >= self._beat_due_ms:
-            self._trust.has_new_data = False
+        if self._has_listeners() and trust.has_new_data and now_ms >= self._beat_due_ms:
+            trust.has_new_data = False
             self._beat_due_ms = now_ms + self._beat_ms
-            self._set_number(self._next_epoch() if self._verified else self._item.number + 1)
-        if self._cluster.has_departed(self._cluster.name):
-            self._gossip.querying_all = False  # members tell a removed node only of its removal
-        if not self._verified:
+            self._set_number(self._item.number + 1 if trust.is_asking else self._next_epoch())
+        if trust.is_asking:
             if self._enough_replied() and not self._awaits_other_site():
-                self._on_verified()
-            elif not self._trust.confirmed and now_ms >= self._due_ms:
+                self._set_number(self._next_epoch())
+                self._advance(PEERS_REPLIED)
+            elif not trust.confirmed and now_ms >= self._due_ms:
                 self._replica.stats["started_unvouched"] += 1
                 self._replica.identity.new_incarnation()
-                self._begin_to_serve()
+                self._advance(PEERS_SILENT)
         if self._duplicates.rival_claim is not None:
             self._supersede(self._duplicates.rival_claim, now_ms)
             self._duplicates.rival_claim = None
         self._report_if_empty()
-        if self._trust.confirmed and self._cluster.confirmed:
-            self._duplicates.admit(self._item.number, not self._verified)
+        if trust.confirmed and self._cluster.confirmed:
+            self._duplicates.admit(self._item.number, trust.is_asking)
 
     def _supersede(self, claim: m.Claim, now_ms: int) -> None:
         """Supersede a duplicate process that has yielded but that the ring may still prefer."""
@@ -215,7 +212,7 @@ class RollbackDetector:
         self._begin(max(held.number, self._item.number) + 1)
 
     def _expect_moves(self, now_ms: int) -> None:
-        self._maybe_moved = [*filter(self._replica.identity.synced, range(self._partitions))]
+        self._maybe_moved = [*filter(self._trust.synced, range(self._partitions))]
         self._maybe_moved_until_ms = now_ms + self._beat_ms
 
     def _resync_moved_partitions(self, now_ms: int) -> None:
@@ -227,15 +224,15 @@ class RollbackDetector:
         A move that begins only now is no such reason. It may need this node's vote to replace a
         dead replica, without which the node could not sync again.
         """
-        identity, unmoved = self._replica.identity, []
+        unmoved = []
         for partition in self._maybe_moved:
             ownership = self._cluster.table.ownerships[partition]
             if self._ballots.held(partition).promised == ownership.ver > FIRST_VER:
                 continue  # this node has agreed to the move
             if self._has_first_replicas(partition, ownership):
                 unmoved.append(partition)
-            elif identity.synced(partition):
-                identity.resync(partition)
+            elif self._trust.synced(partition):
+                self._trust.resync(REPLICAS_CHANGED, partition)
         self._maybe_moved = unmoved if now_ms < self._maybe_moved_until_ms else []
 
     def _has_first_replicas(self, partition: int, ownership: Ownership) -> bool:
@@ -246,20 +243,19 @@ class RollbackDetector:
         return first.ver == FIRST_VER and set(first.readers) == set(ownership.readers)
 
     def _note_if_empty(self, now_ms: int) -> None:
-        if self._replica.identity.is_new and self._empty_since_ms < 0:
+        if self._trust.is_unexpectedly_empty and self._empty_since_ms < 0:
             self._empty_since_ms = now_ms
-            self._empty_pending = True
 
     def _report_if_empty(self) -> None:
         """Warn of an empty disk, unless it is expected because this node is not a member."""
         cluster = self._cluster
+        is_unreported = self._empty_since_ms >= 0 and self._trust.disk is Disk.EMPTY
         if cluster.has_departed(cluster.name) or (
             cluster.confirmed and not cluster.is_member(cluster.name)
         ):
-            self._replica.identity.is_new = self._empty_pending = False
+            self._trust.report(EXPECTED_EMPTY)
             self._empty_since_ms = -1
-        elif self._empty_pending and cluster.is_member(cluster.name):
-            self._empty_pending = False
+        elif is_unreported and cluster.is_member(cluster.name):
             self._replica.identity.record_empty_start()
             self._replica.events.append(("began empty", cluster.name))
 
@@ -283,7 +279,7 @@ class RollbackDetector:
     def next_due_ms(self) -> int:
         """When `run` is next due if no message arrives."""
         due_ms = self._duplicates.next_due_ms()
-        if self._duplicates.claims_only:
+        if self._trust.claims_only:
             return due_ms
         if not self._trust.confirmed:
             return min(due_ms, self._due_ms)

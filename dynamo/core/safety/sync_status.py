@@ -26,6 +26,7 @@ from typing import Any
 
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.trust import REPLICAS_CHANGED
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.goals import concurrent_tasks
 from dynamo.core.cluster.items import LEFT
@@ -43,6 +44,7 @@ class SyncStatus:
         self._config = context.config
         self._me = context.name
         self.stats = context.stats
+        self._trust = context.trust
         self._cluster = context.component(ClusterState)
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
@@ -56,7 +58,7 @@ class SyncStatus:
 
     def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self._replica.identity.counts_toward_r(partition) and partition not in self.unsynced
+        return self._trust.counts_toward_r(partition) and partition not in self.unsynced
 
     def needs_sync_with(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""
@@ -90,7 +92,7 @@ class SyncStatus:
         for partition, synced_with in self.unsynced.items():
             own = sites.part(self._table.owners(partition), sites.of(self._me))
             if all(x == self._me or x in synced_with or sites.is_force_removed(x) for x in own):
-                self._replica.identity.served_unsynced.add(partition)
+                self._trust.override(partition)
 
     def mark_unsynced(self, partition: int) -> None:
         """Exclude a partition from read quorums until it has synced again."""
@@ -120,7 +122,7 @@ class SyncStatus:
             synced_with = dict.fromkeys(self._left_concurrently(owners), False) | synced_with
         if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
             del self.unsynced[partition], self._ballots_from[partition]
-            self._replica.identity.set_synced(partition, True)
+            self._trust.report_sync(partition)
             self._replica.ledger.mark_synced(partition)
             self.stats["arcs_synced"] += 1
 
@@ -135,7 +137,7 @@ class SyncStatus:
 
     def follow(self, partition: int, before: Ownership, ownership: Ownership) -> None:
         """Update a partition's sync status after an ownership change."""
-        synced = self._replica.identity.synced(partition)
+        synced = self._trust.synced(partition)
         if self._me in ownership.readers:
             if partition in self.unsynced:
                 self._check_synced(partition)
@@ -145,7 +147,7 @@ class SyncStatus:
         # After a switch, the outgoing replica stays synced for the others until the move ends.
         gains = self._me in ownership.next and ownership.ver != before.ver
         if synced and (gains or self._me not in self._table.writers(partition)):
-            self._replica.identity.set_synced(partition, False)
+            self._trust.report_partition(REPLICAS_CHANGED, partition)
         self.unsynced.pop(partition, None)
         self._ballots_from.pop(partition, None)
 

@@ -408,7 +408,7 @@ class TombstoneGC:
         if self._turn.awaits_snapshot:  # earlier snapshots of the run would miss the collection
             return BUSY
         if self._cluster.name in ownership.current:
-            return 0 if self._replica.identity.counts_toward_r(partition) else UNSYNCED
+            return 0 if self._replica.trust.counts_toward_r(partition) else UNSYNCED
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
         return BUSY if busy else 0
@@ -575,7 +575,7 @@ class TombstoneGC:
             ownership.epoch == (ver, phase)
             and not ownership.next
             and self._cluster.name in ownership.current
-            and self._replica.identity.counts_toward_r(partition)
+            and self._replica.trust.counts_toward_r(partition)
             and not self._hints.has_pending(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )

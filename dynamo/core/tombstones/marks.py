@@ -217,7 +217,7 @@ class SweepMarks:
         self._operations.expire_partition(partition)  # they may hold copies of the rows
         is_recent, rows = self._recent_entries(partition), 0
         is_empty = not self._store.keys(OBJECTS, *ring.partition_range(partition), 1)
-        if not (self._new and is_empty) or self._replica.identity.synced(partition):
+        if not (self._new and is_empty) or self._replica.trust.synced(partition):
             rows = self._replica.quarantine_partition(partition, is_recent)
         hints = self._hints.quarantine_partition(partition, is_recent)
         if rows or hints:

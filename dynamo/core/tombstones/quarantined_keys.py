@@ -34,7 +34,6 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.quarantine import clock_of, has_live_value, without_covered
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
-from dynamo.core.safety.duplicates import DuplicateDetector
 from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.tombstones.returned_nodes import COMPARED_ALL
 from dynamo.core.tombstones.returning import ReturnCheck
@@ -56,7 +55,7 @@ class QuarantinedKeys:
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
-        self._duplicates = context.component(DuplicateDetector)
+        self._trust = context.trust
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._marks = context.component(SweepMarks)
@@ -107,7 +106,7 @@ class QuarantinedKeys:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         partition = partition_of_storage_key(storage_key)
         owner = self._cluster.name in self._cluster.table.ownerships[partition].current
-        if owner and not self._replica.identity.counts_toward_r(partition):
+        if owner and not self._trust.counts_toward_r(partition):
             self._saw_unsynced = True
             return True
         return has_live_value(self._uncovered(storage_key, record))
@@ -126,7 +125,7 @@ class QuarantinedKeys:
     @property
     def duplicate_writes(self) -> int:
         """How many of the first PAGE_ROWS hints hold writes that exist only here."""
-        return len(self._page(b"", PAGE_ROWS)[0]) if self._duplicates.has_yielded else 0
+        return len(self._page(b"", PAGE_ROWS)[0]) if self._trust.is_duplicate else 0
 
     def page(self, after: str) -> reports.AsidePage | reports.Error:
         """One page of keys and values. `after` is the previous page's "next" cursor."""
@@ -157,7 +156,7 @@ class QuarantinedKeys:
 
     def _clock(self, storage_key: bytes) -> dvv.Clock:
         """Return the row from which `_scan` takes a key's values."""
-        if self._duplicates.has_yielded:
+        if self._trust.is_duplicate:
             return dvv.decode(self._hints.peek(storage_key) or self._replica.obj(storage_key))
         if self._returning.is_active:
             return dvv.decode(self._replica.obj(storage_key))
@@ -179,7 +178,7 @@ class QuarantinedKeys:
     def _scan(
         self, start: bytes, limit: int, outdated: bool
     ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
-        if self._duplicates.has_yielded:
+        if self._trust.is_duplicate:
             for storage_key, _ in self._store.scan(HINTS, start, None, limit):
                 yield storage_key, self._unreplicated_values(storage_key)
         elif self._returning.is_active:
@@ -197,7 +196,7 @@ class QuarantinedKeys:
         )
         # Replicas are counted and not named, because they may have changed since the write.
         others = min(
-            len(names) - (self._duplicates.name in names)
+            len(names) - (self._cluster.name in names)
             for names in self._cluster.table.write_sets(partition)
         )
         if row is None or len(row.hint_targets) < others:
@@ -217,7 +216,7 @@ class QuarantinedKeys:
     def change(self, body: dict[str, Any]) -> reports.AsideResult:
         """Restore or purge the next batch. Raises Refusal if that is not possible."""
         me, what = self._cluster.name, body.get("do")
-        if self._duplicates.has_yielded:
+        if self._trust.is_duplicate:
             raise Refusal(
                 f"this process is a duplicate of {me} and can only export its writes",
                 "dynamo quarantine > taken.jsonl, dynamo import taken.jsonl",

@@ -37,7 +37,6 @@ from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import FIRST_PEERS, FIRST_RETRY_MS, Gossip
 from dynamo.core.cluster.items import bucket_of
 from dynamo.core.cluster.streams import Streams
-from dynamo.core.rows.replica import Replica
 
 DEFERRED_MAX = 1_000  # messages in each direction
 # Keys in META, which exist until the node has compared its marks with every member.
@@ -60,7 +59,7 @@ class RowGate:
         self._detector = context.component(FailureDetector)
         self._gossip = context.component(Gossip)
         self._streams = context.component(Streams)
-        self._trust = context.component(Replica).trust
+        self._trust = context.trust
         self.is_comparing = True  # the gate is closed to some member
         self.is_active = True  # messages must pass through `admit` and `filter_outbox`
         self.has_heard = False  # a peer has sent cluster state in this run

@@ -204,7 +204,7 @@ def gaining_owner_counts_before_its_copy_is_whole(patcher: Patcher) -> None:
     def follow(self: SyncStatus, partition: int, before: Ownership, ownership: Ownership) -> None:
         real(self, partition, before, ownership)
         if paxos.gaining(ownership) == self._me:
-            self._replica.identity.set_synced(partition, True)
+            self._replica.trust.report_sync(partition)
 
     patcher.set(SyncStatus, "follow", follow)
 

@@ -8,6 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.trust import DiskTrust
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.put_state import PREPARE, PutOperation
@@ -17,7 +18,6 @@ from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.node import Node
 from dynamo.core.quorum.write_quorum import WriteQuorum
-from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.values import dvv
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import (
@@ -227,7 +227,7 @@ def empty_stand_in_counts(patcher: Patcher) -> None:
 )
 def blank_owner_counts(patcher: Patcher) -> None:
     """A 'not found' from a freshly wiped node counts towards the read quorum."""
-    patcher.set(ReplicaIdentity, "counts_toward_r", lambda self, partition: True)
+    patcher.set(DiskTrust, "counts_toward_r", lambda self, partition: True)
 
 
 @bug(

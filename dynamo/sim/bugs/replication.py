@@ -15,6 +15,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS, TREES
 from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.trust import DiskTrust
 from dynamo.core.cluster import flow_control
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
@@ -25,7 +26,6 @@ from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.hints.hints import Hints
 from dynamo.core.node import Node
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import BOOT_KEY, TreeRebuilder
@@ -291,13 +291,13 @@ def trees_keep_lost_rows(patcher: Patcher) -> None:
 )
 def loss_not_written_down(patcher: Patcher) -> None:
     """The loss of a block is forgotten on restart."""
-    real = ReplicaIdentity.set_synced
+    real = DiskTrust.save
 
-    def set_synced(self: ReplicaIdentity, partition: int, synced: bool) -> None:
-        if synced or partition not in self._to_resync:
-            real(self, partition, synced)
+    def save(self: DiskTrust) -> None:
+        if not self._to_resync:
+            real(self)
 
-    patcher.set(ReplicaIdentity, "set_synced", set_synced)
+    patcher.set(DiskTrust, "save", save)
 
 
 @bug(

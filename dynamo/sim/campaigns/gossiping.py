@@ -22,6 +22,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.store import Store
+from dynamo.core.base.trust import NEED_NOT_ASK
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
@@ -139,6 +140,7 @@ class GossipCluster:
 
     def _new_state(self, me: Member, founders: list[Member]) -> ClusterState:
         context = NodeContext(self.config, me.name, cast(Store, _NullStore()), self._rng)
+        context.trust.report(NEED_NOT_ASK)
         return ClusterState(context, me, founders)
 
     def _founded(self, founders: list[Member]) -> ClusterState:

@@ -140,7 +140,7 @@ def _unsettled_node(world: WorldView, host: Host, names: Sequence[str]) -> tuple
 
 def is_synced(host: Host, partition: int) -> bool:
     """Whether a host's node is running and counts toward R for a partition."""
-    return host.node is not None and host.node.replica.identity.counts_toward_r(partition)
+    return host.node is not None and host.node.replica.trust.counts_toward_r(partition)
 
 
 def only_copy(hosts: Mapping[str, Host], name: str, only: bytes | None = None) -> bool:

@@ -34,7 +34,7 @@ class DegradedChecker(Checker):
         self._sync_states: dict[str, tuple[tuple[int, bytes], int]] = {}
 
     def stepped(self, host: Host, node: Node) -> None:
-        state = node.table.changes, node.replica.identity.synced_partitions
+        state = node.table.changes, node.replica.trust.synced_partitions
         known = self._sync_states.get(host.name)
         if known is None or known[0] != state:
             self._sync_states[host.name] = state, self.world.now_ms
@@ -73,6 +73,6 @@ class DegradedChecker(Checker):
             return True
         if name in self._sync_states and self._sync_states[name][1] >= op.started_ms:
             return True  # its present state says nothing about that moment
-        return name in node.table.writers(partition) and node.replica.identity.counts_toward_r(
+        return name in node.table.writers(partition) and node.replica.trust.counts_toward_r(
             partition
         )

@@ -93,7 +93,7 @@ class Clones:
         if alias in self._taken:
             self._world.note_loss(self.names[alias])
             self._world.mark("clone gone that had passed for the node")
-        if host.node.duplicates.has_yielded:
+        if host.node.trust.is_duplicate:
             self._world.mark("clone gave up")
             self._check_aside(host, host.node)
         self._world.record("clone ended", alias)
@@ -143,7 +143,7 @@ class Clones:
         given_up = [
             name
             for name, host in self._world.hosts.items()
-            if host.node is not None and host.node.duplicates.has_yielded
+            if host.node is not None and host.node.trust.is_duplicate
         ]
         for name in given_up:
             self._world.kill(name)
@@ -172,10 +172,10 @@ class Clones:
 
     def stepped(self, host: Host, node: Node) -> None:
         """Check whether two processes are now serving under one name."""
-        if not node.duplicates.claims_only:
+        if not node.trust.claims_only:
             self._taken[host.name] = None
             self._world.note_change()
-        if node.duplicates.has_yielded:
+        if node.trust.is_duplicate:
             self._gave_up.setdefault(host.name, self._world.now_ms)
         world, name = self._world, self.names[host.name]
         beside = world.hosts[name]

@@ -25,6 +25,7 @@ from dynamo.core.antientropy.schedule import WalkSchedule
 from dynamo.core.base import messages as m
 from dynamo.core.base import read_ahead
 from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import HINTS
@@ -227,9 +228,8 @@ def _partition_doubted(real: Real, roll: Roll) -> Real:
         real(self, now_ms)
         if roll():
             partition = now_ms % self._config.partitions
-            self.identity.set_synced(partition, False)
-            self.identity._to_resync[partition] = None
-            self.identity.has_work = self.turn.awake = True
+            self.trust.resync(WRITES_MISSED, partition)
+            self.trust.has_work = self.turn.awake = True
 
     return begin_step
 

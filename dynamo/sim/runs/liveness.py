@@ -97,7 +97,7 @@ class LivenessPhase:
             name
             for name in there
             if (node := self._world.hosts[name].node) is not None
-            and node.replica.identity.counts_toward_r(partition)
+            and node.replica.trust.counts_toward_r(partition)
         ]
         return len(there) >= w and len(synced) >= max(r, needed)
 

@@ -19,6 +19,7 @@ from dynamo.core.admin.ringview import RingView
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.trust import NEED_NOT_ASK
 from dynamo.core.cluster import goals, ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
@@ -581,6 +582,7 @@ class Side:
         self.hand_outbox: list[Any] = []
         context = NodeContext(config, name, MemoryStore(), random.Random(1))
         context.turn.wall_ms = 1
+        context.trust.report(NEED_NOT_ASK)
         self.cluster = context.add(ClusterState(context, me, founders))
         self.cluster.confirm()
         alone = StubNode()

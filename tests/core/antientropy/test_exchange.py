@@ -9,6 +9,7 @@ from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT, PendingComparis
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, DUE, OBJECTS
 from dynamo.core.base.throttle import DEFAULT_BYTES_PER_S, RepairThrottle
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
@@ -306,8 +307,8 @@ def test_former_replica_does_not_pull_the_partition_back():
         for name in (src, dst)
     }
     assert asked == {new, b, c}
-    assert hand.nodes[new].replica.identity.synced(partition)
-    assert not hand.nodes[a].replica.identity.synced(partition)
+    assert hand.nodes[new].trust.synced(partition)
+    assert not hand.nodes[a].trust.synced(partition)
 
 
 def test_new_replica_takes_part_in_anti_entropy():
@@ -341,15 +342,15 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
     for name in (b, c):
         hand.nodes[name].cluster.adopt(partition, coming)
     hand.kill(other)
-    hand.nodes[a].replica.identity.set_synced(partition, False)
+    hand.nodes[a].trust.report_partition(WRITES_MISSED, partition)
     hand.nodes[a].exchange.on_unsynced(partition)
     hand.nodes[a].exchange.hurry_all()
     hand.run(1500)
-    assert not hand.nodes[a].replica.identity.synced(partition)
+    assert not hand.nodes[a].trust.synced(partition)
     hand.lose = lambda src, dst, message: type(message) in gossip_kinds
     hand.run(1500)
     assert hand.nodes[a].table.ownerships[partition] == coming
-    assert hand.nodes[a].replica.identity.synced(partition)
+    assert hand.nodes[a].trust.synced(partition)
 
 
 def test_superseded_put_ids_are_adopted_only_after_the_rows_arrive():
@@ -538,7 +539,7 @@ def test_only_unsynced_partitions_are_compared_between_rounds():
     hand.run(6_000)
     exchange = hand.nodes["n1"].exchange
     hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
-    hand.nodes["n1"].replica.identity.set_synced(3, False)
+    hand.nodes["n1"].trust.report_partition(WRITES_MISSED, 3)
     exchange.on_unsynced(3)
     exchange.hurry_all()
     hand.run(4)

@@ -86,7 +86,7 @@ def test_replica_with_lost_rows_does_not_count_toward_quorum_until_synced():
     hand.stores[b].corrupt_range(OBJECTS, *partition_bounds(hand, key))
     answer = hand.get(b, key=key, r=1, timeout_ms=200, ms=220)
     assert isinstance(answer, m.Failed), "an existing key must not be reported as absent"
-    assert not hand.nodes[b].replica.identity.counts_toward_r(hand.partition(key))
+    assert not hand.nodes[b].trust.counts_toward_r(hand.partition(key))
     hand.heal()
     settled(hand)
     assert hand.read(b, key=key, r=1) == [f"v-{key}"]
@@ -128,7 +128,7 @@ def test_loss_is_reported_again_after_a_crash_before_it_was_recorded():
     assert hand.nodes["n2"].replica.has_lost_rows
     hand.kill("n2")
     node = hand.start("n2")
-    assert not node.replica.identity.synced(hand.partition(keys[0]))
+    assert not node.trust.synced(hand.partition(keys[0]))
     assert gaps(hand, "n2")["healing"]["counted"] is False, "the trees were lost in the crash"
     settled(hand)
     assert hand.values("n2", keys[0]) == [f"v-{keys[0]}"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dynamo.core.antientropy.exchange_replies import read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from tests.support.manual_ring import ManualRing
@@ -36,7 +37,7 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     x = hand.spare[0]
     hand.kill(hand.a)
     hand.run(400)
-    hand.nodes[hand.b].replica.identity.set_synced(hand.partition(), False)
+    hand.nodes[hand.b].trust.report_partition(WRITES_MISSED, hand.partition())
     hand.nodes[hand.b].exchange.sync_status.mark_unsynced(hand.partition())
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
@@ -55,14 +56,14 @@ def test_response_requested_before_becoming_unsynced_is_ignored():
     node.exchange.compare([hand.partition()], hand.now)
     hand.run(5)
     assert hand.held
-    node.replica.identity.set_synced(hand.partition(), False)
+    node.trust.report_partition(WRITES_MISSED, hand.partition())
     node.exchange.on_unsynced(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
     hand.release()
     hand.run(5)
-    assert not node.replica.identity.synced(hand.partition())
+    assert not node.trust.synced(hand.partition())
     hand.settle()
-    assert node.replica.identity.synced(hand.partition())
+    assert node.trust.synced(hand.partition())
 
 
 def test_corrupt_row_does_not_truncate_a_page():

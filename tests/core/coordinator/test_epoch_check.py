@@ -12,6 +12,7 @@ import pytest
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.base.trust import REPLICAS_CHANGED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import JUMP_MAX, REMOVED
 from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
@@ -62,7 +63,10 @@ class Still(ManualRing):
             node = self.nodes[name]
             node.cluster.adopt(self.partition(), self.phases[phase])
             node.step(self.now, [])  # discard the messages that this triggers
-            node.replica.identity.set_synced(self.partition(), phase >= SWITCHED or name != self.d)
+            if phase >= SWITCHED or name != self.d:
+                node.trust.report_sync(self.partition())
+            else:
+                node.trust.report_partition(REPLICAS_CHANGED, self.partition())
 
     def ownership(self, name: str) -> Ownership:
         return self.nodes[name].table.ownerships[self.partition()]
@@ -169,7 +173,7 @@ def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writ
     hand.put(hand.a, "v")
     hand.at(phase)
     name = getattr(hand, writer)
-    hand.nodes[name].replica.identity.set_synced(hand.partition(), True)
+    hand.nodes[name].trust.report_sync(hand.partition())
     hand.ask(name, hand.replicate(hand.phases[phase]))
     (answer,) = hand.ask(name, m.Fetch(7, 500, hand.full(), *hand.phases[phase][:2], b""))
     assert (type(answer), answer.req, answer.status, answer.counts) == (m.Fetched, 7, m.OBJECT, 0)
@@ -796,7 +800,7 @@ def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     via = hand.rest[0]
     hand.at(DONE, via)
-    hand.nodes[hand.d].replica.identity.set_synced(hand.partition(), True)
+    hand.nodes[hand.d].trust.report_sync(hand.partition())
     assert ok(hand.put(via, "v"))
     assert hand.ownership(hand.d) == hand.r3
     asked = [dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)]

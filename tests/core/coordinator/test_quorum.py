@@ -7,6 +7,7 @@ import pytest
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.trust import WRITES_MISSED
 from tests.support.manual_ring import ManualRing
 
 
@@ -487,7 +488,7 @@ def test_unsynced_replica_coordinates_a_direct_read():
     hand = ManualRing()
     a, *_ = hand.owners()
     hand.put(a, "v")
-    hand.nodes[a].replica.identity.set_synced(hand.partition(), False)
+    hand.nodes[a].trust.report_partition(WRITES_MISSED, hand.partition())
     answer = hand.get(a, flags=m.SLOPPY | m.DIRECT | m.BRIEF)
     assert (answer.part, [value[1] for value in answer.values]) == (0, [b"v"])
     assert a not in answer.acked

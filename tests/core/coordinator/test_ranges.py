@@ -56,7 +56,7 @@ def test_an_unsynced_replica_is_replaced_at_once():
     hand.lose = lambda src, dst, message: not isinstance(message, m.ListRange | m.RangeListed)
     for name in ("n1", "n2"):
         hand.forget_row(name, "b")
-    hand.nodes["n2"].replica.identity.mark_unsynced(hand.partition())
+    hand.nodes["n2"].trust.report_corruption(hand.partition())
     assert listed(hand.range("n1")) == "abcd"
     failed = hand.range("n1", r=3, ms=210)
     assert (failed.code, failed.received, failed.silent) == (m.TIMED_OUT, 2, ["n2"])

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster.buckets import change_bucket
 from tests.support.manual_ring import ManualRing
 
@@ -65,7 +66,7 @@ def test_a_read_past_its_deadline_is_not_served(hand):
 
 def test_only_a_synced_replica_responds(hand):
     first, second, _ = owners = hand.owners()
-    hand.nodes[first].replica.identity.set_synced(hand.partition(), False)
+    hand.nodes[first].trust.report_partition(WRITES_MISSED, hand.partition())
     (spare,) = {*hand.names} - {*owners}
     responses = [read(hand, name, direct_get(hand)) for name in (first, spare, second)]
     assert [response is not None for response in responses] == [False, False, True]

@@ -41,7 +41,7 @@ def test_move_switches_within_twelve_message_delays_without_timers():
     assert hand.until_done(*goal) <= 6, "two more delays, plus gossip to the other nodes"
     hand.check_data()
     assert not hand.values(hand.b), "the former replica has dropped the row"
-    assert not hand.nodes[hand.b].replica.identity.synced(hand.partition())
+    assert not hand.nodes[hand.b].trust.synced(hand.partition())
 
 
 def test_empty_partition_switches_in_eight_message_delays():
@@ -581,9 +581,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
     hand.until(lambda: hand.ownership(new)[:3] == there[:3])
-    assert not hand.nodes[hand.a].replica.identity.synced(hand.partition()), (
-        "it may have dropped its rows"
-    )
+    assert not hand.nodes[hand.a].trust.synced(hand.partition()), "it may have dropped its rows"
 
 
 # --- disk loss and durability ---------------------------------------------------------------------
@@ -624,7 +622,7 @@ def test_wiped_replica_abstains_until_earlier_promises_expire():
     hand.start(hand.a)
     began = hand.now
     node = hand.nodes[hand.a]
-    hand.until(lambda: node.replica.identity.synced(hand.partition()))
+    hand.until(lambda: node.trust.synced(hand.partition()))
     assert node.acceptor.ballots.abstains(hand.partition())
     hand.until(lambda: not node.acceptor.ballots.abstains(hand.partition()))
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
@@ -889,7 +887,7 @@ def test_all_nodes_stay_ready_during_a_transfer():
         hand.run(1)
         assert all(node.ready for node in hand.nodes.values())
     assert hand.ownership(new).phase == COPYING
-    assert not hand.nodes[new].replica.identity.synced(0)
+    assert not hand.nodes[new].trust.synced(0)
 
 
 def test_former_replica_starts_unsynced_when_the_partition_returns():
@@ -902,7 +900,7 @@ def test_former_replica_starts_unsynced_when_the_partition_returns():
     hand.go(hand.a, hand.b, hand.c)
     hand.until_sent("confirm")
     hand.run(5)
-    assert not hand.nodes[hand.a].replica.identity.synced(hand.partition())
+    assert not hand.nodes[hand.a].trust.synced(hand.partition())
     hand.release()
     hand.until_done(hand.a, hand.b, hand.c)
     hand.check_data()

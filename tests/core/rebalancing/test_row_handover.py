@@ -50,7 +50,7 @@ class Ring(ManualRing):
     def sync(self, *names: str) -> None:
         for name in names:
             for partition in range(self.config.partitions):
-                self.nodes[name].replica.identity.set_synced(partition, True)
+                self.nodes[name].trust.report_sync(partition)
 
     def give(
         self, *owners: str, only: tuple[str, ...] = (), partition_ids: tuple[int, ...] = ()
@@ -144,7 +144,7 @@ def test_rows_are_handed_to_all_replicas_and_then_dropped(hand):
     for node in hand.nodes.values():
         node.check_rows()
         assert node.row_handover.view() == []
-    assert [hand.nodes[name].replica.identity.synced(0) for name in OLD] == [False] * 3
+    assert [hand.nodes[name].trust.synced(0) for name in OLD] == [False] * 3
     hand.sync(*NEW)
     assert hand.read("n4", "v3") == ["v"]
 
@@ -526,7 +526,7 @@ def test_a_node_removed_with_discard_keeps_no_hint_index_entry_or_sync_state(han
     assert [list(store.scan(space)) for space in (OBJECTS, HINTS, DUE)] == [[], [], []]
     assert node.replica.keys == 0
     hand.kill("n1")
-    assert not hand.start("n1").replica.identity.synced(0)
+    assert not hand.start("n1").replica.trust.synced(0)
 
 
 def test_offer_from_an_unknown_node_is_ignored(hand):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster.ring import partition_range
 from dynamo.core.rows.coverage import LOST, Coverage
 from tests.support.manual_ring import ManualRing
@@ -13,17 +14,19 @@ PARTITIONS = range(32)  # their flags take several bytes
 
 @pytest.mark.parametrize("partition", [0, 7, 8, 21, 31])
 def test_each_partition_has_its_own_sync_flag(partition):
-    identity = ManualRing(1, partitions=len(PARTITIONS)).nodes["n1"].replica.identity
+    trust = ManualRing(1, partitions=len(PARTITIONS)).nodes["n1"].trust
 
     def unsynced() -> list[int]:
-        assert all(identity.synced(x) == identity.counts_toward_r(x) for x in PARTITIONS)
-        return [x for x in PARTITIONS if not identity.synced(x)]
+        assert all(trust.synced(x) == trust.counts_toward_r(x) for x in PARTITIONS)
+        flags = int.from_bytes(trust.synced_partitions, "little")
+        assert all(trust.synced(x) == flags >> x & 1 for x in PARTITIONS)
+        return [x for x in PARTITIONS if not trust.synced(x)]
 
-    identity.set_synced(partition, False)
+    trust.report_partition(WRITES_MISSED, partition)
     assert unsynced() == [partition]
-    identity.set_synced(partition, True)
+    trust.report_sync(partition)
     assert unsynced() == []
-    identity.mark_unsynced(partition)
+    trust.report_corruption(partition)
     assert unsynced() == [partition]
 
 

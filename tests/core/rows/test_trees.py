@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS, TREES
+from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.node import Node
 from dynamo.core.rows import tree_rebuild
@@ -282,7 +283,7 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
         node = hand.start("n1")
         hand.isolate("n1")  # so that it cannot sync
         for partition in range(node.config.partitions):
-            node.replica.identity.set_synced(partition, False)
+            node.trust.report_partition(WRITES_MISSED, partition)
             node.exchange.on_unsynced(partition)
         if others_too:
             node.throttle.set_rate(node.throttle.rate // 100)
@@ -307,15 +308,15 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
         hand.start(name)
     node = hand.nodes["n1"]
     assert node.replica.trees.unknown
-    node.replica.identity.set_synced(0, False)
+    node.trust.report_partition(WRITES_MISSED, 0)
     node.exchange.on_unsynced(0)
     hand.run(3_000)
-    assert not node.replica.identity.synced(0)
+    assert not node.trust.synced(0)
     monkeypatch.undo()
     for each in hand.nodes.values():
         each.tree_rebuilder._pause_ms = 0
     hand.run(3_000)
-    assert node.replica.identity.synced(0)
+    assert node.trust.synced(0)
 
 
 def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypatch):
@@ -327,7 +328,7 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
     hand.kill("n1")
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.start("n1")
-    node.replica.identity.set_synced(0, False)
+    node.trust.report_partition(WRITES_MISSED, 0)
     node.exchange.on_unsynced(0)
     let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
     hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
@@ -339,7 +340,7 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
     assert not node.replica.trees.unknown
     hand.release()
     hand.run(2)
-    assert not node.replica.identity.synced(0)
+    assert not node.trust.synced(0)
 
 
 def test_record_contributes_its_checksum_to_the_tree():

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.trust import PEERS_REPLIED
 from dynamo.core.cluster.items import CONTESTED, Boot, merge_boots
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.rollback import BEAT_ROUNDS, WAIT_MS, RollbackDetector
@@ -55,7 +56,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     before = hand.stores[a].get(3, b"incarnation")
     node = hand.start(a)
     assert node.cluster.closed[0] == m.NOT_READY
-    assert not node.replica.identity.counts_toward_r(hand.partition())
+    assert not node.trust.counts_toward_r(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
     hand.run(5)
     assert node.cluster.closed is None, "it serves after a round trip"
@@ -69,7 +70,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
 
 def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     """The restored disk continues from (a,1), and its dots collide with (a,2) and (a,3)."""
-    monkeypatch.setattr(RollbackDetector, "run", lambda self, now_ms: self._begin_to_serve())
+    monkeypatch.setattr(RollbackDetector, "run", lambda self, now_ms: self._advance(PEERS_REPLIED))
     monkeypatch.setattr(Replica, "detect_reused_dot", lambda self, mine, theirs, actor: 0)
     monkeypatch.setattr(
         Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False

@@ -96,7 +96,7 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     copy = ring.start("copy")
     ring.run(30)
     assert ring.serving("n3") == ["n3"]
-    assert copy.duplicates.has_yielded
+    assert copy.trust.is_duplicate
     assert copy.cluster.closed[0] == m.NOT_A_MEMBER
     assert "10.0.0.1:6003" in copy.cluster.closed[1]
     assert "10.0.0.1:6004" in copy.cluster.closed[1]
@@ -134,7 +134,7 @@ def test_clone_replaces_a_down_node_and_the_returning_original_yields():
     original = ring.start("n3")
     ring.run(100)
     assert ring.serving("n3") == ["copy"]
-    assert original.duplicates.has_yielded
+    assert original.trust.is_duplicate
     assert ring.nodes["n1"].cluster.member("n3").peer_port == ring.places["copy"]
     ring.kill("copy")
     ring.kill("n3")
@@ -194,7 +194,7 @@ def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finishe
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
     ring.run(800)
-    assert copy.duplicates.has_yielded
+    assert copy.trust.is_duplicate
     partition, owners = ring.partition("k1"), ("n1", "n3", "n4")
     old = copy.table.ownerships[partition]
     moved = old._replace(phase=DONE, current=owners)
@@ -334,7 +334,7 @@ def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
     ring = DuplicatesRing()
     ring.copy_alone()
     ring.settle()
-    assert ring.nodes["copy"].duplicates.has_yielded
+    assert ring.nodes["copy"].trust.is_duplicate
     assert ring.nodes["n3"].ready
     before = ring.stores["n3"].get(3, b"incarnation")
     ring.kill("n3")

@@ -139,7 +139,7 @@ def test_one_wrong_clock_releases_nothing_early(is_alone):
         hand.isolate(first)
     node = hand.start(first)
     hand.run(4_000)
-    assert not node.replica.trust.in_doubt
+    assert not node.trust.in_doubt
     assert hand.payload_holders() == sorted([first, second])
     assert ("second node" in node.tombstone_gc.view()["release_blocked"]) == is_alone
 
