@@ -1,5 +1,6 @@
 """A checked workload through three gateways, a node failure and a network partition."""
 
+import json
 import random
 import re
 import threading
@@ -14,13 +15,14 @@ import pytest
 import dynamo
 from dynamo.bench.engine.check import verify
 from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, ReadLog, WriteLog
+from dynamo.client.encoding.codec import JSON
+from tests.support import stored_puts
 from tests.support.gateway import Api, until
 from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
 KEYS, CALLERS, WRITES_PER_PHASE = 12, 6, 120
-RESENT_AFTER_S = 0.1  # a quicker put has not waited for a timeout
 STATES = {204: ACKED, 429: FAILED, 503: FAILED, 504: UNKNOWN}
 
 
@@ -78,16 +80,22 @@ def items(values):
     return {tuple(item) for value in values for item in value["items"]}
 
 
-def is_resent_put(finding, callers, final):
+def resent_tags(attempts):
+    """Return the tags of the puts that were stored more than once, at least once as a retry."""
+    puts = [(payload[1:], is_retry) for payload, is_retry in attempts if payload[0] == JSON]
+    assert puts, "the nodes logged no put"
+    counts = Counter(text for text, _ in puts)
+    return {*tags(json.loads(text) for text, is_retry in puts if is_retry and counts[text] > 1)}
+
+
+def is_resent_put(finding, resent, final):
     """Whether a false sibling fits the limit "A resent put may reappear" in the manual.
 
-    The put must have waited long enough to be resent, and must be gone after convergence.
+    The nodes must have logged that the put was resent, and it must be gone after convergence.
     """
     key, number, seq = map(int, re.match(r"key (\d+) held \((\d+), (\d+)\)", finding).groups())
-    writes = callers[number].writes
-    seconds = writes.ended[seq] - writes.begun[seq]
-    print(f"{finding}; the first put took {seconds:.3f} s")
-    return seconds >= RESENT_AFTER_S and (number, seq) not in tags(final[key])
+    print(f"{finding}; the first put was resent: {(number, seq) in resent}")
+    return (number, seq) in resent and (number, seq) not in tags(final[key])
 
 
 def run_through_faults(ring, callers):
@@ -115,7 +123,8 @@ def run_through_faults(ring, callers):
         run.result()
 
 
-def test_no_acknowledged_write_is_lost_through_a_kill_and_a_partition():
+def test_no_acknowledged_write_is_lost_through_a_kill_and_a_partition(tmp_path, monkeypatch):
+    stored_puts.install(tmp_path, monkeypatch)
     with dynamo.local(nodes=5) as ring, ExitStack() as stack:
         # One gateway is on each side of the partition, and the second also loses its only node.
         seeds = [urlsplit(ring.url_of(node)).netloc for node in ("n1", "n3")]
@@ -136,7 +145,9 @@ def test_no_acknowledged_write_is_lost_through_a_kill_and_a_partition():
             is_present = (caller.number, seq) in items(final[caller.writes.key[seq]])
             assert state == UNKNOWN or is_present == (state == ACKED)
     findings = verify(history, {key: tags(values) for key, values in final.items()})
-    unexplained = [x for x in findings.false_siblings if not is_resent_put(x, callers, final)]
+    resent = resent_tags(stored_puts.read(tmp_path))
+    print(f"resent puts: {sorted(resent)}")
+    unexplained = [x for x in findings.false_siblings if not is_resent_put(x, resent, final)]
     findings.false_siblings = unexplained
     assert findings.good, findings.to_json()["examples"]
     increments = sum((caller.increments for caller in callers), Counter())
