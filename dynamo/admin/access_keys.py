@@ -32,6 +32,11 @@ def list_access_keys(connection: AdminConnection) -> list[reports.AccessKey]:
     return reply["keys"] if reply else []
 
 
+def revoked_names(connection: AdminConnection) -> set[str]:
+    """Return the names whose access keys are revoked."""
+    return {key["name"] for key in list_access_keys(connection) if not key["publics"]}
+
+
 def register_key(
     connection: AdminConnection,
     contact: ContactNode,

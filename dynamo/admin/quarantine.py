@@ -9,20 +9,28 @@ from __future__ import annotations
 import heapq
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import groupby
 from typing import NamedTuple
 
+from dynamo.admin.access_keys import revoked_names
 from dynamo.admin.changes import ContactNode, send_change
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.errors import Refused
+from dynamo.admin.errors import AdminError, Refused
+from dynamo.admin.membership import fetch_membership
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
 from dynamo.admin.survey import Survey
+from dynamo.client.errors import AccessDenied
+from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import storage_key
 from dynamo.net.addresses import Address
 
 OLD_RELEASE, COMPARING, COMPARED = "old release", "comparing", "compared"
 POLL_S = 0.05
+# Why a node was not examined. These values are part of the JSON output.
+DOWN, DUPLICATE, OMITTED, UNKNOWN = "down", "duplicate", "omitted", "unknown"
+REMOVED, REVOKED = "removed", "revoked"
 
 
 class KeyHolder(NamedTuple):
@@ -43,6 +51,9 @@ def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]
         address: KeyHolder(name, _parse_address(address))
         for name, (_, address) in survey.set_aside.items()
     }
+    for name, status in survey.replies.items():
+        if has_quarantined(status):
+            holders[str(survey.ring.nodes[name])] = KeyHolder(name, survey.ring.nodes[name])
     returned = {x["address"]: _parse_address(x["address"]) for x in survey.returned.values()}
     silent = [survey.ring.nodes[name] for name in survey.silent]
     seeds = {text: seed for text, seed in connection.seeds().items() if seed not in silent}
@@ -56,6 +67,39 @@ def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
     return list(holders.values())
+
+
+def has_quarantined(status: reports.Status) -> bool:
+    """Whether a member has quarantined rows now or since its start. Its count can lag behind."""
+    return bool(status.get("set_aside") or status.get("stats", {}).get("rows_set_aside"))
+
+
+def is_syncing(status: reports.Status) -> bool:
+    """Whether a member has yet to sync some of its partitions with the other replicas."""
+    return bool(status.get("unsynced")) or not status.get("ready", True)
+
+
+def find_unexamined(
+    connection: AdminConnection, survey: Survey, holders: list[KeyHolder], only: str = ""
+) -> dict[str, str]:
+    """Return the reason for each node that may hold keys, but cannot be queried.
+
+    A node that left the ring has handed over its data, and is not included. `only` selects a node.
+    """
+    members = fetch_membership(connection, survey).members
+    examined = {holder.name for holder in holders if holder.removal_state}
+    removed = [x for x in members if members[x]["status"] == "removed" and x not in examined]
+    revoked: set[str] = set()
+    with suppress(AccessDenied, AdminError):  # listing access keys requires the admin role
+        revoked = revoked_names(connection) if removed else set()
+    reasons = {x.name: DUPLICATE for x in survey.duplicates() if x.unreplicated_keys is None}
+    reasons |= dict.fromkeys(survey.silent, DOWN)
+    joined = [name for name in members if members[name]["status"] in ("in", "leaving")]
+    reasons |= {name: OMITTED for name in joined if name not in survey.ring.nodes}
+    reasons |= {name: REVOKED if name in revoked else REMOVED for name in removed}
+    if only and only not in {*members, *survey.ring.nodes, *(holder.name for holder in holders)}:
+        return {only: UNKNOWN}
+    return {x: reasons[x] for x in sorted(reasons, key=natural_order) if only in ("", x)}
 
 
 def _removal_state(status: reports.Status, is_removed: bool = False) -> str:

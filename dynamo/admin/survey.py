@@ -71,7 +71,10 @@ class DuplicateProcess(NamedTuple):
             f"{suggest.command('quarantine', url=f'dynamo://{self.address}')} > taken.jsonl, "
             f"{suggest.command('import', 'taken.jsonl')}"
         )
-        return f"{writes} stored only on the duplicate: {fetch}; then {stop}"
+        return (
+            f"{writes} stored only on the duplicate: {fetch}; then {stop}. The import brings back "
+            "any of these keys that was deleted since; without it, the ring lacks these writes"
+        )
 
 
 class Survey(NamedTuple):

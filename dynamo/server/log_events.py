@@ -97,8 +97,9 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "actor retired": (INFO, "retired a vector clock actor; new writes use a new one", "arc"),
     "set aside": (
         WARNING,
-        "this node missed a tombstone purge: its rows in the partition are quarantined (see "
-        "dynamo quarantine), and will be fetched again from other replicas",
+        "this node missed a tombstone purge: its rows in the partition are quarantined, and "
+        "will be fetched again from other replicas. Do not purge them before that has finished "
+        "(see dynamo health)",
         "arc, rows, hints",
     ),
     "quarantined after removal": (

@@ -29,6 +29,7 @@ DISK, NODE, QUORUM = "A disk is lost", "A node is lost", "A quorum is lost"
 SITE, FOUNDING_SITE = "A site is lost", "The founding site is lost"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
 RETURN = "A removed node or site returns"
+BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Backup and restore"
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
 US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
@@ -137,6 +138,12 @@ class Deployment(Terminal):
         with dynamo.admin.connect(self.url()) as admin:
             assert wait_until(are_down, WAIT_S, 0.5)
 
+    def await_purge(self) -> None:
+        connection = AdminConnection(self.url(), 10)
+        with self.client() as kv:
+            kv.wait_converged(timeout=WAIT_S)
+        assert wait_until(lambda: not collect_survey(connection).tombstones()[0], WAIT_S, 1)
+
     def await_lag_known_in_us(self) -> None:
         """`dynamo status` shows the bound up to one poll before the other site has learned it."""
         connection = AdminConnection(self.url(), 10)
@@ -204,7 +211,7 @@ def test_the_page_has_no_procedure_without_a_test() -> None:
     headings = re.findall(r"(?m)^## (.*)", text)
     headings.remove("Reset a ring")  # it has no commands; see `tests.system.test_rebuilt_site`
     assert headings == tested
-    assert len(commands(text)) == len(tested) + 2  # MACHINES and ADMIN_KEY have two
+    assert len(commands(text)) == len(tested) + 4  # MACHINES and ADMIN_KEY have two, RETURN three
 
 
 def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
@@ -261,6 +268,47 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.retire_returned("n3")
     ring.expected["only on n2 and n3"] = [1]
     ring.verify("n1", "n4", "n5")
+
+
+@pytest.mark.slow
+def test_a_node_with_a_revoked_key_returns_its_write_but_no_deleted_key(ring: Deployment) -> None:
+    ring.create()
+    ring.await_purge()  # so that the earlier writes are not among the last ones of n3
+    ring.kill("n1", "n2")
+    ring.write({"only on n3": 1}, r=1, w=1)
+    ring.kill("n3")
+    ring.start("n1", "n2")
+    ring.await_down("n3")
+    ring.add("n4")
+    ring.follow(steps(PAGE, NODE), {"dynamo health": 5})
+    ring.use(FIRST_URL.replace("10.0.0.3", "10.0.0.4"))
+    ring.run("dynamo keys revoke n3")
+    ring.write({"key4": None})
+    ring.await_purge()
+    ring.start("n3")
+    assert "dynamo keys new n3 --allow node" in ring.run("dynamo quarantine", 4)
+    ring.run("dynamo health")
+
+    ring.follow(steps(PAGE, RETURN, 2))
+    salvaged = map(json.loads, (ring.folder / "left.jsonl").read_text().splitlines())
+    assert {"only on n3", "key4"} <= {line.get("key") for line in salvaged}
+
+    ring.follow(steps(PAGE, RETURN, 1))
+    ring.retire_returned("n3")
+    ring.verify("n1", "n2", "n4")
+
+
+@pytest.mark.slow
+def test_a_restored_node_ends_healthy_without_a_key_that_was_purged(ring: Deployment) -> None:
+    ring.create()
+    backup, *restore = steps(BACKUPS, RESTORE)
+    ring.follow([backup])
+    ring.write({"key4": None})
+    ring.await_purge()
+    ring.follow(restore + steps(BACKUPS, RESTORE, 1))
+    kept = (ring.folder / "kept-n2.jsonl").read_text().splitlines()
+    assert [json.loads(line)["key"] for line in kept] == ["key4"]
+    ring.verify(*FIRST)
 
 
 def test_lost_sites_are_rebuilt(ring: Deployment) -> None:

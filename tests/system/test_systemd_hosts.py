@@ -244,6 +244,7 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
     revert_a_secret_file(operator)
     start_a_node_by_hand(operator)
     operator.type_in(text_of(BACKUPS, "Backup and restore"))
+    operator.type_in(text_of(BACKUPS, "Backup and restore", number=1))
     operator.hosts.cut_power(1)
     operator.hosts.boot(1)
     operator.verify()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dynamo.admin import suggest
 from dynamo.admin.health.findings import DEGRADED, CheckInput, Finding
 from dynamo.admin.quarantine import COMPARING, OLD_RELEASE
+from dynamo.admin.quarantine_advice import advise
 from dynamo.admin.survey import describe_quarantine
 from dynamo.client.formatting import plural
 
@@ -16,19 +17,12 @@ UNREADABLE = "these values are not readable unless an operator restores them"
 def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
     survey = inputs.survey
     for name, (count, _) in survey.set_aside.items():
-        why = "it missed a tombstone purge, so it cannot distinguish live keys from deleted ones"
-        restore = (
-            f"{suggest.command('quarantine', node=name, restore=True)} returns them to the ring"
-        )
-        if name not in survey.ring.nodes:
-            why = "it was removed, and the ring lacks its last writes to them"
-        if name in survey.returned and survey.returned[name]["state"] == OLD_RELEASE:
-            why = "it was removed, and the ring lacks its values of them"
-            restore = f"{suggest.command('import', 'kept.jsonl')} adds them to the ring"
+        advice = advise(survey, name)
+        file = suggest.shell_word(f"kept-{name}.jsonl")
         yield Finding(
-            f"{describe_quarantine(name, count)}: {why}",
-            f"{suggest.command('quarantine', node=name)} > kept.jsonl exports them for review; "
-            f"then {restore}, or --purge deletes them",
+            f"{describe_quarantine(name, count)}: {advice.reason}",
+            f"{suggest.command('quarantine', node=name)} > {file} exports them for review. "
+            f"{advice.choices}",
             UNREADABLE,
             DEGRADED,
             nodes=(name,),

@@ -2,24 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from base64 import b64decode
 
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.errors import Refused
 from dynamo.admin.quarantine import (
     OLD_RELEASE,
     KeyHolder,
     find_holders,
+    find_unexamined,
+    is_syncing,
     release_keys,
     rows_by_key,
     wait_until_compared,
 )
-from dynamo.admin.survey import collect_survey
+from dynamo.admin.quarantine_advice import advise, describe_unexamined
+from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, alias, command
-from dynamo.client.formatting import plural
+from dynamo.client.formatting import join_words, plural
 
 
 @command(
@@ -32,7 +37,12 @@ from dynamo.client.formatting import plural
     dynamo quarantine --url dynamo://10.0.0.9:7001 > taken.jsonl
     """
 )
-@click.option("--restore", "--offer", is_flag=True, help="Return the quarantined keys to the ring.")
+@click.option(
+    "--restore",
+    "--offer",
+    is_flag=True,
+    help="Return the keys to the ring, even if they were deleted.",
+)
 @click.option("--purge", "--forget", is_flag=True, help="Delete the quarantined keys permanently.")
 @click.option("--node", metavar="NODE", default="", help="Act only on keys held by NODE.")
 @click.option(
@@ -41,38 +51,77 @@ from dynamo.client.formatting import plural
     is_flag=True,
     help="Include a removed node's older keys, which the ring has deleted or lost.",
 )
-def quarantine(shell: Shell, restore: bool, purge: bool, node: str, outdated: bool = False) -> int:
+@click.option("--force", is_flag=True, help="With --purge, also act on members that are syncing.")
+def quarantine(
+    shell: Shell, restore: bool, purge: bool, node: str, outdated: bool = False, force: bool = False
+) -> int:
     """Export, restore or purge quarantined keys.
 
     A removed node quarantines its data, and offers those of its last writes that the ring lacks. A
-    node with an old disk quarantines values that predate a tombstone purge. Some of these keys may
-    have been deleted since; restoring them keeps newer values. A duplicate process that has given
-    up its node name also keeps the writes that only it accepted. `dynamo status` reports all three.
-    For corrupt keys, see `dynamo repair status` instead.
+    member with an outdated disk quarantines values that predate a tombstone purge; those that the
+    other replicas lack were usually deleted. A duplicate process that has given up its node name
+    also keeps the writes that only it accepted. `dynamo status` reports all three. For corrupt
+    keys, see `dynamo repair status` instead.
 
-    By default, prints each key as a line of JSON for `dynamo import`. Exits with 4 if no keys are
-    quarantined, which is the normal state.
+    Restoring keeps newer values, but brings back keys that were deleted. Purging loses any write
+    that only that node has, so export the keys first. While a member is syncing, its quarantine may
+    hold the only copies of live keys, and --purge exits with 8.
+
+    By default, prints each key as a line of JSON for `dynamo import`. Exits with 4 if it finds no
+    quarantined keys, which is the normal state. It names the nodes that it cannot examine: members
+    that are down, and removed nodes that are stopped or locked out. These do not change the exit
+    code.
     """
     if restore and purge:
         raise click.UsageError("--restore cannot be used with --purge")
+    if force and not purge:
+        raise click.UsageError("--force requires --purge")
     survey = collect_survey(shell.connection)
     holders = [one for one in find_holders(shell.connection, survey) if node in ("", one.name)]
+    unexamined = find_unexamined(shell.connection, survey, holders, node)
+    if purge and not force:
+        _check_synced(survey, holders)
     with shell.progress_callback() as progress:
         for holder in holders:
             wait_until_compared(shell.connection, holder, progress)
     if restore or purge:
-        return _release(shell, holders, "offer" if restore else "forget", outdated)
-    return _export(shell, holders, survey.ring.partitions, outdated)
+        action = "offer" if restore else "forget"
+        counts = _release(shell, holders, action, outdated)
+        has_keys = bool(counts)
+        if shell.json:
+            shell.emit({"done": action, "keys": counts, "unexamined": unexamined})
+    else:
+        has_keys = _export(shell, survey, holders, outdated)
+        if shell.json and unexamined:
+            print(json.dumps({"unexamined": unexamined}), file=sys.stderr, flush=True)
+    if not has_keys:
+        shell.notify(f"No keys are quarantined{' on the examined nodes' if unexamined else ''}.")
+    for paragraph in describe_unexamined(unexamined):
+        shell.notify(f"\n{paragraph}")
+    return exits.OK if has_keys else exits.ABSENT
 
 
 aside = alias(quarantine, "aside", "quarantine")
 
 
-def _export(shell: Shell, holders: list[KeyHolder], partitions: int, outdated: bool) -> int:
+def _check_synced(survey: Survey, holders: list[KeyHolder]) -> None:
+    """Refuse a purge while it is unknown which quarantined keys the other replicas have."""
+    members = [x.name for x in holders if not x.removal_state and not x.is_duplicate]
+    if names := [x for x in members if x in survey.replies and is_syncing(survey.replies[x])]:
+        raise Refused(
+            f"the quarantine of {join_words(names)} may hold the only copies of live keys until "
+            "the replicas have synced: wait for that, or purge anyway with --force",
+            then=suggest.command("repair"),
+            code="not_ready",
+        )
+
+
+def _export(shell: Shell, survey: Survey, holders: list[KeyHolder], outdated: bool) -> bool:
+    """Print the keys and the advice for each holder. Return whether there are any keys."""
     from dynamo.bulk.records import format_line
 
     keys = deletes = 0
-    for rows in rows_by_key(shell.connection, holders, partitions, outdated):
+    for rows in rows_by_key(shell.connection, holders, survey.ring.partitions, outdated):
         deletes += any(row["deleted"] for row in rows)
         ends_ms = {b64decode(payload): end for row in rows for payload, end in row["values"]}
         if ends_ms:
@@ -81,15 +130,18 @@ def _export(shell: Shell, holders: list[KeyHolder], partitions: int, outdated: b
             sys.stdout.buffer.write(format_line(full, list(ends_ms), b"", list(ends_ms.values())))
     sys.stdout.buffer.flush()
     if not keys and not deletes:
-        shell.notify("No keys are quarantined.")
-        return exits.ABSENT
+        return False
     also = f"; skipped the tombstones of {plural(deletes, 'key')}" if deletes else ""
     shell.notify(f"{plural(keys, 'key')}{also}. Some may have been deleted since.")
-    return exits.OK
+    for holder in holders:
+        if holder.name in survey.set_aside and not holder.is_duplicate:
+            advice = advise(survey, holder.name)
+            shell.notify(f"\n{holder.name}: {advice.reason}. {advice.choices}.")
+    return True
 
 
-def _release(shell: Shell, holders: list[KeyHolder], action: str, outdated: bool) -> int:
-    """Tell each holder to restore or purge its keys, and report the counts."""
+def _release(shell: Shell, holders: list[KeyHolder], action: str, outdated: bool) -> dict[str, int]:
+    """Tell each holder to restore or purge its keys. Print the counts, and return them by node."""
     done: dict[str, int] = {}
     # A node of an earlier release cannot restore its keys, which must not hold back the others.
     for holder in sorted(holders, key=lambda holder: holder.removal_state == OLD_RELEASE):
@@ -102,14 +154,10 @@ def _release(shell: Shell, holders: list[KeyHolder], action: str, outdated: bool
             continue
         with shell.progress_callback() as progress:
             keys = release_keys(shell.connection, holder, action, outdated, progress)
-        if keys or not holder.removal_state:
+        if keys:
             done[holder.name] = done.get(holder.name, 0) + keys
-        if holder.name in done and not shell.json:
+        if keys and not shell.json:
             restored = "restored" if holder.removal_state else "queued for handoff to the ring"
             how = restored if action == "offer" else "purged"
             shell.print(f"{holder.name}: {plural(keys, 'key')} {how}.")
-    if shell.json:
-        shell.emit({"done": action, "keys": done})
-    elif not done:
-        shell.notify("No keys are quarantined.")
-    return exits.OK if done else exits.ABSENT
+    return done

@@ -8,7 +8,13 @@ from typing import Any
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.access_keys import list_access_keys, register_key, require_key, revoke_key
+from dynamo.admin.access_keys import (
+    list_access_keys,
+    register_key,
+    require_key,
+    revoke_key,
+    revoked_names,
+)
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
@@ -138,16 +144,24 @@ def admit(shell: Shell, file: Path) -> None:
 
     `dynamo config init --join` generates the key file. The node can then connect to the ring; use
     `dynamo cluster join` to assign partitions to it.
+
+    The ring does not remember revoked keys. If FILE has one, every copy of it works again.
     """
     from dynamo.server.keyring import read_key as read_node_key
 
     name, pair = read_node_key(file)
     contact = choose_contact(shell.connection)
+    was_revoked = name in revoked_names(shell.connection)
     access_key = register_key(shell.connection, contact, name, pair.public, [["node", "", ""]])
     if shell.json:
         shell.emit(access_key)
     else:
         shell.print(f"{escaped(name)} is now authorised to connect to the ring.")
+    if was_revoked:
+        shell.notify(
+            f"An earlier key of {name} was revoked. If {file} has that key, every copy of it now "
+            f"works again. To undo this, run {suggest.command('keys revoke', name)}"
+        )
 
 
 # --- list -----------------------------------------------------------------------------------------
@@ -221,7 +235,8 @@ def revoke(shell: Shell, name: str, old: bool) -> None:
     """Revoke the access key of NAME.
 
     A node removed from the ring keeps its key so that its quarantined keys can be restored. Use
-    this command to revoke that access too.
+    this command to revoke that access too. The node then cannot report writes that only it has, so
+    run `dynamo quarantine` first if its disk may return.
     """
     access_key = revoke_key(shell.connection, name, old)
     if shell.json:

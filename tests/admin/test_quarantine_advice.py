@@ -1,0 +1,206 @@
+"""The advice on quarantined keys fits their reason, and nodes that were not examined are named."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from dynamo.admin.transport import Denied
+from dynamo.cli.common import exits
+from dynamo.cli.main import main
+from dynamo.client.encoding.codec import AUTO
+from dynamo.server.keyring import new_pair, write_key
+from tests.support.faulty_ring import FaultyRing, run_twice
+from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use_transport
+from tests.support.pages import DOCS
+from tests.support.procedures import steps
+
+VALUE = (bytes([AUTO]) + msgspec.msgpack.encode(7)).decode()
+
+
+class QuarantineRing(FaultyRing):
+    """A fake ring that also reports removed nodes and revoked access keys."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.unlisted: dict[str, str] = {}  # the status of each node that the ring omits
+        self.revoked: list[str] | None = []  # None if the caller may not list access keys
+
+    def _members(self, name: str) -> dict[str, Any]:
+        view = super()._members(name)
+        for other, status in self.unlisted.items():
+            view["members"].append({"node": other, "zone": "", "status": status, "state": "down"})
+        return view
+
+    def _keys(self, name: str) -> dict[str, Any]:
+        if self.revoked is None:
+            raise Denied("the admin role is required")
+        return {"keys": [{"name": x, "publics": [], "allow": []} for x in self.revoked]}
+
+    def _do_aside(self, body: dict[str, Any]) -> dict[str, Any]:
+        return {"keys": 2, "more": False}
+
+    def _do_key(self, body: dict[str, Any]) -> dict[str, Any]:
+        return {"name": body["name"], "publics": [body["public"]], "allow": body["allow"]}
+
+
+@pytest.fixture
+def ring(monkeypatch: pytest.MonkeyPatch) -> QuarantineRing:
+    fake = QuarantineRing()
+    use_transport(monkeypatch, fake)
+    return fake
+
+
+def advised_options(capsys: Out) -> list[str]:
+    """Return the options in the advice on the first node with quarantined keys, in their order."""
+    capsys.readouterr()
+    assert main(["doctor", "--json"]) == exits.UNHEALTHY
+    findings = json.loads(capsys.readouterr().out)["findings"]
+    fix = next(finding["fix"] for finding in findings if finding["check"] == "aside")
+    return re.findall(r"--restore|--purge", fix)
+
+
+def unexamined(capsys: Out, *options: str) -> dict[str, str]:
+    output = run_cli(capsys, "quarantine", "--restore", "--json", *options, code=exits.ABSENT)
+    return json.loads(output)["unexamined"]
+
+
+# --- advice ---------------------------------------------------------------------------------------
+
+HOLDS = {"set_aside": 2}
+RETURNED = {"keys": 2, "address": "127.0.0.1:7004", "outdated": 0, "state": "compared"}
+
+
+@pytest.mark.parametrize(
+    ("statuses", "options"),
+    [
+        ({"n1": HOLDS}, ["--purge", "--restore"]),
+        ({"n1": HOLDS, "n2": HOLDS}, ["--purge", "--restore"]),
+        ({"n1": HOLDS, "n2": HOLDS, "n3": HOLDS}, ["--restore", "--purge"]),
+        (
+            {"n1": HOLDS, "n2": {"began_empty": True}, "n3": {"stats": {"rows_set_aside": 5}}},
+            ["--restore", "--purge"],
+        ),
+        ({"n1": HOLDS | {"ready": False}}, []),
+        ({"n1": HOLDS, "n2": {"unsynced": [3]}}, []),
+        (
+            {"n1": {"set_aside_by_removed": {"n4": RETURNED}, "returned": {"n4": RETURNED}}},
+            ["--restore", "--purge"],
+        ),
+    ],
+    ids=[
+        *("one outdated disk", "one current disk", "all outdated", "empty or already resolved"),
+        *("holder syncing", "replica syncing", "removed node"),
+    ],
+)
+def test_advice_leads_with_the_choice_that_fits_the_reason(
+    ring: QuarantineRing, capsys: Out, statuses: dict[str, Any], options: list[str]
+) -> None:
+    for name, status in statuses.items():
+        ring.extra_status[name] |= status
+    assert advised_options(capsys) == options
+
+
+def test_replica_that_is_down_does_not_count_as_current(ring: QuarantineRing, capsys: Out) -> None:
+    ring.extra_status["n1"] |= HOLDS
+    ring.extra_status["n2"] |= HOLDS
+    ring.nodes["n3"].state = "down"
+    assert advised_options(capsys) == ["--restore", "--purge"]
+
+
+@pytest.mark.parametrize("count", [HOLDS, {"stats": {"rows_set_aside": 2}}], ids=["known", "late"])
+def test_purge_on_a_syncing_member_needs_force(
+    ring: QuarantineRing, capsys: Out, count: dict[str, Any]
+) -> None:
+    ring.extra_status["n1"] |= HOLDS
+    ring.extra_status["n2"] |= count | {"unsynced": [3]}
+    run_cli(capsys, "quarantine", "--purge", code=exits.REFUSED)
+    run_cli(capsys, "quarantine", "--force", code=exits.USAGE)
+    assert not ring.done
+    run_cli(capsys, "quarantine", "--purge", "--node", "n1")
+    run_cli(capsys, "quarantine", "--purge", "--node", "n2", "--force")
+    assert [name for name, *_ in ring.done] == ["n1", "n2"]
+
+
+def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    hand = Named(nodes=3, partitions=1)
+    use_transport(monkeypatch, HandTransport(hand))
+    for key in ("kept", "deleted"):
+        hand.write(key, VALUE)
+    hand.run(50)
+    backup = hand.stores["n2"].snapshot()
+    hand.end("deleted")
+    hand.collect()
+    hand.kill("n2")
+    hand.stores["n2"].restore(backup)
+    hand.start("n2")
+    hand.run(100)
+    hand.settle(6_000)
+    run_cli(capsys, "health", code=exits.UNHEALTHY)
+
+    review, health = steps(DOCS / "operating/backup-and-repair.md", "Backup and restore", 1)
+    export, purge = (x.partition(">>")[0].split()[1:] for x in review.command.split("&&"))
+    assert re.findall(r'"key":"(\w+)"', run_cli(capsys, *export)) == ["deleted"]
+    run_cli(capsys, *purge)
+    assert health.output in run_cli(capsys, *health.command.split()[1:])
+    hand.run(500)
+    assert [hand.read("n2", key, r=3) for key in ("kept", "deleted")] == [[VALUE], []]
+
+
+# --- nodes that were not examined -----------------------------------------------------------------
+
+
+def test_quarantine_names_each_node_that_it_cannot_examine(
+    ring: QuarantineRing, capsys: Out
+) -> None:
+    assert unexamined(capsys) == {}
+    ring.nodes["n2"].state = "down"
+    run_twice(ring, None)
+    ring.unlisted = {"n4": "removed", "n5": "removed", "n6": "left", "n7": "in"}
+    ring.revoked = ["n4", "n6"]
+    reasons = {"n2": "down", "n3": "duplicate", "n4": "revoked", "n5": "removed", "n7": "omitted"}
+    assert unexamined(capsys) == reasons
+    assert unexamined(capsys, "--node", "n4") == {"n4": "revoked"}
+    assert unexamined(capsys, "--node", "n1") == {}
+    assert unexamined(capsys, "--node", "n9") == {"n9": "unknown"}
+    export = run_cli(capsys, "quarantine", "--json", code=exits.ABSENT)
+    assert json.loads(export) == {"unexamined": reasons}
+    output = run_cli(capsys, "quarantine", code=exits.ABSENT)
+    assert re.findall(r"Not examined: (\w+)", output) == [*reasons]
+    assert "dynamo keys new n4 --allow node" in output
+
+
+def test_removed_node_is_named_without_the_admin_role(ring: QuarantineRing, capsys: Out) -> None:
+    ring.unlisted, ring.revoked = {"n4": "removed"}, None
+    assert unexamined(capsys) == {"n4": "removed"}
+
+
+def test_removed_node_is_named_only_while_it_is_stopped_and_does_not_affect_health(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    hand = Named("n4", nodes=4, partitions=1)
+    use_transport(monkeypatch, HandTransport(hand))
+    hand.kill("n4")
+    hand.run(600)
+    hand.remove()
+    assert unexamined(capsys) == {"n4": "removed"}
+    assert "n4" not in run_cli(capsys, "health")
+    hand.start("n4")
+    hand.run(2_500)
+    assert unexamined(capsys) == {}
+
+
+def test_admitting_a_key_for_a_revoked_name_warns(
+    ring: QuarantineRing, capsys: Out, tmp_path: Path
+) -> None:
+    write_key(file := tmp_path / "n4.key", "n4", new_pair())
+    assert "keys revoke n4" not in run_cli(capsys, "keys", "admit", str(file))
+    ring.revoked = ["n4"]
+    assert "keys revoke n4" in run_cli(capsys, "keys", "admit", str(file))
