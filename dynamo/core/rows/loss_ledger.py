@@ -122,6 +122,11 @@ class LossLedger:
     def _is_filled(self, partition: int) -> bool:
         return bool(self._filled >> partition & 1)
 
+    def has_filled_all(self, table: OwnershipTable) -> bool:
+        """Return whether this replica owns partitions, and has received all of them."""
+        owned = [x for x in range(table.partitions) if self._me in table.owners(x)]
+        return bool(owned) and all(map(self._is_filled, owned))
+
     def mark_filled(self, partition: int) -> None:
         """Record that this replica has received all that there is of a partition."""
         if not self._is_filled(partition):

@@ -12,7 +12,9 @@ they cannot reach each other. It also notifies the old address when an address c
 with the lower rank continues:
 
     a number    its boot number when the cluster admitted it (see `rollback`); the earlier wins
-    ALONE +     the same, for a process that serves unconfirmed, as in a network partition
+    SUCCESSOR + the same, for a process that started at a new address, or from an old or empty disk.
+                The number of an old copy can be lower than that of an original that has restarted
+    ALONE +     either of these, for a process that serves unconfirmed, as in a network partition
     ASKING      it has just started and is not serving
     REFUSED     it has yielded, and the other process missed nothing or has been informed
     YIELDED     it has yielded, and may have accepted writes that the other process lacks
@@ -47,7 +49,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.items import COUNTER_MAX, EPOCH_BITS, JUMP_MAX, KINDS, NAME
 
-ALONE = COUNTER_MAX
+SUCCESSOR, ALONE = COUNTER_MAX // 2, COUNTER_MAX
 ASKING, REFUSED, YIELDED, ADDRESS_REPORT = (2 * COUNTER_MAX + step for step in range(4))
 
 PEERS_MAX = 16  # maximum peers that one claim is sent to
@@ -91,6 +93,7 @@ class DuplicateDetector:
         self.yielded_to: m.Claim | None = None
         # The claim of a process that served under this name and yielded. `rollback` consumes it.
         self.rival_claim: m.Claim | None = None
+        self.has_seen_other_address = False  # in a claim to this node's name, or a peer's report
         self._yielded_idents: dict[int, None] = {}
         # peer address -> (ident of the process there, earliest time to respond to it again)
         self._answered: dict[str, tuple[int, int]] = {}
@@ -162,12 +165,16 @@ class DuplicateDetector:
             due_ms = min(due_ms, self._until_ms)
         return due_ms if self._address_report is None else min(due_ms, self._address_report[1])
 
-    def admit(self, number: int, alone: bool) -> None:
-        """Start serving. `alone` means without confirmation from peers."""
+    def admit(self, number: int, alone: bool, had_other_boot: bool) -> None:
+        """Start serving. `alone` means without confirmation from peers.
+
+        `had_other_boot` means that peers remember a run that this disk does not.
+        """
         if not self._trust.is_duplicate and (
             self.rank == ASKING or (self.rank >= ALONE and not alone)
         ):
-            self.rank = ALONE + number if alone else number
+            is_successor = had_other_boot or bool(self._addresses)
+            self.rank = number + (SUCCESSOR if is_successor else 0) + (ALONE if alone else 0)
             address = f"@{self._me.host}:{self._me.peer_port}".encode()
             if self._store.get(META, b"place") != address:
                 self._store.put(META, b"place", address)
@@ -252,6 +259,7 @@ class DuplicateDetector:
 
     def _on_rival_claim(self, claim: m.Claim, now_ms: int) -> None:
         """Handle another process's claim to this node's name."""
+        self.has_seen_other_address = True
         if (
             claim.rank != ADDRESS_REPORT
             and self._note(claim, now_ms)

@@ -185,12 +185,12 @@ class RollbackDetector:
             self._duplicates.rival_claim = None
         self._report_if_empty()
         if trust.confirmed and self._cluster.confirmed:
-            self._duplicates.admit(self._item.number, trust.is_asking)
+            self._duplicates.admit(self._item.number, trust.is_asking, self.had_other_boot(now_ms))
 
     def _supersede(self, claim: m.Claim, now_ms: int) -> None:
         """Supersede a duplicate process that has yielded but that the ring may still prefer."""
         if claim.number:
-            self._note_if_empty(now_ms)
+            self._note_if_empty(claim.number, now_ms)
         self._expect_moves(now_ms)
         # Writes sent to the other process are missing here.
         self._replica.identity.roll_back()
@@ -201,7 +201,7 @@ class RollbackDetector:
 
     def _on_other_boot(self, held: Boot, now_ms: int) -> None:
         """Handle a record of another boot under this name with an equal or higher number."""
-        self._note_if_empty(now_ms)
+        self._note_if_empty(held.number, now_ms)
         self._expect_moves(now_ms)
         if not self._trust.has_new_actors:
             self.lost_boot = held
@@ -242,9 +242,23 @@ class RollbackDetector:
         first = self._ownerships_at_start[partition]
         return first.ver == FIRST_VER and set(first.readers) == set(ownership.readers)
 
-    def _note_if_empty(self, now_ms: int) -> None:
-        if self._trust.is_unexpectedly_empty and self._empty_since_ms < 0:
+    def _note_if_empty(self, number: int, now_ms: int) -> None:
+        """Take another run with this boot number for evidence that an empty disk replaced one."""
+        is_undecided = self._trust.is_unexpectedly_empty and self._empty_since_ms < 0
+        if is_undecided and not self._may_be_clone(number):
             self._empty_since_ms = now_ms
+
+    def _may_be_clone(self, number: int) -> bool:
+        """Return whether another run may have started from a copy of this run's disk.
+
+        A clone has another address. Replicas that remembered an earlier disk would have reported it
+        before they synced with this one, unless it is known only to members that joined later.
+        """
+        return (
+            self._duplicates.has_seen_other_address
+            and self._replica.ledger.has_filled_all(self._cluster.table)
+            and not self._item.number < GROWN << EPOCH_BITS <= number
+        )
 
     def _report_if_empty(self) -> None:
         """Warn of an empty disk, unless it is expected because this node is not a member."""
