@@ -78,11 +78,6 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "ignoring a node of a separate ring that has the same name and secret: see dynamo doctor",
         "node",
     ),
-    "rejoined original ring": (
-        WARNING,
-        "the founders created this ring after losing their disks: merging it with the original",
-        "node",
-    ),
     "ring change": (INFO, "this node committed a ring change", "task"),
     "left the ring": (INFO, "all data has been transferred: this node has left the ring", "node"),
     "left": (INFO, "all data has been transferred: this node has left the ring", ""),

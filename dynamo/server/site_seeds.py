@@ -5,9 +5,9 @@ initial member therefore lists them in a file outside its data directory. The fi
 secret file or, if that directory is read-only, next to the data directory. While the list exists,
 the node is configured as a joining node with those seeds.
 
-The file cannot help if it is not writable, or is lost with its machine. The ring then converges
-once the later members are reachable (see `bootstrap`). Because a whole site can be lost at once,
-`dynamo doctor` suggests that a ring with several sites make the same change to the configuration.
+The file cannot help if it is not writable, or is lost with its machine. The nodes may then create
+the ring again (see `bootstrap`). Because a whole site can be lost at once, `dynamo doctor` suggests
+that a ring with several sites make the same change to the configuration.
 """
 
 from __future__ import annotations
@@ -94,9 +94,10 @@ class SiteSeedsRecorder:
         if not node.cluster.confirmed and (seeds := _recorded(settings)):
             files = " and ".join(str(x) for x in settings.seeds_files if _read(settings, x))
             awaited = (
-                f"its ring, which also has nodes at {', '.join(seeds[:SEEDS_SHOWN])}. Start or "
-                "reconnect one, then run `dynamo health --wait 60s`. To start an empty ring "
-                f"instead, stop all nodes, and delete their data and .seeds files (here, {files})"
+                f"its ring, which also has nodes at {', '.join(seeds[:SEEDS_SHOWN])} (recorded in "
+                f"{files}). Start or reconnect one, then run `dynamo health --wait 60s`. To start "
+                "an empty ring instead, give it a new secret: see "
+                "`dynamo docs disaster-recovery#reset-a-ring`"
             )
             node.cluster.wait_for(awaited)
             log.warning(f"the data directory is empty: waiting for {awaited}")

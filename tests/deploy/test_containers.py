@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pages import DOCS
 from tests.support.pods import (
     OPERATOR,
     Pods,
@@ -18,6 +19,7 @@ from tests.support.pods import (
     running,
     statefulset,
 )
+from tests.support.procedures import steps
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(900)]
 
@@ -164,6 +166,7 @@ def test_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
         pods.dynamo("cluster join dynamo-1 --timeout 20s")
         pods.dynamo("cluster commit --yes --wait")
         assert "only initial member" in pods.dynamo("doctor --json --timeout 10s", code=5)
+        pods.dynamo("put old 1 --timeout 10s")
 
         pods.stop("dynamo-0", crash=True)
         pods.renumber("dynamo-0")
@@ -191,5 +194,26 @@ def test_sole_founder_edited_settings_and_a_second_ring(tmp_path: Path) -> None:
         pods.start("dynamo-0")
         assert list(pods.healthy()) == ["dynamo-0"]
         pods.start("dynamo-1")
-        pods.wait(lambda: "merging it with the original" in pods.log("dynamo-0"))
-        assert sorted(pods.healthy()) == ["dynamo-0", "dynamo-1"]
+        rejoin_original_ring(pods)
+
+
+def rejoin_original_ring(pods: Pods) -> None:
+    """Follow the manual, with its `dynamo` commands, while dynamo-0 is in a second ring."""
+
+    def follow(block: int) -> None:
+        for step in steps(DOCS / "operating/containers.md", "Rejoin the original ring", block):
+            command = step.command.partition(" -- ")[2].replace("dynamo ", '"$0" -m dynamo ', 1)
+            done = pods.execute("dynamo-0", "sh", "-c", command, sys.executable)
+            assert done.returncode == 0, done.stdout + done.stderr
+
+    pods.wait(lambda: "a node of a separate ring" in pods.log("dynamo-0"))
+    assert "may have been created again" in pods.dynamo("health --timeout 10s", code=5)
+    assert not pods.execute("dynamo-0", *health_check()).returncode
+    pods.dynamo("put new 2 --timeout 10s")
+    follow(0)
+    pods.stop("dynamo-0")
+    shutil.rmtree(pods.data("dynamo-0"))
+    pods.start("dynamo-0")
+    follow(3)
+    assert sorted(pods.healthy()) == ["dynamo-0", "dynamo-1"]
+    assert [pods.dynamo(f"get {key} --timeout 10s").strip() for key in ("old", "new")] == ["1", "2"]

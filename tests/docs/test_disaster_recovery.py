@@ -28,8 +28,8 @@ PAGE = DOCS / "operating/disaster-recovery.md"
 DISK, NODE, QUORUM = "A disk is lost", "A node is lost", "A quorum is lost"
 SITE, FOUNDING_SITE = "A site is lost", "The founding site is lost"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
-RETURN = "A removed node or site returns"
 BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Backup and restore"
+RESET, RETURN = "Reset a ring", "A removed node or site returns"
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
 US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
@@ -69,6 +69,9 @@ class Deployment(Terminal):
 
     def deploy(self) -> None:
         self.follow(steps(THREE_HOSTS, "2. Configure"))
+        self.start_configured()
+
+    def start_configured(self) -> None:
         self.follow(steps(THREE_HOSTS, START))
         self.run("export DYNAMO_KEY=prod/admin.key")
         self.use(FIRST_URL)
@@ -207,9 +210,8 @@ def ring(tmp_path: Path) -> Iterator[Deployment]:
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
     text = PAGE.read_text("utf-8")
-    tested = [DISK, NODE, QUORUM, SITE, FOUNDING_SITE, MACHINES, SECRET, ADMIN_KEY, RETURN]
+    tested = [DISK, NODE, QUORUM, SITE, FOUNDING_SITE, RESET, MACHINES, SECRET, ADMIN_KEY, RETURN]
     headings = re.findall(r"(?m)^## (.*)", text)
-    headings.remove("Reset a ring")  # it has no commands; see `tests.system.test_rebuilt_site`
     assert headings == tested
     assert len(commands(text)) == len(tested) + 4  # MACHINES and ADMIN_KEY have two, RETURN three
 
@@ -389,10 +391,12 @@ def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deploy
     ring.follow(steps(PAGE, ADMIN_KEY))
     ring.verify(*FIRST)
 
-    ring.run("rm -r second.key ops.key prod")
+    ring.run("rm second.key ops.key")
     ring.follow(steps(PAGE, ADMIN_KEY, 1))
-    ring.run("rm -r hosts/*/var/lib/dynamo/n?")  # the reset
-    ring.deploy()
+    old_secret = (ring.home("n1") / "cluster.secret").read_text()
+    ring.follow(steps(PAGE, RESET))
+    ring.start_configured()
+    assert (ring.home("n1") / "cluster.secret").read_text() != old_secret
     ring.run("dynamo import all.jsonl")
     ring.verify(*FIRST)
 

@@ -8,17 +8,13 @@ from contextlib import contextmanager
 import pytest
 
 import dynamo
-from dynamo.admin.connection import Topology
-from dynamo.admin.health.findings import HEALTHY, CheckInput
-from dynamo.admin.health.verdict import verdict
-from dynamo.admin.membership import Membership
-from dynamo.admin.survey import Survey
+from dynamo.admin.health.findings import HEALTHY
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.lineage import FRESH
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.sim import Ring
+from tests.support.simulated_health import health_of
 
 FOUNDERS, LATER = ["n1", "n2", "n3"], ["n4", "n5", "n6"]
 KEYS = 24
@@ -69,19 +65,7 @@ def passes_health(ring: Ring) -> bool:
 
 
 def health_level(ring: Ring, names: list[str]) -> str:
-    """The verdict of `health` on these nodes, with the ring as n1 knows it."""
-    nodes = {name: ring.world.hosts[name].node for name in names}
-    replies, views = (
-        {name: node.inspection.handlers[what]() for name, node in nodes.items()}
-        for what in (reports.STATUS, reports.MEMBERS)
-    )
-    first = nodes["n1"]
-    request = m.Ring(1, 1_000, 0, site=m.ALL_SITES)
-    topology = Topology.of(
-        first.ring_listing._response(request, first.ring_listing._list(m.ALL_SITES))
-    )
-    membership = Membership(views, first.inspection.handlers[reports.TABLE](), [])
-    return verdict(CheckInput(Survey(topology, replies), membership)).level
+    return health_of([ring.world.hosts[name].node for name in names]).level
 
 
 def fewest_replicas(ring: Ring, keys: list[str]) -> int:

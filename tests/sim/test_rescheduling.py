@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from itertools import permutations
 from typing import Any
@@ -14,7 +13,6 @@ from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.items import IN, LEFT
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
-from tests.support.repetitions import slow_after
 
 FOUNDERS = ["a", "b", "c"]
 
@@ -36,16 +34,11 @@ def settle(world: PodScheduler) -> None:
 
 
 def change(world: PodScheduler, what: str, **body: Any) -> dict[str, Any]:
-    response = world.request("a", m.Change(1, 1_000, what, json.dumps(body).encode()))
-    assert isinstance(response, m.Changed)
-    return json.loads(response.body)
+    return world.change("a", what, **body)
 
 
 def commit(world: PodScheduler, verb: str, node: str, **flags: bool) -> None:
-    assert change(world, "stage", verb=verb, node=node, **flags).get("error") is None
-    assert "task" in change(world, "commit", plan=change(world, "plan")["plan"])
-    tasks: Any = world.nodes["a"].inspection.handlers["tasks"]
-    assert world.run(SETTLE_LIMIT_MS, lambda: tasks()["tasks"][0]["state"] == "done")
+    assert world.commit("a", verb, node, **flags)
 
 
 def put(world: PodScheduler, pod: str, key: str, w: int = 0) -> bool:
@@ -126,78 +119,6 @@ def test_founders_that_all_lose_their_disks_rejoin_a_reachable_ring() -> None:
     settle(world)
     assert len(world.rings) == 1
     assert world.nodes["a"].table.names == ("a", "b", "c", "d")
-
-
-def created_again(seed: int = 1) -> PodScheduler:
-    """Return a ring that has grown, and whose founders have created another while cut off."""
-    world = started("d", seed=seed)
-    assert all(put(world, "a", f"old{i}", w=3) for i in range(8))
-    world.partition([*FOUNDERS, "e"], ["d"])
-    world.run(100)
-    for pod in FOUNDERS:
-        world.wipe(pod)
-    world.run(100)
-    for pod in FOUNDERS:
-        world.start(pod)
-    world.run(10_000)
-    assert all(put(world, "a", f"new{i}") for i in range(8))
-    return world
-
-
-@pytest.mark.parametrize("seed", slow_after(1, [6, *range(6)]))
-def test_a_second_ring_merges_into_the_original(seed: int) -> None:
-    world = created_again(seed)
-    surviving = world.nodes["d"].replica.keys
-    world.heal()
-    settle(world)
-    statuses = [node.inspection.status for node in world.nodes.values()]
-    assert world.run(SETTLE_LIMIT_MS, lambda: not any(x()["foreign"] for x in statuses))
-    assert sum(has(world, "a", f"old{i}") for i in range(8)) == surviving > 0
-    assert all(has(world, "d", f"new{i}") for i in range(8))
-
-
-@pytest.mark.parametrize("seed", slow_after(1, range(6)))
-def test_a_sole_founder_merges_with_a_member_that_starts_later(seed: int) -> None:
-    world = PodScheduler(seed, ["a"])
-    for pod in "ad":
-        world.start(pod)
-    settle(world)
-    commit(world, "join", "d")
-    assert put(world, "a", "old")
-    world.kill("d")
-    world.wipe("a")
-    world.start("a")
-    world.run(6_000)
-    assert put(world, "a", "new")
-    world.start("d")
-    settle(world)
-    nodes = world.nodes.values()
-    assert world.run(SETTLE_LIMIT_MS, lambda: all(node.replica.keys == 2 for node in nodes))
-    assert world.run(SETTLE_LIMIT_MS, lambda: not world.nodes["a"].replica.ledger.losses)
-
-
-def test_a_second_ring_that_has_grown_stays_separate_and_is_reported() -> None:
-    world = created_again()
-    world.start("e")
-    world.run(3_000)
-    commit(world, "join", "e")
-    survivor = world.nodes["d"]
-    before = survivor.replica.keys, dict(survivor.cluster.records)
-    world.heal()
-    world.run(25_000)
-    assert (survivor.replica.keys, survivor.cluster.records) == before
-    assert all(has(world, "a", f"new{i}") for i in range(8))
-    assert world.nodes["a"].inspection.status()["foreign"] == ["d"]
-    assert survivor.inspection.status()["foreign"] == [*FOUNDERS, "e"]
-
-    world.kill("e")
-    for pod in FOUNDERS:  # the fix that doctor suggests
-        world.wipe(pod)
-    world.run(100)
-    for pod in FOUNDERS:
-        world.start(pod)
-    settle(world)
-    assert sum(has(world, "a", f"old{i}") for i in range(8)) == before[0] > 0
 
 
 # --- rescheduling ---------------------------------------------------------------------------------

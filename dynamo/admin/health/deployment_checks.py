@@ -10,23 +10,14 @@ from dynamo.admin.survey import Survey
 from dynamo.client.formatting import join_words, natural_order, plural
 
 SEEDS_SHOWN = 3
+FROM_OTHER_RING = "from another ring with the same name and secret"
+TWO_RINGS_DOCS = "`dynamo docs containers#two-rings-with-one-secret`"
 
 
 def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
     """Report a second ring, and configurations that could create one."""
     replies = inputs.survey.replies
-    if foreign := {name for reply in replies.values() for name in reply.get("foreign", ())}:
-        rejected = tuple(sorted(foreign, key=natural_order))
-        yield Finding(
-            "two separate rings have this name and secret: nodes are rejecting "
-            f"{join_words(rejected)}",
-            "check each ring with --url set to one of its nodes, and export any data that you "
-            "need from the newer one. Then stop all its nodes, empty their data directories, and "
-            "start them while the older ring is reachable",
-            "the rings never exchange data, and a client may connect to either",
-            CRITICAL,
-            nodes=rejected,
-        )
+    yield from _other_rings(inputs.survey)
     yield from _merging(inputs.survey)
     exposed = tuple(name for name, reply in replies.items() if reply.get("site_seeds_needed"))
     if exposed:
@@ -58,6 +49,36 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
                 "as missing",
                 nodes=(name,),
             )
+
+
+def _other_rings(survey: Survey) -> Iterator[Finding]:
+    """Report nodes of another ring, which is critical only if that may be this ring's original."""
+    replies = survey.replies.values()
+    foreign = {name for reply in replies for name in reply.get("foreign", ())}
+    # Nodes before 0.8.0 cannot rule out any ring.
+    survivors = {name for x in replies for name in x.get("survivors", x.get("foreign", ()))}
+    if names := tuple(sorted(survivors, key=natural_order)):
+        others = join_words(names)
+        yield Finding(
+            f"this ring may have been created again: it is rejecting {others}, {FROM_OTHER_RING}",
+            f"if this ring was reset on purpose, stop {others}, delete the data there, and rotate "
+            f"the secret. If the founders lost their disks, keep {others} running, stop all "
+            "writers, export this ring, stop all its nodes, empty their data directories, start "
+            "them, and import the export. For the commands, what is lost, and unrelated rings, "
+            f"see {TWO_RINGS_DOCS}",
+            "the rings exchange no data, so keys of the other ring read as missing here",
+            CRITICAL,
+            nodes=names,
+        )
+    if names := tuple(sorted(foreign - survivors, key=natural_order)):
+        yield Finding(
+            f"this ring is rejecting {join_words(names)}, {FROM_OTHER_RING}",
+            "run `dynamo health` with --url set to one of those nodes, and give each ring its own "
+            f"secret; see {TWO_RINGS_DOCS}",
+            "the rings exchange no data, but a client may connect to either",
+            nodes=names,
+            is_urgent=True,
+        )
 
 
 def _merging(survey: Survey) -> Iterator[Finding]:

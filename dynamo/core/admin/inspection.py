@@ -56,6 +56,7 @@ from dynamo.core.cluster.access import list_keys
 from dynamo.core.cluster.buckets import bucket_report, list_buckets, properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.relay import Relay
@@ -105,6 +106,7 @@ class Inspection:
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
         self._hint_delivery = context.component(HintDelivery)
+        self._lineage = context.component(Lineage)
         self._outliers = context.component(Outliers)
         self._exchange = context.component(Exchange)
         changes = context.component(ChangeHandler)
@@ -212,6 +214,7 @@ class Inspection:
             "conflicts_uncounted": replica.trees.uncounted,
             "unsynced": self._unsynced(),
             "departed": self._cluster.has_departed(self._name),
+            "survivors": self._lineage.survivors(self._turn.now_ms),
             "awaits_ring": not self._cluster.confirmed,
             "behind": self.behind(),
             "deleted": self._callbacks.deleted(),

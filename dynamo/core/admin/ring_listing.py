@@ -15,6 +15,7 @@ from dynamo.core.cluster.busy_nodes import BusyNodes
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.lineage import Lineage
 from dynamo.core.cluster.releases import SITES
 from dynamo.core.cluster.ring import pack_owners
 from dynamo.core.coordinator.relay import Relay
@@ -44,6 +45,7 @@ class RingListing:
         self._busy = context.component(BusyNodes)
         self._trust = context.trust
         self._releases = context.component(Gossip).releases
+        self._lineage = context.component(Lineage)
         self._relay = context.component(Relay)
         self._relay.handlers[m.Ring] = self.on_ring
         # Every client polls once a second, so these are cached until the table changes.
@@ -146,6 +148,7 @@ class RingListing:
             sites=self._sites if is_supported else [],
             slow=list(self._detector.outliers),
             unsynced=int(not (cluster.confirmed and self._trust.serves_any_reads)),
+            ring_id=self._lineage.origin.ring,
         )
 
     def _down(self, names: list[str]) -> list[str]:

@@ -358,6 +358,7 @@ class RingIs(Answer, tag=20):
     sites: list[Site] = []
     slow: list[str] | None = None  # the outliers of the node's own site; None before 0.6.0
     unsynced: int = 0  # the node counts toward R for no partition
+    ring_id: tuple[int, ...] | None = None  # as `Origin.ring`; None before 0.8.0
 
 
 class StatusIs(Answer, tag=21):

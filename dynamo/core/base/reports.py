@@ -239,6 +239,7 @@ class Status(Identity):
     conflicts_uncounted: NotRequired[int]  # partitions that `conflicts` does not include yet
     unsynced: NotRequired[list[int]]  # its partitions in which its responses do not count toward R
     departed: NotRequired[bool]  # it has left or was removed, so it serves nothing
+    survivors: NotRequired[list[str]]  # `foreign` nodes whose ring may be this one's original
     awaits_ring: NotRequired[bool]  # it started empty, and has not received the ring's state yet
     behind: NotRequired[Behind]
     deleted: Tombstones

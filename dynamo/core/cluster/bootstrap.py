@@ -14,11 +14,14 @@ There is no leader. Several founders may create the ring concurrently, because t
 ownership table (R1), and their ring ids overlap (G6).
 
 If founders or initial members lose both their disks and their recorded seeds (G9), and reach no
-later member, they create the ring again. That ring merges into the original when the two meet:
+later member, they create the ring again. What happens when the two meet depends on the ring id.
 
-  - A ring of founders has a new id. Members of a grown ring therefore send their names, in a
-    FOUNDER_IS, to the seeds at which they reach no peer. A ring that shares a name with that list,
-    and has not grown itself, adopts the sender's id.
+A ring of founders has a new id, so the two stay separate (G6). It looks exactly like a ring that
+was reset on purpose, so `dynamo health` reports it and an operator decides. The later members are
+noticed because they gossip with the seeds at which they reach no peer.
+
+Rings that were created from [[members]] all have the same id, so the two merge:
+
   - The original's boot numbers are higher, so each of the nodes learns that it has lost a disk,
     and syncs again (see `rollback`). Its collection marks are higher too (see `marks`).
   - The tables merge as after any network partition, and rows are handed over to their replicas.
@@ -43,8 +46,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.cluster.lineage import RECALL, Lineage
+from dynamo.core.cluster.lineage import Lineage, new_disk_id
 
 KEY = b"disk id"  # in RING
 ROUNDS = 4  # gossip rounds
@@ -87,8 +89,6 @@ class Bootstrap:
         self._outbox = context.outbox
         self._cluster = context.component(ClusterState)
         self._lineage = context.component(Lineage)
-        self._gossip = context.component(Gossip)
-        self._recall_ms = 0
         self._founders = sorted(founders)
         self._settings = fixed_settings.shared(context.config)
         self._round_ms = context.config.gossip_ms
@@ -97,16 +97,16 @@ class Bootstrap:
         self._unanimous = 0  # consecutive rounds
         self._disks: dict[str, int] = {}  # the responses in this round
         self._differing: dict[str, None] = {}
-        self._disk = 0
+        stored = context.store.get(RING, KEY) if context.name in founders else None
+        self._disk = int.from_bytes(stored or b"", "big")
         self.resolving = False  # set while no seed name resolves, so a ring could not be found
-        if context.name in founders:
-            stored = context.store.get(RING, KEY) or context.rng.randbytes(7)
-            context.store.put(RING, KEY, stored)
-            self._disk = int.from_bytes(stored, "big")
 
     def on_ask(self, sender: str, message: m.AskFounder, sent_at_ms: int) -> None:
         reply = m.FounderIs(
-            round=message.round, disk=self._disk, founders=self._founders, settings=self._settings
+            round=message.round,
+            disk=self._disk_id(),
+            founders=self._founders,
+            settings=self._settings,
         )
         self._outbox.append((sender, reply))
 
@@ -124,9 +124,6 @@ class Bootstrap:
 
     def run(self, now_ms: int) -> None:
         """Evaluate the round that has ended, and start the next one."""
-        if now_ms >= self._recall_ms:
-            self._recall_ms = now_ms + self._round_ms
-            self._recall_founders()
         if self._due_ms is None or now_ms < self._due_ms:
             return
         cluster = self._cluster
@@ -144,22 +141,19 @@ class Bootstrap:
             self._create_ring()
             return
         self._round = self._rng.getrandbits(62)
-        self._disks, self._differing = {cluster.name: self._disk}, {}
+        self._disks, self._differing = {cluster.name: self._disk_id()}, {}
         for name in self._founders:
             if name != cluster.name and name in cluster.records:
                 self._outbox.append((name, m.AskFounder(self._round)))
 
-    def _recall_founders(self) -> None:
-        """Tell unreached seeds of this ring, in case its founders have created another there."""
+    def _disk_id(self) -> int:
+        """Return this founder's disk id, which it creates on first use. Other nodes have 0."""
         cluster = self._cluster
-        if self._lineage.origin.ring and cluster.joined_names and cluster.is_member(cluster.name):
-            message = m.FounderIs(
-                round=RECALL,
-                disk=0,
-                founders=sorted(cluster.desired_statuses),
-                settings=self._settings,
-            )
-            self._outbox.extend((seed, message) for seed in self._gossip.unreached_seeds())
+        if not self._disk and cluster.name in self._founders:
+            self._disk = new_disk_id(cluster.turn.wall_ms, self._rng)
+            cluster.store.put(RING, KEY, self._disk.to_bytes(8, "big"))
+            cluster.turn.sync = True
+        return self._disk
 
     def _is_done(self) -> bool:
         """Whether this node has the ring's state, or must get it from another node.

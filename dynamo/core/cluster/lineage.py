@@ -12,14 +12,19 @@ an ORIGIN message:
 
 ORIGIN is omitted if it equals `PLAIN`, which is also what it means for earlier releases.
 
+A disk id starts with the time of its creation. That affects only how another ring is reported (see
+`Lineage.survivors`).
+
 Invariants
   G6  A disk belongs to the first ring that it founds or hears from. Two ring ids denote the same
-      ring if they share a disk id. No message passes between different rings. The exception is a
-      ring that its founders have created again, which rejoins the original (see `bootstrap`).
+      ring if they share a disk id. No message passes between different rings.
   G7  A node that knows that a name was reused accepts no message from its earlier holders.
 """
 
 from __future__ import annotations
+
+import random
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,25 +32,40 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import RING
-from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.ring import same_ring
 
 KEY = b"origin"  # in RING
 FRESH = -1
 PLAIN = m.Origin((), 0)
 FOREIGN_MS = 30_000  # how long a node of another ring is reported after its last frame
 FOREIGN_MAX = 64
-RECALL = 0  # as `FounderIs.round`: the sender lists the members of a ring that has grown
+DISK_RANDOM_BITS = 31  # the low bits of a disk id
+UNDATED_DISK_MAX = 1 << 56  # up to release 0.7.0, a disk id was a random number below this
 
 _GOSSIP = (m.Gossip, m.Buckets, m.Items)
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(m.Origin).decode
 
 
-def same_ring(one: tuple[int, ...], other: tuple[int, ...]) -> bool:
-    """Return whether two ring ids denote the same ring (G6)."""
-    return one == other or any(disk in other for disk in one)
+class _ForeignNode(NamedTuple):
+    """A node of another ring, as of its latest frame."""
+
+    ring: tuple[int, ...]
+    is_member: bool
+    heard_ms: int
+
+
+def new_disk_id(wall_ms: int, rng: random.Random) -> int:
+    """Return a unique number that is greater than those of older disks."""
+    seconds = wall_ms // 1_000 % (1 << 32)
+    return seconds << DISK_RANDOM_BITS | rng.getrandbits(DISK_RANDOM_BITS)
+
+
+def _is_newer(ring: tuple[int, ...], other: tuple[int, ...]) -> bool:
+    """Return whether all founders of `ring` are known to have newer disks than those of `other`."""
+    return min(ring, default=0) > max((UNDATED_DISK_MAX, *other))
 
 
 class Lineage:
@@ -54,8 +74,7 @@ class Lineage:
     def __init__(self, context: NodeContext, has_data: bool) -> None:
         self._cluster = context.component(ClusterState)
         self._gossip = context.component(Gossip)
-        self._settings = fixed_settings.shared(context.config)
-        self._foreign: dict[str, int] = {}  # node name -> when it was last rejected
+        self._foreign: dict[str, _ForeignNode] = {}  # by name
         self._unknown: dict[str, int] = {}  # member that this node does not know -> when last heard
         self._header: list[Message] = []
         self._superseded = False
@@ -114,12 +133,10 @@ class Lineage:
             if self.origin.ring is None:
                 self.adopt(theirs.ring)
             elif not same_ring(self.origin.ring, theirs.ring):
-                if not self._is_recalled(messages):
-                    self._reject_foreign(sender, now_ms)
-                    return []
-                cluster.events.append(("rejoined original ring", sender))
-                self.adopt(theirs.ring)
-        if self._foreign and theirs.ring is not None:
+                node = _ForeignNode(theirs.ring, theirs.generation != FRESH, now_ms)
+                self._reject_foreign(sender, node, now_ms)
+                return []
+        if self._foreign and theirs.ring is None:  # it has restarted with an empty disk
             self._foreign.pop(sender, None)
         if sender not in cluster.boots and theirs.generation != FRESH:
             self._note_unknown(sender, now_ms)
@@ -141,18 +158,6 @@ class Lineage:
                 break
         return []
 
-    def _is_recalled(self, messages: list[Message]) -> bool:
-        """Return whether a frame of another ring shows that this one is a copy of its beginning."""
-        cluster = self._cluster
-        if not self.origin.ring or cluster.joined_names:
-            return False
-        return any(
-            isinstance(message, m.FounderIs)
-            and (message.round, message.settings) == (RECALL, self._settings)
-            and not (cluster.confirmed and cluster.member_names.isdisjoint(message.founders))
-            for message in messages
-        )
-
     def _note_unknown(self, sender: str, now_ms: int) -> None:
         self._unknown = {name: self._unknown[name] for name in self.unknown_members(now_ms)}
         if sender in self._unknown or len(self._unknown) < FOREIGN_MAX:
@@ -165,15 +170,33 @@ class Lineage:
         recent = [name for name, at_ms in self._unknown.items() if now_ms - at_ms < FOREIGN_MS]
         return sorted(name for name in recent if name not in known)
 
-    def _reject_foreign(self, sender: str, now_ms: int) -> None:
+    def _reject_foreign(self, sender: str, node: _ForeignNode, now_ms: int) -> None:
         self._cluster.stats["refused_cluster"] += 1
         self._foreign = {name: self._foreign[name] for name in self.foreign(now_ms)}
         if sender not in self._foreign:
             if len(self._foreign) >= FOREIGN_MAX:
                 return
             self._cluster.events.append(("foreign ring", sender))
-        self._foreign[sender] = now_ms
+        self._foreign[sender] = node
 
     def foreign(self, now_ms: int) -> list[str]:
         """Return the nodes of other rings that have recently contacted this one."""
-        return sorted(name for name, at_ms in self._foreign.items() if now_ms - at_ms < FOREIGN_MS)
+        return sorted(name for name, x in self._foreign.items() if now_ms - x.heard_ms < FOREIGN_MS)
+
+    def survivors(self, now_ms: int) -> list[str]:
+        """Return the `foreign` nodes whose ring this ring's founders may have created again.
+
+        That ring cannot be newer than this one. Nor can it still have a founder, and its founders
+        had the same names as this ring's.
+        """
+        cluster = self._cluster
+        nodes = {name: self._foreign[name] for name in self.foreign(now_ms)}
+        founders = cluster.desired_statuses.keys() - cluster.joined_names
+        with_founder = [node.ring for name, node in nodes.items() if name in founders]
+        return [
+            name
+            for name, node in nodes.items()
+            if node.is_member
+            and not _is_newer(node.ring, self.origin.ring or ())
+            and not any(same_ring(node.ring, ring) for ring in with_founder)
+        ]

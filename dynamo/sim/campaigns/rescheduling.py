@@ -4,11 +4,14 @@ The main simulator starts from an existing ring at fixed addresses. Here all nod
 the same settings, and every start assigns an address that another node may have had before. Nodes
 are production code, and frames pass through `Lineage` as they do in the server.
 
-`run` checks that there is only one ring (G8), and that it forms once faults end.
+`run` checks that there is only one ring (G8), and that it forms once faults end. `run_two_rings`
+lets all founders of a grown ring lose their disks, and checks that the two rings stay separate (G6)
+and that the new one reports the original.
 """
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -18,8 +21,8 @@ from typing import Any
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
-from dynamo.core.cluster.lineage import same_ring
-from dynamo.core.cluster.ring import Member
+from dynamo.core.cluster.lineage import FOREIGN_MS
+from dynamo.core.cluster.ring import Member, same_ring
 from dynamo.core.node import Node
 from dynamo.sim.cluster.global_view import CLUSTER
 from dynamo.sim.hardware.event_queue import EventQueue
@@ -28,7 +31,9 @@ from dynamo.sim.hardware.network import Delivery, Frame, Network, NetworkConditi
 
 CONFIG = Config(partitions=8)
 TICK_MS = 20
+EPOCH_MS = 1_800_000_000_000  # the wall clock when a run begins
 SETTLE_LIMIT_MS = 90_000
+CONTACT_MS = 10_000  # a member reaches the nodes of another ring at its seeds within this time
 ADDRESSES = tuple(f"10.0.0.{number}" for number in range(1, 10))
 CLIENT_PORT, PEER_PORT = 7001, 7101
 CLIENT = b"client"
@@ -48,6 +53,8 @@ class PodScheduler:
         self.disks: dict[str, Disk] = {}
         self.nodes: dict[str, Node] = {}
         self.rings: dict[tuple[int, ...], str] = {}  # every ring id so far -> its first holder
+        self.violations: dict[str, None] = {}  # of G6, which is checked at every step
+        self._disk_rings: dict[str, tuple[int, ...]] = {}  # by pod: the first ring id of its disk
         self._hosts: dict[str, Host] = {}  # by peer address
         self._event_queue = EventQueue()
         self._responses: list[m.Message] = []
@@ -75,6 +82,7 @@ class PodScheduler:
         """Crash a pod and delete its disk."""
         self.kill(pod)
         self.disks.pop(pod, None)
+        self._disk_rings.pop(pod, None)
 
     def partition(self, side: list[str], rest: list[str], hold: bool = False) -> None:
         """Separate two groups of pods. With `hold`, their frames arrive after `heal`."""
@@ -92,6 +100,19 @@ class PodScheduler:
         self._step(pod, [(CLIENT, request, self.now_ms)])
         self.run(request.timeout_ms, lambda: bool(self._responses))
         return self._responses[0] if self._responses else None
+
+    def change(self, pod: str, what: str, **body: Any) -> dict[str, Any]:
+        """Send a CHANGE request, and return the body of its response."""
+        response = self.request(pod, m.Change(1, 1_000, what, json.dumps(body).encode()))
+        return json.loads(response.body) if isinstance(response, m.Changed) else {}
+
+    def commit(self, pod: str, verb: str, node: str, **flags: bool) -> bool:
+        """Stage and commit a ring change, and run until it is done. Return whether it is."""
+        self.change(pod, "stage", verb=verb, node=node, **flags)
+        if "task" not in self.change(pod, "commit", plan=self.change(pod, "plan").get("plan")):
+            return False
+        tasks: Any = self.nodes[pod].inspection.handlers["tasks"]
+        return self.run(SETTLE_LIMIT_MS, lambda: tasks()["tasks"][0]["state"] == "done")
 
     def is_settled(self) -> bool:
         """Whether all nodes have the same cluster state, and all running members are serving."""
@@ -115,6 +136,9 @@ class PodScheduler:
                     self._step(host.name, self._inbox(host))
         return until()
 
+    def _is_other_ring(self, pod: str, ring: tuple[int, ...] | None) -> bool:
+        return ring is not None and not same_ring(ring, self._disk_rings.get(pod, ring))
+
     def _inbox(self, host: Host) -> list[tuple[Any, m.Message, int]]:
         node, inbox = self.nodes[host.name], []
         queue, host.queue = host.queue, []
@@ -123,7 +147,10 @@ class PodScheduler:
             claims = frames.only_claims(messages)
             if sender == node.name and not claims:
                 continue
+            ring = messages[0].ring if isinstance(messages[0], m.Origin) else ()
             messages = node.lineage.admit(sender, messages, self.now_ms)
+            if messages and self._is_other_ring(host.name, ring):
+                self.violations[f"G6: {host.name} accepted a frame of another ring"] = None
             if messages and not claims:
                 ghost = host.is_ghost(sender, boot, self.now_ms, CONFIG.suspicion_ms)
                 messages = [x for x in messages if not ghost or type(x) in m.FROM_GHOST]
@@ -133,7 +160,7 @@ class PodScheduler:
     def _step(self, pod: str, inbox: list[tuple[Any, m.Message, int]]) -> None:
         node, now_ms = self.nodes[pod], self.now_ms
         batches: dict[str, list[m.Message]] = {}
-        for receiver, message in node.step(now_ms, inbox, now_ms):
+        for receiver, message in node.step(now_ms, inbox, EPOCH_MS + now_ms):
             if receiver == CLIENT:
                 self._responses.append(message)
                 continue
@@ -141,8 +168,11 @@ class PodScheduler:
             address = f"{record.host}:{record.peer_port}" if record else receiver[1:]
             if address in self._hosts:
                 batches.setdefault(self._hosts[address].name, []).append(message)
-        if node.lineage.origin.ring is not None:
-            self.rings.setdefault(node.lineage.origin.ring, pod)
+        if (ring := node.lineage.origin.ring) is not None:
+            self.rings.setdefault(ring, pod)
+            self._disk_rings.setdefault(pod, ring)
+            if self._is_other_ring(pod, ring):
+                self.violations[f"G6: the disk of {pod} changed its ring"] = None
         for target, batch in batches.items():
             stamped = node.lineage.stamp(batch)
             body = frames.encode_frame(CLUSTER.tag, node.name, node.boot, now_ms, stamped)
@@ -184,8 +214,8 @@ def run(seed: int) -> list[str]:
     world.run(rng.randrange(9_000))
     world.heal()
     world.network.weather = CALM
-    violations = []
     settled = world.run(SETTLE_LIMIT_MS, world.is_settled)
+    violations = list(world.violations)
     for one, other in combinations(world.rings, 2):
         if not same_ring(one, other):
             first, second = world.rings[one], world.rings[other]
@@ -193,6 +223,41 @@ def run(seed: int) -> list[str]:
     if not settled or any(x.table.names != world.founders for x in world.nodes.values()):
         violations.append("liveness: the founders did not form a ring after the faults ended")
     return violations
+
+
+def run_two_rings(seed: int) -> list[str]:
+    """Let the founders of a grown ring create it again, and return the violated invariants."""
+    rng = random.Random(f"{seed}/two rings")
+    count = rng.choice((1, 2, 3, 3))
+    pods = [f"dynamo-{number}" for number in range(count + rng.randint(1, 2))]
+    founders, later = pods[:count], pods[count:]
+    world = PodScheduler(seed, founders, NetworkConditions(jitter_ms=60))
+    for pod in pods:
+        world.start(pod)
+    world.run(SETTLE_LIMIT_MS, world.is_settled)
+    if not all(world.commit(founders[0], "join", pod) for pod in later):
+        return ["liveness: the ring did not grow"]
+
+    world.partition(founders, later)
+    for pod in founders:
+        world.wipe(pod)
+    world.run(500)
+    for pod in founders:
+        world.start(pod)
+    world.run(8_000)
+    for pod in rng.sample(pods, rng.randrange(len(pods) + 1)):
+        world.start(pod)  # perhaps at an address that the other ring had
+    world.heal()
+    world.run(CONTACT_MS)
+
+    violations = []
+    for _ in range(FOREIGN_MS // CONTACT_MS + 1):
+        for pod, node in world.nodes.items():
+            reported = node.lineage.survivors(world.now_ms)
+            if reported != (later if pod in founders else []):
+                violations.append(f"G8: {pod} reports {reported} as members of its original ring")
+        world.run(CONTACT_MS)
+    return [*world.violations, *dict.fromkeys(violations)]
 
 
 def _has_more_rings(world: PodScheduler, count: int) -> bool:

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import random
+
+import pytest
+
 from dynamo.core.base import messages as m
+from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.lineage import FOREIGN_MS, FRESH, new_disk_id
 from tests.support.manual_ring import ManualRing
 
 
@@ -20,3 +26,46 @@ def test_frames_are_accepted_only_from_a_ring_that_shares_a_disk_id() -> None:
     assert admitted((1, 2, 3)) == admitted((3, 4, 5)) == [ping]
     assert admitted((4, 5, 6)) == []
     assert lineage.origin.ring == (1, 2, 3)
+
+
+def test_a_request_of_an_earlier_release_to_merge_is_ignored() -> None:
+    hand = ManualRing()
+    node = hand.nodes["n1"]
+    node.lineage.adopt((1, 2, 3))
+    members = [*hand.nodes, "n9"]
+    settings = fixed_settings.shared(node.config)
+    recall = m.FounderIs(round=0, disk=0, founders=members, settings=settings)
+    assert node.lineage.admit("n9", [m.Origin((4, 5, 6), 0), recall], hand.now) == []
+    assert node.lineage.origin.ring == (1, 2, 3)
+
+
+def ring_of(*years: int) -> tuple[int, ...]:
+    """Return the id of a ring whose founders' disks are from these years."""
+    return tuple(new_disk_id((x - 1970) * 365 * 86_400_000, random.Random(x)) for x in years)
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "senders", "survivors"),
+    [
+        pytest.param(ring_of(2027), ring_of(2026), {"n9": 0}, ["n9"], id="older"),
+        pytest.param(ring_of(2027), ring_of(2028), {"n9": 0}, [], id="newer"),
+        pytest.param(ring_of(2027), ring_of(2026, 2040), {"n9": 0}, ["n9"], id="one wrong clock"),
+        pytest.param(ring_of(2027), (5,), {"n9": 0}, ["n9"], id="other undated"),
+        pytest.param((5,), ring_of(2027), {"n9": 0}, [], id="own undated"),
+        pytest.param((5,), (6,), {"n9": 0}, ["n9"], id="both undated"),
+        pytest.param((5,), (6,), {"n9": 0, "n2": 0}, [], id="has a founder"),
+        pytest.param((5,), (6,), {"n9": FRESH}, [], id="not a member"),
+    ],
+)
+def test_another_ring_may_be_the_original_only_if_it_is_not_newer_and_has_no_founder(
+    own: tuple[int, ...], other: tuple[int, ...], senders: dict[str, int], survivors: list[str]
+) -> None:
+    hand = ManualRing()
+    lineage = hand.nodes["n1"].lineage
+    lineage.adopt(own)
+    for name, generation in senders.items():
+        lineage.admit(name, [m.Origin(other, generation), m.Ping(1)], hand.now)
+    lineage.admit("n2", [m.Origin(own, 0), m.Ping(1)], hand.now)  # the same name, in this ring
+    assert lineage.foreign(hand.now) == sorted(senders)
+    assert lineage.survivors(hand.now) == survivors
+    assert lineage.survivors(hand.now + FOREIGN_MS) == []
