@@ -43,6 +43,8 @@ class Network:
         self.stored: list[RingId] = []  # the ring of each put that was applied
         self.frames = 0
         self.versions: dict[str, int] = {}  # of the ring, at addresses where it is unusual
+        self.ids = dict.fromkeys(ALL, (1, 2, 3))  # the ring id at each address
+        self.served: list[str] = []  # the address of each get
         self._silent = silent
         assert self.get().error is None
         self.now += 60_000
@@ -97,8 +99,9 @@ class Network:
             version, partitions = (9, 8) if ring is OLD else (1, 16)
             version = self.versions.get(address, version)
             response = ring_is(request.req, MEMBERS, version=version, partitions=partitions)
-            return replace(response, cluster=ring.name)
+            return replace(response, cluster=ring.name, ring_id=self.ids[address])
         if isinstance(request, m.Get):
+            self.served.append(address)
             return m.GetOk(request.req, ring.tag, [], [])
         if request.context not in (b"", ring.tag):
             return m.Failed(request.req, m.BAD_CONTEXT, "not a context of this ring")
@@ -212,6 +215,29 @@ def test_an_older_version_is_adopted_only_if_every_node_keeps_reporting_it(
         network.now += 1_000
         assert network.get().error is None
     assert (network.engine.ring.version, network.engine.discovery.switches) == (version, 0)
+
+
+@pytest.mark.parametrize("version", [1, 9, 20])
+@pytest.mark.parametrize("address", ALL)
+def test_a_node_of_another_ring_with_the_same_secret_is_avoided(address: str, version: int) -> None:
+    network = Network()
+    network.ids[address], network.versions[address] = (4, 5), version
+    for _ in range(40):
+        network.now += 1_000
+        assert network.get().error is None
+    assert network.engine.ring.version == 9
+    assert address not in network.served[-35:]
+
+
+@pytest.mark.parametrize("version", [1, 9, 20])
+def test_a_ring_with_another_id_is_followed_once_it_has_replaced_all_nodes(version: int) -> None:
+    network = Network()
+    network.ids, network.versions = dict.fromkeys(ALL, (4, 5)), dict.fromkeys(ALL, version)
+    for _ in range(30):
+        network.now += 1_000
+        assert network.get().error is None
+    assert network.engine.ring.version == version
+    assert len(network.engine.discovery.healthy()) == len(ALL)
 
 
 def test_a_late_rejection_from_before_the_switch_is_ignored() -> None:

@@ -13,6 +13,7 @@ between two of them.
 The request carries the known version. A node with nothing newer omits the partition assignments,
 which makes frequent refreshes cheap. An older version is ignored, unless no node has reported
 anything else for `OLDER_MS`: a ring that is recreated with the same secret starts counting again.
+A response with another ring id is treated likewise, whatever its version, and its node is avoided.
 
 Avoided nodes are probed with the same request, so no user request is risked on them.
 """
@@ -31,6 +32,7 @@ from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Malformed, Message
+from dynamo.core.cluster.ring import same_ring
 
 ASK_MS = 100
 REFRESH_MS = 1_000
@@ -240,9 +242,17 @@ class RingDiscovery:
             self.nodes.pop(node.address, None)
         return True
 
-    def _gives_up_version(self, now_ms: int, version: int) -> bool:
+    def is_other_ring(self, now_ms: int, message: m.RingIs) -> bool:
+        """Whether a response is from another ring with the same secret, and must be ignored."""
+        known = None if self._heard is None else self._heard.ring_id
+        if known is None or message.ring_id is None or same_ring(known, message.ring_id):
+            return False
+        self._gives_up_version(now_ms, is_older=True)
+        return True
+
+    def _gives_up_version(self, now_ms: int, is_older: bool) -> bool:
         """Forget the known version, and return True, if the nodes keep reporting older ones."""
-        if self.ring is None or version >= self.ring.version:
+        if self.ring is None or not is_older:
             self._older = 0
             return False
         if not self._older:
@@ -258,11 +268,12 @@ class RingDiscovery:
         if not isinstance(message, m.RingIs):
             self.unanswered(now_ms, node)
             return False
-        if self._gives_up_version(now_ms, message.version):
+        is_older = self.ring is not None and message.version < self.ring.version
+        if self._gives_up_version(now_ms, is_older):
             return False
         if replace(message, req=0) == self._heard:
             return False
-        if self.ring is not None and message.version < self.ring.version:
+        if is_older:
             return False  # the node's ring is outdated
         if self._is_locked_out(node) or self._same(message):
             return False

@@ -49,6 +49,9 @@ class RingUpdates:
         """Process a RING response. The first one releases the parked operations."""
         operations, discovery = self._operations, self._discovery
         operations.compact_metrics()  # here, because such a response comes about once a second
+        if isinstance(message, m.RingIs) and discovery.is_other_ring(now_ms, message):
+            node.outside(now_ms)
+            return
         if self._refusals.record(now_ms, node, message):
             if self._refusals.is_final(now_ms, node):
                 self._leave_site(now_ms)
