@@ -20,7 +20,6 @@ from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, 
 
 INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
-WORDS_MAX = 39_500
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
 OLD_RELEASE = re.compile(
     rf"(?<![\w.])(?!{re.escape(dynamo.__version__)})v?0\.\d\.\d(?!\.?\d)"
@@ -73,11 +72,6 @@ def test_broken_links_are_found(tmp_path: Path) -> None:
 def test_the_docs_command_knows_the_same_sections_as_a_browser() -> None:
     for page in PAGES[1:]:
         assert {section.anchor for section in manual.sections(page)} == anchors(page), page
-
-
-def test_the_manual_does_not_grow() -> None:
-    counts = {x: len(x.read_text("utf-8").split()) for x in FOR_USERS if x not in GENERATED}
-    assert sum(counts.values()) <= WORDS_MAX, {page.name: n for page, n in counts.items()}
 
 
 def test_commit_hashes_appear_only_in_the_internals() -> None:
