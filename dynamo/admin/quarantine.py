@@ -174,8 +174,12 @@ def release_keys(
     action: str,
     outdated: bool = False,
     progress: ProgressCallback = ignore_progress,
+    force: bool = False,
 ) -> int:
-    """Make a holder "offer" its keys to the ring or "forget" them, and return their number."""
+    """Make a holder "offer" its keys to the ring or "forget" them, and return their number.
+
+    Without `force`, a member refuses to forget keys that may have no current replica.
+    """
     if action == "offer" and holder.removal_state == OLD_RELEASE:
         raise Refused(
             f"{holder.name} runs an earlier release, which cannot restore keys to this ring: "
@@ -185,7 +189,7 @@ def release_keys(
     contact = ContactNode(holder.name, holder.address)
     keys, more = 0, True
     while more:
-        body = {"do": action, "all": outdated}
+        body = {"do": action, "all": outdated, "force": force}
         batch = send_change(connection, contact, reports.CHANGE_ASIDE, body)
         keys += batch["keys"]
         more = batch["more"]

@@ -97,6 +97,12 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "(see dynamo health)",
         "arc, rows, hints",
     ),
+    "reinstated": (
+        WARNING,
+        "all replicas of the partition were restored or are empty, so its quarantined rows return "
+        "to service. Keys that were deleted after the backup can reappear",
+        "arc, rows",
+    ),
     "quarantined after removal": (
         WARNING,
         "this node is out of the ring, and has recent writes that the ring lacks (see dynamo "

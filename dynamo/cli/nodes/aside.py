@@ -86,7 +86,7 @@ def quarantine(
             wait_until_compared(shell.connection, holder, progress)
     if restore or purge:
         action = "offer" if restore else "forget"
-        counts = _release(shell, holders, action, outdated)
+        counts = _release(shell, holders, action, outdated, force)
         has_keys = bool(counts)
         if shell.json:
             shell.emit({"done": action, "keys": counts, "unexamined": unexamined})
@@ -140,7 +140,9 @@ def _export(shell: Shell, survey: Survey, holders: list[KeyHolder], outdated: bo
     return True
 
 
-def _release(shell: Shell, holders: list[KeyHolder], action: str, outdated: bool) -> dict[str, int]:
+def _release(
+    shell: Shell, holders: list[KeyHolder], action: str, outdated: bool, force: bool
+) -> dict[str, int]:
     """Tell each holder to restore or purge its keys. Print the counts, and return them by node."""
     done: dict[str, int] = {}
     # A node of an earlier release cannot restore its keys, which must not hold back the others.
@@ -153,7 +155,7 @@ def _release(shell: Shell, holders: list[KeyHolder], action: str, outdated: bool
             )
             continue
         with shell.progress_callback() as progress:
-            keys = release_keys(shell.connection, holder, action, outdated, progress)
+            keys = release_keys(shell.connection, holder, action, outdated, progress, force)
         if keys:
             done[holder.name] = done.get(holder.name, 0) + keys
         if keys and not shell.json:

@@ -36,6 +36,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.base.trust import CURRENT, CURRENT_REPLICA
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
@@ -46,7 +47,7 @@ from dynamo.core.quorum.sites import SiteQuorum
 from dynamo.core.rows.coverage import parse_coverage
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import gaining
-from dynamo.core.safety.sync_status import SyncStatus
+from dynamo.core.safety.sync_status import SyncStatus, parse_outdated
 
 UNSYNCED_RETRY_MS = 500
 LATE_MS = 2_000
@@ -290,6 +291,7 @@ class Exchange:
         for copy in self.copies.take_completed():
             self.stats["copies_whole"] += 1
             if gaining(self._table.ownerships[copy.partition]) == self._me:
+                self._replica.trust.report_partition(CURRENT_REPLICA, copy.partition)
                 self._replica.trust.report_sync(copy.partition)
                 self._ledger.mark_filled(copy.partition)
 
@@ -334,7 +336,7 @@ class Exchange:
         }
         missing = {partition: None for partition in message.unknown if type(partition) is int}
         self.sync_status.buffer_ids(sender, message.dead, self.copies.by_partition)
-        coverage = parse_coverage(message.coverage)
+        coverage, outdated = parse_coverage(message.coverage), parse_outdated(message.outdated)
         for copy in self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
@@ -355,6 +357,8 @@ class Exchange:
                 peer.unsynced[partition] = None
             if partition in other:
                 continue
+            freshness = outdated.get(partition, CURRENT)
+            self.sync_status.record_freshness(partition, sender, freshness, sent_at_ms)
             if partition in differ:
                 self._differs(sender, peer, partition, immediate, sent_at_ms)
             else:
@@ -362,7 +366,7 @@ class Exchange:
                 self.verification.on_equal(partition, sender, message.req)
                 is_synced = partition not in peer.unsynced
                 self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
-                self.sync_status.record_sync(partition, sender, is_synced)
+                self.sync_status.record_sync(partition, sender, is_synced, freshness)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""

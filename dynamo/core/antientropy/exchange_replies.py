@@ -62,6 +62,7 @@ class ExchangeReplies:
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
         self._outbox = context.outbox
+        self._trust = context.trust
         self._replica = context.component(Replica)
         self._read_ahead = context.component(ReadAhead)
         self._sender = context.component(BackgroundSender)
@@ -86,6 +87,7 @@ class ExchangeReplies:
             unknown = [row[0] for row in theirs if not trees.known(row[0])]
             differing = [row[0] for row in theirs if trees.root(row[0]) != row[1]]
             unsynced = [row[0] for row in theirs if not sync_status.counts(row[0])]
+            outdated = [[row[0], x] for row in theirs if (x := self._trust.freshness(row[0]))]
             ballots = [sync_status.ballot(row[0]) for row in theirs if len(row) > 2]
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
         except (TypeError, ValueError, LookupError):
@@ -107,6 +109,7 @@ class ExchangeReplies:
             dead=superseded_ids,
             unknown=unknown,
             coverage=coverage,
+            outdated=outdated,
         )
         self._outbox.append((sender, reply))
 
@@ -134,16 +137,15 @@ class ExchangeReplies:
             groups=groups,
             wait_ms=0,
             coverage=coverage,
+            freshness=self._trust.freshness(partition),
         )
         self._outbox.append((sender, reply))
 
     def on_keys(self, sender: str, message: m.Keys, sent_at_ms: int) -> None:
         """Compare a page and return the wanted keys, the objects the sender lacks and a cursor."""
-        low, high = (
-            ring.partition_range(message.arc)
-            if 0 <= message.arc < self._config.partitions
-            else (b"", b"")
-        )
+        if not 0 <= message.arc < self._config.partitions:
+            raise Malformed("KEYS names an unknown partition")
+        low, high = ring.partition_range(message.arc)
         if not low <= message.start <= message.end <= high or not all(
             isinstance(row, list) and list(map(type, row)) == [bytes, bytes]
             for row in message.rows + message.spans
@@ -172,6 +174,12 @@ class ExchangeReplies:
         counts = int(self._sync_status.counts(message.arc))
         coverage = self._replica.coverage([message.arc])
         response = m.KeysAre(
-            req=message.req, want=want, objs=objs, upto=upto, counts=counts, coverage=coverage
+            req=message.req,
+            want=want,
+            objs=objs,
+            upto=upto,
+            counts=counts,
+            coverage=coverage,
+            freshness=self._trust.freshness(message.arc),
         )
         self._outbox.append((sender, response))

@@ -34,6 +34,7 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition_of_storage_key
+from dynamo.core.base.trust import CURRENT
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
 from dynamo.core.cluster.ring import OwnershipTable
@@ -60,6 +61,7 @@ class TreeWalk:
         "due_ms",
         "end",
         "first_req",
+        "freshness",
         "immediate",
         "is_filling",
         "keys",
@@ -84,6 +86,7 @@ class TreeWalk:
         self.due_ms = self.first_req = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.coverage = Coverage()  # what the peer lacked at any of its responses
+        self.freshness = CURRENT  # the worst that the peer reported
         self.spans: list[Span] | None = None  # key ranges to compare; None until known
         self.unconfirmed_leaves: dict[int, bytes] = {}  # leaf -> its local hash at the time
         self.skipped = False  # some leaves or rows were skipped: they changed, or there was no room
@@ -99,6 +102,7 @@ class TreeWalk:
         """Record what a response says about the peer's replica. Raises `Malformed`."""
         reported = parse_coverage(message.coverage)
         self.coverage = self.coverage.combined(reported[self.partition])
+        self.freshness = max(self.freshness, message.freshness)
         self.counts = self.counts and bool(message.counts)
 
     def unconfirmed(self, earlier: dict[bytes, dvv.Context] | None) -> dict[bytes, dvv.Context]:

@@ -193,7 +193,8 @@ class WalkSchedule:
         peer.found_equal(partition, now_ms)
         self._verification.on_walk(walk)
         self._record_coverage(walk)
-        self._sync_status.record_sync(partition, walk.peer, partition not in peer.unsynced)
+        is_synced = partition not in peer.unsynced
+        self._sync_status.record_sync(partition, walk.peer, is_synced, walk.freshness)
         peer.keys[partition] = walk.keys
 
     def _record_coverage(self, walk: TreeWalk) -> None:

@@ -223,6 +223,8 @@ class RootsAre(Message, tag=44):
     unknown: list[Any]  # [arc, ...] whose trees are being rebuilt: neither equal nor different
     # [[arc, coverage], ...] for those that are not intact (see `coverage`); None before 0.7.0.
     coverage: list[Any] | None = None
+    # [[arc, freshness], ...] for those that are not current (see `trust`); None before 0.8.0.
+    outdated: list[Any] | None = None
 
 
 class Parents(Request, tag=72):
@@ -238,6 +240,7 @@ class Leaves(Message, tag=73):
     groups: list[Any]  # [[parent, 64 leaves of 8 bytes], ...] of those that differ
     wait_ms: int = 0  # if not 0, nothing was compared: ask again after this long
     coverage: list[Any] | None = None  # as in ROOTS_ARE
+    freshness: int = 0  # see `trust`
 
 
 class Keys(Request, tag=45):
@@ -256,6 +259,7 @@ class KeysAre(Message, tag=46):
     upto: bytes
     counts: int  # whether the sender counts as synced for the partition, after reading the page
     coverage: list[Any] | None = None  # as in ROOTS_ARE
+    freshness: int = 0  # see `trust`
 
 
 class Backlog(Message, tag=93):

@@ -12,7 +12,7 @@ RING = 5  # the cluster state items (see `cluster_state`), and Paxos promises fo
 TREES = 6  # partition -> its Merkle tree, only while the node is stopped (see `tree_rebuild`)
 EXPIRY = 7  # the expiry index of releases up to 0.6.0, which `expiry_rebuild` deletes
 ASIDE = 8  # storage key -> a possibly deleted row, kept for review (see `quarantine`)
-COMPARED = 9  # on a removed node, the rows that the ring lacks (see `compared_rows`)
+COMPARED = 9  # what is known about quarantined rows (see `compared_rows` and `quarantine`)
 DUE = 10  # deleted and expiring rows and hints, in time order (see `expiry_index`)
 
 ALL = (OBJECTS, HINTS, IDS, META, CORRUPT, RING, TREES, EXPIRY, ASIDE, COMPARED, DUE)

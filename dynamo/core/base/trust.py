@@ -24,6 +24,10 @@ from dynamo.core.base.store import Store
 from dynamo.core.base.turn import Turn
 
 _SYNCED_KEY = b"synced"  # in META: a bitmap, with partition 0 in the lowest bit of the first byte
+_OUTDATED_KEY = b"outdated"  # in META: each partition's `freshness`, unless all are CURRENT
+
+# The freshness of a replica, as it is stored and sent. Releases before 0.8.0 count as CURRENT.
+CURRENT, WAS_OUTDATED, IS_OUTDATED = range(3)
 
 
 class Disk(Enum):
@@ -52,6 +56,8 @@ class Phase(Enum):
 class Partition(Enum):
     """How complete this node's replica of a partition is known to be."""
 
+    OUTDATED = auto()  # it missed a purge or is empty, and its rows are quarantined
+    REINSTATED = auto()  # so did all other replicas. It has its rows back, and is still unsynced
     UNSYNCED = auto()
     OVERRIDDEN = auto()  # unsynced, but it counts in reads at an operator's request
     SYNCED = auto()
@@ -91,12 +97,21 @@ _SERVING: list[Enum] = [Partition.OVERRIDDEN, Partition.SYNCED]
 WRITES_MISSED = _on("writes missed", _SERVING, Partition.UNSYNCED)
 CORRUPTION = _on("corruption", _SERVING, Partition.UNSYNCED)
 REPLICAS_CHANGED = _on("replicas changed", _SERVING, Partition.UNSYNCED)
-PURGE_MISSED = _on("purge missed", _SERVING, Partition.UNSYNCED)
+PURGE_MISSED = _on(
+    "purge missed", [Partition.REINSTATED, Partition.UNSYNCED, *_SERVING], Partition.OUTDATED
+)
+CURRENT_REPLICA = _on("current replica", [Partition.OUTDATED], Partition.UNSYNCED)
+NO_CURRENT_REPLICA = _on("no current replica", [Partition.OUTDATED], Partition.REINSTATED)
 OVERRIDE = _on("override", [Partition.UNSYNCED], Partition.OVERRIDDEN)
-SYNC_COMPLETED = _on("sync completed", [Partition.UNSYNCED, Partition.OVERRIDDEN], Partition.SYNCED)
+SYNC_COMPLETED = _on(
+    "sync completed",
+    [Partition.REINSTATED, Partition.UNSYNCED, Partition.OVERRIDDEN],
+    Partition.SYNCED,
+)
 
 # Every read tests these, and a global is faster than a member of an enum.
 _OVERRIDDEN, _SYNCED = Partition.OVERRIDDEN, Partition.SYNCED
+_FRESHNESS = {Partition.REINSTATED: WAS_OUTDATED, Partition.OUTDATED: IS_OUTDATED}
 
 
 class DiskTrust:
@@ -118,10 +133,15 @@ class DiskTrust:
         size = (partitions + 7) // 8
         self._synced = bytearray(store.get(META, _SYNCED_KEY) or size)
         assert len(self._synced) == size, "the number of partitions is fixed for a store's life"
-        self.partitions = [
-            _SYNCED if self._synced[x >> 3] >> (x & 7) & 1 else Partition.UNSYNCED
-            for x in range(partitions)
-        ]
+        self._freshness = bytearray(store.get(META, _OUTDATED_KEY) or partitions)
+        self._saved_freshness = bytes(self._freshness)
+        self.partitions = [Partition.UNSYNCED] * partitions
+        unsynced = {code: state for state, code in _FRESHNESS.items()}
+        for x in range(partitions):
+            if self._synced[x >> 3] >> (x & 7) & 1:
+                self._set(x, _SYNCED)  # an earlier release may have synced it since
+            else:
+                self._set(x, unsynced.get(self._freshness[x], Partition.UNSYNCED))
 
     # --- the node ---------------------------------------------------------------------------------
 
@@ -179,6 +199,10 @@ class DiskTrust:
             self.partitions[partition] is _OVERRIDDEN and self.confirmed
         )
 
+    def freshness(self, partition: int) -> int:
+        """Return CURRENT, WAS_OUTDATED or IS_OUTDATED, for the partition's other replicas."""
+        return self._freshness[partition]
+
     @property
     def serves_any_reads(self) -> bool:
         """Whether `serves_reads` holds for some partition."""
@@ -195,14 +219,24 @@ class DiskTrust:
         event, sources, target = transition
         assert isinstance(target, Partition), event
         if self.partitions[partition] in sources:
-            self.partitions[partition] = target
+            self._set(partition, target)
             self.taken[event] += 1
-            self._synced[partition >> 3] &= ~(1 << (partition & 7))
-            self._synced[partition >> 3] |= (target is _SYNCED) << (partition & 7)
+
+    def _set(self, partition: int, state: Partition) -> None:
+        self.partitions[partition] = state
+        self._freshness[partition] = _FRESHNESS.get(state, CURRENT)
+        self._synced[partition >> 3] &= ~(1 << (partition & 7))
+        self._synced[partition >> 3] |= (state is _SYNCED) << (partition & 7)
 
     def save(self) -> None:
         """Store the states of the partitions."""
         self._store.put(META, _SYNCED_KEY, bytes(self._synced))
+        if self._freshness != self._saved_freshness:
+            self._saved_freshness = bytes(self._freshness)
+            if any(self._freshness):
+                self._store.put(META, _OUTDATED_KEY, self._saved_freshness)
+            else:
+                self._store.delete(META, _OUTDATED_KEY)
 
     def report_partition(self, transition: Transition, partition: int) -> None:
         """Apply an event of a partition, and store the result."""

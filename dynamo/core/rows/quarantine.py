@@ -1,6 +1,10 @@
 """Helpers for the ASIDE space, which holds possibly deleted rows for operator review.
 
 Records use the object format, or the hint format in older stores. Records for one key are merged.
+
+An outdated partition may get back the rows that it had in service (see `sync_status`), but not
+those that were already in quarantine. Each of those keys has a record under EARLIER, with the part
+that was in service, if any.
 """
 
 from __future__ import annotations
@@ -10,10 +14,12 @@ from collections.abc import Callable
 import msgspec
 
 from dynamo.core.base.messages import Malformed
-from dynamo.core.base.spaces import ASIDE
+from dynamo.core.base.spaces import ASIDE, COMPARED
 from dynamo.core.base.store import Store
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, encode_record, intact
+
+EARLIER = b"earlier/"  # in COMPARED, followed by a storage key
 
 EntryTest = Callable[[dvv.Entry], bool]
 
@@ -36,11 +42,38 @@ def clock_of(storage_key: bytes, record: bytes) -> dvv.Clock:
 def quarantine_row(store: Store, storage_key: bytes, record: bytes) -> bool:
     """Merge a row into the ASIDE space and return whether its key is new there."""
     stored = store.get(ASIDE, storage_key)
-    if stored is not None:
-        merged = dvv.merge(clock_of(storage_key, stored), clock_of(storage_key, record))
-        record = encode_record(storage_key, dvv.encode(merged))
-    store.put(ASIDE, storage_key, record)
+    if stored is not None and (part := store.get(COMPARED, EARLIER + storage_key)) is not None:
+        store.put(COMPARED, EARLIER + storage_key, _merged(storage_key, part, record))
+    store.put(ASIDE, storage_key, _merged(storage_key, stored, record))
     return stored is None
+
+
+def _merged(storage_key: bytes, stored: bytes | None, record: bytes) -> bytes:
+    if not stored:
+        return record
+    merged = dvv.merge(clock_of(storage_key, stored), clock_of(storage_key, record))
+    return encode_record(storage_key, dvv.encode(merged))
+
+
+def delete_quarantined(store: Store, storage_key: bytes) -> None:
+    """Delete a key from the quarantine."""
+    store.delete(ASIDE, storage_key)
+    store.delete(COMPARED, EARLIER + storage_key)
+
+
+def mark_earlier(store: Store, start: bytes, end: bytes) -> None:
+    """Exclude the values that are quarantined in a range from being reinstated."""
+    for storage_key, _ in store.scan(ASIDE, start, end):
+        store.put(COMPARED, EARLIER + storage_key, b"")
+
+
+def take_reinstated(store: Store, storage_key: bytes, record: bytes) -> dvv.Clock:
+    """Return the part of a record that was in service, and delete the record if that is all."""
+    part = store.get(COMPARED, EARLIER + storage_key)
+    if part is None:
+        store.delete(ASIDE, storage_key)
+        return clock_of(storage_key, record)
+    return clock_of(storage_key, part) if part else []
 
 
 def split_outdated(clock: dvv.Clock, is_recent: EntryTest) -> tuple[dvv.Clock, dvv.Clock]:

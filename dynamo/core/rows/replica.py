@@ -16,9 +16,8 @@ from typing import Any
 
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import ASIDE, CORRUPT, OBJECTS
+from dynamo.core.base.spaces import ASIDE, COMPARED, CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
-from dynamo.core.base.trust import PURGE_MISSED
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
@@ -27,7 +26,7 @@ from dynamo.core.rows.forks import Forks
 from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.loss_ledger import LossLedger
 from dynamo.core.rows.put_ids import PARTITION_BITS, PutIds, is_marker
-from dynamo.core.rows.quarantine import EntryTest, clock_of, quarantine_row, split_outdated
+from dynamo.core.rows.quarantine import EARLIER, EntryTest, clock_of, quarantine_row, split_outdated
 from dynamo.core.rows.retired_actors import UNKNOWN
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.core.values import dvv
@@ -239,7 +238,7 @@ class Replica:
         self.trees.change(storage_key, tree_hash(record), -1)
 
     def quarantine_partition(self, partition: int, is_recent: EntryTest = lambda _: False) -> int:
-        """Move a partition's rows aside for review, schedule a resync and return their number.
+        """Move a partition's rows aside for review, and return their number.
 
         The recent entries of a row stay in service.
         """
@@ -266,7 +265,6 @@ class Replica:
         self.ids.mark_incomplete(partition)
         # The recorded final counters are as old as the rows.
         self.identity.begin_generation(partition)
-        self.trust.resync(PURGE_MISSED, partition)
         self.ledger.forget_counts(partition)
         return rows
 
@@ -295,6 +293,7 @@ class Replica:
         self._store.delete_range(OBJECTS, b"", None)
         self._store.delete_range(CORRUPT, b"", None)
         self._store.delete_range(ASIDE, b"", None)
+        self._store.delete_range(COMPARED, EARLIER, EARLIER + b"\xff" * 3)
         self.expiry_index.clear()
         self.trees.clear()
         self.missing.clear()

@@ -15,6 +15,19 @@ reveal corruption. Two other things are transferred with the rows:
   - Paxos promises (V7). Only peers with the same ownership record count; if the records
     differ, the older one is updated first.
 
+A replica that has missed a purge has quarantined its rows (see `marks`), and an empty one has none.
+Both are OUTDATED (see `trust`), and comparing them with each other proves nothing. Each waits for
+one of two results:
+
+  - It completes a sync with a current replica. Its rows stay in quarantine.
+  - All other replicas report that they missed the purge too. It then reinstates its rows (see
+    `quarantined_keys`), and syncs with the others once they have done so. It keeps reporting that
+    it was outdated until then, so that they do not mistake it for a current replica.
+
+Invariant
+  Y10 A replica reinstates its rows only if no other replica is current. Until it has done so, or
+      has synced with a current replica, neither it nor a replica like it reports a key as absent.
+
 Source: CASSANDRA-2434 (a replica that answers for what it never received).
 """
 
@@ -24,17 +37,35 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import Any
 
+import msgspec
+
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.trust import REPLICAS_CHANGED
+from dynamo.core.base.trust import (
+    CURRENT,
+    CURRENT_REPLICA,
+    IS_OUTDATED,
+    REPLICAS_CHANGED,
+    Partition,
+)
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.goals import concurrent_tasks
 from dynamo.core.cluster.items import LEFT
-from dynamo.core.cluster.ring import Ownership, OwnershipTable
+from dynamo.core.cluster.ring import Ownership, OwnershipTable, partition_range
 from dynamo.core.quorum import sites
 from dynamo.core.rows.put_ids import IDS_PER_RESPONSE_MAX, PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import AcceptorState, Ballots
+
+FRESHNESS_MS = 5_000  # how long a peer's report counts. An unsynced replica asks twice a second
+
+
+def parse_outdated(rows: list[Any] | None) -> dict[int, int]:
+    """Return the freshness of a peer's partitions that are not current. Raises `Malformed`."""
+    try:
+        return dict(msgspec.convert(rows, list[tuple[int, int]])) if rows else {}
+    except msgspec.ValidationError as error:
+        raise Malformed(f"outdated is a list of [partition, freshness]: {error}") from None
 
 
 class SyncStatus:
@@ -44,6 +75,7 @@ class SyncStatus:
         self._config = context.config
         self._me = context.name
         self.stats = context.stats
+        self._turn = context.turn
         self._trust = context.trust
         self._cluster = context.component(ClusterState)
         self._table = context.component(OwnershipTable)
@@ -53,6 +85,10 @@ class SyncStatus:
         self.unsynced: dict[int, dict[str, bool]] = {}
         # Unsynced partition -> the peers that have since sent their promises (V7).
         self._ballots_from: dict[int, dict[str, None]] = {}
+        # Outdated partition -> replica -> its latest freshness, and when it reported that.
+        self._freshness: dict[int, dict[str, tuple[int, int]]] = {}
+        # Outdated partitions without a current replica -> the next storage key to reinstate.
+        self.to_reinstate: dict[int, bytes] = {}
         # (partition, peer) -> the peer's superseded put ids
         self._buffered_ids: dict[tuple[int, str], dict[bytes, None]] = {}
 
@@ -98,26 +134,39 @@ class SyncStatus:
         """Exclude a partition from read quorums until it has synced again."""
         self.unsynced[partition] = {}
         self._ballots_from[partition] = {}
+        self._forget_freshness(partition)
         for name in self._table.owners(partition) if self._buffered_ids else ():
             self._buffered_ids.pop((partition, name), None)
         self._check_synced(partition)
 
-    def record_sync(self, partition: int, peer: str, peer_synced: bool) -> None:
+    def record_sync(self, partition: int, peer: str, peer_synced: bool, freshness: int) -> None:
         """Record a completed sync with `peer`. `peer_synced` says whether that peer was synced.
 
         A sync started before the partition became unsynced does not count, because it does not
         restore lost promises (V7).
         """
         synced_with = self.unsynced.get(partition)
-        if synced_with is not None and peer in self._ballots_from[partition]:
-            self.apply_ids(partition, peer)
-            synced_with[peer] = peer_synced
-            self._check_synced(partition)
+        if synced_with is None or peer not in self._ballots_from[partition]:
+            return
+        if self._is_outdated(partition):
+            if freshness != CURRENT or peer not in self._table.owners(partition):
+                return
+            self._trust.report_partition(CURRENT_REPLICA, partition)
+            self._forget_freshness(partition)
+        elif freshness == IS_OUTDATED and self._trust.freshness(partition) != CURRENT:
+            return  # the peer has yet to reinstate its rows
+        self.apply_ids(partition, peer)
+        synced_with[peer] = peer_synced
+        self._check_synced(partition)
 
     def _check_synced(self, partition: int) -> None:
         synced_with, owners = self.unsynced[partition], self._table.owners(partition)
         if not synced_with and not self._cluster.confirmed:
             return  # the initial table may list this node alone, although replicas have been added
+        if self._is_outdated(partition):
+            if {None, CURRENT}.isdisjoint(self._others_freshness(partition)):
+                self.to_reinstate.setdefault(partition, partition_range(partition)[0])
+            return
         if any(synced_with.values()):
             synced_with = dict.fromkeys(self._left_concurrently(owners), False) | synced_with
         if sites.has_resynced(self._config, self._table.sites, owners, self._me, synced_with):
@@ -150,6 +199,38 @@ class SyncStatus:
             self._trust.report_partition(REPLICAS_CHANGED, partition)
         self.unsynced.pop(partition, None)
         self._ballots_from.pop(partition, None)
+        self._forget_freshness(partition)
+
+    # --- outdated replicas ------------------------------------------------------------------------
+
+    def _is_outdated(self, partition: int) -> bool:
+        return self._trust.partitions[partition] is Partition.OUTDATED
+
+    def record_freshness(self, partition: int, peer: str, freshness: int, at_ms: int) -> None:
+        """Record whether another replica of an outdated partition is current."""
+        if partition in self.unsynced and self._is_outdated(partition):
+            self._freshness.setdefault(partition, {})[peer] = freshness, at_ms
+            self._check_synced(partition)
+
+    def _others_freshness(self, partition: int) -> list[int | None]:
+        """The freshness of each other replica, or None if it has not reported that recently."""
+        since_ms = self._turn.now_ms - FRESHNESS_MS
+        reports = self._freshness.get(partition, {})
+        recent = {name: x for name, (x, at_ms) in reports.items() if at_ms >= since_ms}
+        return [
+            recent.get(name)
+            for name in self._table.owners(partition)
+            if name != self._me and not self._ballots.is_force_removed(name)
+        ]
+
+    def may_have_only_copies(self, partition: int) -> bool:
+        """Return whether a partition's quarantined rows may yet be reinstated."""
+        is_waiting = partition in self.unsynced and self._is_outdated(partition)
+        return is_waiting and CURRENT not in self._others_freshness(partition)
+
+    def _forget_freshness(self, partition: int) -> None:
+        self._freshness.pop(partition, None)
+        self.to_reinstate.pop(partition, None)
 
     # --- ids of superseded puts ---------------------------------------------------------------
 

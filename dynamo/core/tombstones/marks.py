@@ -8,7 +8,8 @@ would undo the deletes. Each collection is therefore numbered with a *mark*:
 
 Invariant
   Y5  A node that missed a sweep that led to a purge does not serve, push or offer its existing rows
-      of that partition. It keeps them for operator review and refills from the other replicas.
+      of that partition. It keeps them for operator review and refills from the other replicas,
+      unless all of them have missed it too (see `sync_status`).
 
 Every member responds before a purge, so an intact disk's marks are never below the cluster's. A
 joining node starts `AHEAD` above them, because a node that does not yet know it may be running a
@@ -38,13 +39,14 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META, OBJECTS
+from dynamo.core.base.trust import PURGE_MISSED, Partition
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import GROWN
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import EntryTest, written_ms
+from dynamo.core.rows.quarantine import EntryTest, mark_earlier, written_ms
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
 from dynamo.core.tombstones.row_gate import RowGate
 from dynamo.core.values import dvv
@@ -215,10 +217,13 @@ class SweepMarks:
 
     def _quarantine(self, partition: int) -> None:
         self._operations.expire_partition(partition)  # they may hold copies of the rows
-        is_recent, rows = self._recent_entries(partition), 0
+        is_recent, rows, trust = self._recent_entries(partition), 0, self._replica.trust
         is_empty = not self._store.keys(OBJECTS, *ring.partition_range(partition), 1)
-        if not (self._new and is_empty) or self._replica.trust.synced(partition):
+        if trust.partitions[partition] is not Partition.OUTDATED:
+            mark_earlier(self._store, *ring.partition_range(partition))
+        if not (self._new and is_empty) or trust.synced(partition):
             rows = self._replica.quarantine_partition(partition, is_recent)
+        trust.resync(PURGE_MISSED, partition)
         hints = self._hints.quarantine_partition(partition, is_recent)
         if rows or hints:
             self.has_work = True

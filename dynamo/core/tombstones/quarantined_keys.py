@@ -7,12 +7,13 @@ exists only here if its hints for all other replicas are still pending.
 
 *Quarantined*: values that may have been deleted. A member missed a garbage collection because its
 disk was outdated (`marks`). Once the partition is synced, values that the cluster already knows are
-dropped in the background. A removed node quarantines everything (`returning`). Both wait for a
-command:
+dropped in the background. If no replica of the partition is current, its rows are reinstated
+instead (`sync_status`). A removed node quarantines everything (`returning`). The remaining values
+wait for a command:
 
     STATUS "aside"             lists them in pages; `dynamo import` can add them as siblings
     CHANGE "aside" do=offer    restores them as rows, which replicate normally
-    CHANGE "aside" do=forget   purges them
+    CHANGE "aside" do=forget   purges them. Without `force`, it refuses if they may be reinstated
 
 On a removed node, these cover only its recent writes, unless the cursor starts with ALL or the
 change has `all`.
@@ -28,12 +29,21 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.trust import NO_CURRENT_REPLICA
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.cluster.ring import partition_range
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import clock_of, has_live_value, without_covered
+from dynamo.core.rows.quarantine import (
+    clock_of,
+    delete_quarantined,
+    has_live_value,
+    take_reinstated,
+    without_covered,
+)
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
+from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.tombstones.returned_nodes import COMPARED_ALL
 from dynamo.core.tombstones.returning import ReturnCheck
@@ -55,6 +65,7 @@ class QuarantinedKeys:
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
+        self._sync_status = context.component(SyncStatus)
         self._trust = context.trust
         self._replica = context.component(Replica)
         self._hints = context.component(Hints)
@@ -67,6 +78,7 @@ class QuarantinedKeys:
         self._counted = 0  # quarantined keys found so far in the current scan
         self._saw_unsynced = False  # the current scan has met an unsynced partition
         self._due_ms: int | None = 0
+        self._reinstated = 0  # keys of the current partition
 
     # --- quarantined keys
 
@@ -79,6 +91,9 @@ class QuarantinedKeys:
         """Count the kept rows and drop those that the cluster already has."""
         if self._returning.is_active:
             self._due_ms = None
+        elif self._sync_status.to_reinstate:
+            self._reinstate_batch()
+            self._restart_scan(now_ms + 1)
         elif self._marks.has_work:
             self._marks.has_work = False
             self._restart_scan(now_ms)
@@ -89,7 +104,7 @@ class QuarantinedKeys:
             if self._is_needed(storage_key, record):
                 self._counted += 1
             else:
-                self._store.delete(ASIDE, storage_key)
+                delete_quarantined(self._store, storage_key)
         if len(rows) == STEP_ROWS:
             self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
             return
@@ -98,6 +113,25 @@ class QuarantinedKeys:
         self._restart_scan(now_ms + RECHECK_MS)
         if not waits:
             self._due_ms = None
+
+    def _reinstate_batch(self) -> None:
+        """Return the next rows to service, of partitions that have no current replica."""
+        pending, rows, size = self._sync_status.to_reinstate, 0, 0
+        for partition, start in list(pending.items()):
+            end = partition_range(partition)[1]
+            for storage_key, record in list(self._store.scan(ASIDE, start, end, STEP_ROWS + 1)):
+                if rows >= STEP_ROWS or size >= PAGE_BYTES:
+                    pending[partition] = storage_key
+                    return
+                rows, size = rows + 1, size + len(record)
+                if clock := take_reinstated(self._store, storage_key, record):
+                    self._replica.merge(partition, storage_key, dvv.encode(clock))
+                    self._reinstated += 1
+            del pending[partition]
+            self._trust.resync(NO_CURRENT_REPLICA, partition)
+            if self._reinstated:
+                self._replica.events.append(("reinstated", partition, self._reinstated))
+            self._reinstated = 0
 
     def _restart_scan(self, due_ms: int) -> None:
         self._at, self._counted, self._saw_unsynced, self._due_ms = b"", 0, False, due_ms
@@ -227,11 +261,22 @@ class QuarantinedKeys:
         self._cluster.turn.sync = True
         if self._returning.is_active:
             return self._change_after_removal(what == "offer", bool(body.get("all")))
+        if what == "forget" and not body.get("force") and self._may_have_only_copies():
+            raise Refusal(
+                f"{me} has not reached a current replica of some quarantined keys, so it may have "
+                "their only copies",
+                "start the nodes that are down, then dynamo quarantine",
+                code="not_ready",
+            )
         done = self._resolve_batch(offer=what == "offer")
         self._count = max(0, self._count - done)
         self._restart_scan(0)
         more = next(iter(self._store.scan(ASIDE, limit=1)), None) is not None
         return {"node": me, "keys": done, "more": more}
+
+    def _may_have_only_copies(self) -> bool:
+        undecided = filter(self._sync_status.may_have_only_copies, self._sync_status.unsynced)
+        return any(self._store.keys(ASIDE, *partition_range(x), 1) for x in undecided)
 
     def _change_after_removal(self, offer: bool, outdated: bool) -> reports.AsideResult:
         me, returning = self._cluster.name, self._returning
@@ -243,16 +288,17 @@ class QuarantinedKeys:
         return {"node": me, "keys": done, "more": more}
 
     def _resolve_batch(self, offer: bool) -> int:
-        """Restore (if `offer`) or purge the next batch, and return the number of keys."""
+        """Restore (if `offer`) or purge the next batch, and count the keys that `page` lists."""
         size = done = 0
         for storage_key, record in list(self._store.scan(ASIDE, limit=BATCH_KEYS)):
+            done += bool(dvv.values_of(self._uncovered(storage_key, record)))
             clock = clock_of(storage_key, record) if offer else []
             if clock:
                 self._replica.merge(
                     partition_of_storage_key(storage_key), storage_key, dvv.encode(clock)
                 )
-            self._store.delete(ASIDE, storage_key)
-            done, size = done + 1, size + len(record)
+            delete_quarantined(self._store, storage_key)
+            size += len(record)
             if size >= PAGE_BYTES:
                 break
         return done

@@ -36,7 +36,13 @@ from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import default_r_w
-from dynamo.core.rows.quarantine import clock_of, is_dead, without_covered, written_ms
+from dynamo.core.rows.quarantine import (
+    clock_of,
+    delete_quarantined,
+    is_dead,
+    without_covered,
+    written_ms,
+)
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.compared_rows import DORMANT, OUTDATED, RECENT, ComparedRows, Difference
 from dynamo.core.tombstones.last_contact import LastContact
@@ -245,7 +251,7 @@ class ReturnCheck:
             if clock := clock_of(storage_key, record):
                 partition = partition_of_storage_key(storage_key)
                 self._replica.merge(partition, storage_key, dvv.encode(clock))
-            self._store.delete(ASIDE, storage_key)
+            delete_quarantined(self._store, storage_key)
             self._merge_at = storage_key  # a scan from the first key would skip every deleted one
         if rows and self._compared.cursor is None:
             self.compare_again()

@@ -176,6 +176,16 @@ def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
     assert hand.read(second, "stays") == ["v"]
 
 
+def test_purge_does_not_count_rows_that_the_node_has_in_service() -> None:
+    hand = collecting_ring(3, partitions=1)
+    for key in ("stays", "lost"):
+        hand.put("n1", "v", key=key)
+        quarantine_row(hand.stores["n1"], hand.storage_key(key), hand.record("n1", key))
+    hand.forget_row("n1", "lost")
+    quarantined = hand.nodes["n1"].quarantined_keys
+    assert quarantined.change({"do": "forget"})["keys"] == 1
+
+
 def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
     hand = collecting_ring(1, partitions=1)
     hand.put("n1", "v", key="stays")

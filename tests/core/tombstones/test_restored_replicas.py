@@ -1,0 +1,252 @@
+"""Rows that missed a purge return to service only if no replica of their partition is current."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import ASIDE, COMPARED, META
+from dynamo.core.base.trust import Partition
+from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
+from dynamo.core.cluster.membership_ops import Refusal
+from dynamo.core.safety import sync_status
+from dynamo.core.tombstones import quarantined_keys
+from tests.support.manual_ring import ManualRing
+from tests.support.old_disks import purge, restore, run_until, write
+from tests.support.tombstones import collecting_ring
+
+LIVE = ("a", "b", "c")
+
+
+class RestoredRing:
+    """One partition with three replicas, and a fourth member that knows of the purges."""
+
+    def __init__(self) -> None:
+        self.hand = hand = collecting_ring(4, partitions=1, gossip_ms=100)
+        self.replicas = hand.owners()
+        self.survivor = next(name for name in hand.names if name not in self.replicas)
+        for key in (*LIVE, "deleted"):
+            hand.put(self.replicas[0], f"old {key}", key=key)
+        self.back_up()
+        self.purge("deleted")
+
+    def back_up(self) -> None:
+        self.backups = {name: self.hand.stores[name].snapshot() for name in self.replicas}
+
+    def purge(self, key: str) -> None:
+        purge(self.hand, key)
+        marks = [node.cluster.collected for node in self.hand.nodes.values()]
+        run_until(self.hand, lambda: all(x == marks[0] for x in marks))
+
+    def restore(self, *names: str) -> None:
+        for name in names:
+            restore(self.hand, name, self.backups[name])
+
+    def start(self, *names: str) -> None:
+        for name in names:
+            self.hand.start(name)
+        self.hand.run(2_500)
+
+    def states(self, *names: str) -> set[Partition]:
+        return {self.hand.nodes[name].trust.partitions[0] for name in names}
+
+    def quarantined(self, name: str) -> list[str]:
+        store = self.hand.stores[name]
+        return [x for x in (*LIVE, "deleted") if store.get(ASIDE, self.hand.storage_key(x))]
+
+    def assert_serves(self, *keys: str, on: tuple[str, ...] = ()) -> None:
+        """Check that the replicas are synced, and have exactly the old values of these keys."""
+        names, hand = on or self.replicas, self.hand
+        run_until(hand, lambda: self.states(*names) == {Partition.SYNCED})
+        expected = {key: [f"old {key}"] if key in keys else [] for key in (*LIVE, "deleted")}
+        for name in names:
+            assert {key: hand.values(name, key) for key in expected} == expected, name
+            assert hand.stores[name].get(META, b"outdated") is None
+            hand.nodes[name].check_rows()
+
+
+@pytest.fixture
+def ring() -> RestoredRing:
+    return RestoredRing()
+
+
+def read_fails(hand: ManualRing, via: str) -> bool:
+    return not isinstance(hand.get(via, "a", r=1, timeout_ms=200, ms=250), m.GetOk)
+
+
+@pytest.mark.parametrize("empty", [0, 1, 2])
+def test_rows_return_when_every_replica_is_restored_or_empty(ring, empty, monkeypatch):
+    monkeypatch.setattr(quarantined_keys, "STEP_ROWS", 3)  # so that there are two batches
+    ring.restore(*ring.replicas)
+    for name in ring.replicas[:empty]:
+        ring.hand.wipe(name)
+    ring.start(*ring.replicas)
+    ring.assert_serves(*LIVE, "deleted")
+    assert [ring.quarantined(name) for name in ring.replicas] == [[], [], []]
+    assert not any(node.quarantined_keys.count for node in ring.hand.nodes.values())
+
+
+@pytest.mark.parametrize("last_is_current", [True, False])
+def test_reads_fail_until_the_last_replica_has_reported(ring, last_is_current):
+    *early, last = ring.replicas
+    ring.restore(*early)
+    ring.hand.kill(last) if last_is_current else ring.restore(last)
+    ring.start(*early)
+    for name in early:
+        ring.hand.kill(name)
+    ring.start(*early)
+    assert ring.states(*early) == {Partition.OUTDATED}
+    assert all(read_fails(ring.hand, via) for via in (*early, ring.survivor))
+    with pytest.raises(Refusal, match="only copies"):
+        ring.hand.nodes[early[0]].quarantined_keys.change({"do": "forget"})
+    ring.start(last)
+    ring.assert_serves(*LIVE, *([] if last_is_current else ["deleted"]))
+    assert ("deleted" in ring.quarantined(early[0])) == last_is_current
+
+
+def test_an_operator_can_force_a_purge_during_the_wait(ring):
+    ring.restore(*ring.replicas)
+    ring.start(ring.replicas[0])
+    ring.hand.nodes[ring.replicas[0]].quarantined_keys.change({"do": "forget", "force": True})
+    assert ring.quarantined(ring.replicas[0]) == []
+
+
+def test_a_current_replica_counts_even_if_it_is_unsynced(ring):
+    *old, current = ring.replicas
+    ring.restore(*old)
+    ring.hand.kill(current)
+    ring.hand.stores[current].unclean = True
+    ring.start(*ring.replicas)
+    ring.assert_serves(*LIVE)
+
+
+def test_no_replica_serves_while_another_has_yet_to_reinstate_its_rows(ring):
+    first, second, holder = ring.replicas
+    ring.restore(*ring.replicas)
+    ring.hand.wipe(first)
+    ring.hand.wipe(second)
+    ring.hand.lose = lambda _, target, x: target == holder and type(x) is m.RootsAre
+    ring.start(*ring.replicas)
+    assert ring.states(first, second) == {Partition.REINSTATED}
+    assert read_fails(ring.hand, first)
+    ring.hand.kill(first)
+    ring.start(first)
+    ring.hand.heal()
+    ring.assert_serves(*LIVE, "deleted")
+
+
+def test_a_replica_that_has_not_refilled_does_not_count_as_current(ring):
+    *early, last = ring.replicas
+    ring.restore(*early)
+    ring.hand.lose = lambda source, target, x: type(x) in (m.Keys, m.Parents)
+    ring.start(*early)
+    ring.restore(last)
+    ring.hand.heal()
+    ring.start(last)
+    ring.assert_serves(*LIVE, "deleted")
+
+
+def test_an_old_report_does_not_count(ring, monkeypatch):
+    monkeypatch.setattr(sync_status, "FRESHNESS_MS", 1_000)
+    first, second, last = ring.replicas
+    ring.restore(first, second)
+    ring.hand.kill(last)
+    ring.start(first, second)
+    ring.hand.isolate(first)
+    ring.start(last)
+    ring.hand.kill(second)  # it is current by now
+    ring.restore(last)
+    ring.hand.heal()
+    ring.start(last)
+    assert ring.states(first, last) == {Partition.OUTDATED}
+    ring.start(second)
+    ring.assert_serves(*LIVE)
+
+
+def test_a_replica_that_was_removed_by_force_is_not_awaited(ring):
+    *early, last = ring.replicas
+    ring.restore(*early)
+    ring.hand.kill(last)
+    ring.start(*early)
+    for node in ring.hand.nodes.values():
+        node.cluster.change(f"w/{last}", DesiredStatus(9, REMOVED, 1, FORCED))
+    ring.assert_serves(*LIVE, "deleted", on=tuple(early))
+
+
+def test_writes_during_the_wait_are_kept(ring):
+    *early, last = ring.replicas
+    ring.restore(*ring.replicas)
+    ring.start(*early)
+    write(ring.hand, early[0], "new a", "a")
+    ring.start(last)
+    run_until(ring.hand, lambda: ring.states(*ring.replicas) == {Partition.SYNCED})
+    assert ring.hand.read(last, "a", r=3) == ["new a", "old a"]
+
+
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_keys_that_were_in_quarantine_before_the_backup_stay_there(ring, is_written_again):
+    hand, first = ring.hand, ring.replicas[0]
+    ring.restore(first)
+    ring.start(first)
+    if is_written_again:
+        write(hand, first, "new", "deleted")
+    ring.back_up()
+    ring.purge("c")
+    ring.restore(*ring.replicas)
+    for name in ring.replicas[1:]:
+        hand.wipe(name)
+    ring.start(*ring.replicas)
+    run_until(hand, lambda: ring.states(*ring.replicas) == {Partition.SYNCED})
+    assert hand.read(first, "c", r=3) == ["old c"]
+    assert hand.read(first, "deleted", r=3) == ["new"] * is_written_again
+    run_until(hand, lambda: ring.quarantined(first) == ["deleted"])
+    hand.nodes[first].quarantined_keys.change({"do": "forget"})
+    assert not list(hand.stores[first].scan(COMPARED))
+
+
+def test_a_later_restore_of_one_replica_is_quarantined_again(ring):
+    older = ring.backups
+    ring.back_up()
+    ring.purge("c")
+    ring.restore(*ring.replicas)
+    ring.start(*ring.replicas)
+    ring.assert_serves(*LIVE)
+    ring.backups = older
+    ring.restore(ring.replicas[0])
+    ring.start(ring.replicas[0])
+    ring.assert_serves(*LIVE)
+
+
+def test_a_purge_is_allowed_once_a_current_replica_responds(ring):
+    """The quarantined rows may occupy the space that the refill needs."""
+    first = ring.replicas[0]
+    ring.restore(first)
+    ring.hand.lose = lambda source, target, x: type(x) in (m.Keys, m.Parents)
+    ring.start(first)
+    assert ring.states(first) == {Partition.OUTDATED}
+    assert ring.hand.nodes[first].quarantined_keys.change({"do": "forget"})["keys"] == 4
+
+
+def test_a_replica_of_an_earlier_release_counts_as_current(ring):
+    *new, old = ring.replicas
+    send = ring.hand._send
+
+    def without_freshness(source, target, message):
+        if old in (source, target) and type(message) is m.RootsAre:
+            message = replace(message, outdated=None)
+        elif old in (source, target) and type(message) in (m.Leaves, m.KeysAre):
+            message = replace(message, freshness=0)
+        send(source, target, message)
+
+    ring.hand._send = without_freshness
+    ring.restore(*ring.replicas)
+    ring.start(*ring.replicas)
+    ring.assert_serves(on=tuple(new))
+    assert ring.quarantined(new[0]) == [*LIVE, "deleted"]
+
+
+@pytest.mark.parametrize("rows", [[1], [[0]], [[0, "x"]], [[0, 1, 2]]])
+def test_a_malformed_report_is_rejected(rows):
+    with pytest.raises(m.Malformed):
+        sync_status.parse_outdated(rows)
