@@ -7,11 +7,13 @@ from dataclasses import replace
 from typing import Any
 
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.trust import CURRENT, DiskTrust
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.core.rows.expiry_index import DELETED
 from dynamo.core.rows.retired_actors import RetiredActors
+from dynamo.core.safety.sync_status import SyncStatus
 from dynamo.core.tombstones.collection import TombstoneGC, _Page, _Sweep
 from dynamo.core.tombstones.marks import SweepMarks
 from dynamo.core.tombstones.returning import ReturnCheck
@@ -19,6 +21,7 @@ from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.runs.profiles import deletes, returns
 from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.swarm import generate
 
 bug = BugRegistry("deletes")
 
@@ -157,6 +160,23 @@ def collected_while_a_hint_lives(patcher: Patcher) -> None:
 def old_disk_believed(patcher: Patcher) -> None:
     """A disk that missed a collection brings back what was deleted."""
     patcher.set(SweepMarks, "_quarantine", lambda self, partition: None)
+
+
+def restores(scenario: Draw) -> Draw:
+    """A short run on five nodes, which ends with a restore of several of them."""
+    return replace(generate(scenario.seed, ("purges",), "swarm", (5,)), load_ms=100, drills=True)
+
+
+@bug("Y10: 0.7.0 hid the rows of restored replicas", "I37", trigger=restores, profile="swarm")
+def outdated_replica_called_current(patcher: Patcher) -> None:
+    """A replica that missed a purge does not report that."""
+    patcher.set(DiskTrust, "freshness", lambda self, partition: CURRENT)
+
+
+@bug("Y10", "I37", trigger=restores, profile="swarm")
+def reinstated_beside_a_current_replica(patcher: Patcher) -> None:
+    """A replica that missed a purge reinstates its rows without asking the others."""
+    patcher.set(SyncStatus, "_others_freshness", lambda self, partition: [])
 
 
 @bug(

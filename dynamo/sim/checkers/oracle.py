@@ -78,6 +78,8 @@ Violations are reported under these ids, each checked in whole or in part:
                 (`read_model`); one writer's successive plain puts leave one value (`scripts`)
   I36  whole    a value is not returned after its expiry, nor released or purged before it. Until
                 then, I1, I6, I18 and I19 apply to it (`expiry`)
+  I37  end      restoring several nodes hides no key of their backups, and revives none beside a
+                current replica (`restore_drill`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

@@ -625,6 +625,8 @@ class World:
     def _note_stats(self, node: Node) -> None:
         for what, count in node.stats.items():
             self.mark(what, count)
+        for event, count in node.trust.taken.items():
+            self.mark(f"trust: {event}", count)
 
     def note_all_stats(self) -> None:
         for host in self.hosts.values():

@@ -114,7 +114,7 @@ class Drill:
 
     def _read_ring(self, timeout_ms: int) -> Topology | None:
         request = Op(m.Ring, b"", self._world.now_ms + timeout_ms, RingParams(site=m.ALL_SITES))
-        self._submit([("", request)])
+        submit(self._world, self._rng, [("", request)])
         return request.response and Topology.of(request.response)
 
     def _follow_ring(self) -> None:
@@ -260,7 +260,7 @@ class Drill:
                 if is_alone:
                     self._await_idle()
                 ops = {call: self._op(call) for call in batch}
-                self._submit([(call.site, op) for call, op in ops.items()])
+                submit(self._world, self._rng, [(call.site, op) for call, op in ops.items()])
                 for call, op in ops.items():
                     results[call] = op.response is not None
                     if results[call] and call.kind != GET:
@@ -286,14 +286,14 @@ class Drill:
         value = bytes(replica.SMALL_BYTES)  # too large for a full disk; a seed can lower that limit
         return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=value))
 
-    def _submit(self, ops: list[tuple[str, Op]]) -> None:
-        """Run operations, each in a client of its site, until all have ended."""
-        world = self._world
-        for site, op in ops:
-            name = f"drill-{site}"
-            caller = world.clients.get(name) or Caller(name, world, self._rng, site=site)
-            assert isinstance(caller, Caller)
-            caller.submit(op, lambda _: None)
-            world.attend(caller)
-        while not all(op.done for _, op in ops):
-            world.run_until(world.now_ms + 10)
+
+def submit(world: World, rng: random.Random, ops: list[tuple[str, Op]]) -> None:
+    """Run operations, each in a client of its site, until all have ended."""
+    for site, op in ops:
+        name = f"drill-{site}"
+        caller = world.clients.get(name) or Caller(name, world, rng, site=site)
+        assert isinstance(caller, Caller)
+        caller.submit(op, lambda _: None)
+        world.attend(caller)
+    while not all(op.done for _, op in ops):
+        world.run_until(world.now_ms + 10)

@@ -9,6 +9,7 @@
     reading   every key is read from all its replicas
     verdict   the oracle compares the results with the client history
     drill     further faults test what the admin tools report (`drill`)
+    restore   several nodes are restored from backups that missed a purge (`restore_drill`)
 
 Each concern has its own random generator derived from the seed, so changing one (fewer clients, no
 faults) does not affect the others.
@@ -120,6 +121,10 @@ def run(
                 Drill(world, _convergence_limit_ms(scenario, world)).run()
             if not oracle.violations:
                 restoring.check_restore(world, crdts)
+            if scenario.drills and scenario.buries and not oracle.violations:
+                from dynamo.sim.runs.restore_drill import RestoreDrill
+
+                RestoreDrill(world, _convergence_limit_ms(scenario, world)).run()
         except StopRun:
             pass
         except Exception as error:  # an exception from a node or client is a violation too
