@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, COMPARED, META
 from dynamo.core.base.trust import Partition
-from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
+from dynamo.core.cluster.items import FORCED, REMOVED, CollectionMark, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.safety import sync_status
 from dynamo.core.tombstones import quarantined_keys
@@ -178,7 +178,12 @@ def test_writes_during_the_wait_are_kept(ring):
     *early, last = ring.replicas
     ring.restore(*ring.replicas)
     ring.start(*early)
+    ring.hand.lose = lambda source, target, x: type(x) is m.Replicate  # so that the trees differ
     write(ring.hand, early[0], "new a", "a")
+    ring.hand.run(1_500)
+    assert ring.hand.values(early[1], "a") == ["new a"]
+    assert ring.states(*early) == {Partition.OUTDATED}
+    ring.hand.heal()
     ring.start(last)
     run_until(ring.hand, lambda: ring.states(*ring.replicas) == {Partition.SYNCED})
     assert ring.hand.read(last, "a", r=3) == ["new a", "old a"]
@@ -203,6 +208,19 @@ def test_keys_that_were_in_quarantine_before_the_backup_stay_there(ring, is_writ
     run_until(hand, lambda: ring.quarantined(first) == ["deleted"])
     hand.nodes[first].quarantined_keys.change({"do": "forget"})
     assert not list(hand.stores[first].scan(COMPARED))
+
+
+def test_rows_return_if_a_replica_learns_of_two_missed_purges_in_turn(ring):
+    first, *others = ring.replicas
+    ring.restore(*ring.replicas)
+    ring.start(first)
+    cluster = ring.hand.nodes[ring.survivor].cluster
+    cluster.change("c/0", CollectionMark(cluster.collected["0"].number + 2))
+    ring.hand.run(500)
+    for name in others:
+        ring.hand.wipe(name)
+    ring.start(*others)
+    ring.assert_serves(*LIVE, "deleted")
 
 
 def test_a_later_restore_of_one_replica_is_quarantined_again(ring):
