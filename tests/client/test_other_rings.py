@@ -229,6 +229,23 @@ def test_a_node_of_another_ring_with_the_same_secret_is_avoided(address: str, ve
     assert address not in network.served[-35:]
 
 
+@pytest.mark.parametrize("address", ALL)
+def test_a_node_that_returns_in_another_ring_gets_no_request(address: str) -> None:
+    network = Network()
+    network.engine.reachable(network.now, address)
+    ring = network.rings.pop(address)
+    for _ in range(50):
+        network.now += 100
+        network.get()
+    network.rings[address], network.ids[address] = ring, (4, 5)
+    network.served.clear()
+    network.engine.reachable(network.now, address)
+    for _ in range(100):
+        network.now += 50
+        assert network.get().error is None
+    assert address not in network.served
+
+
 @pytest.mark.parametrize("version", [1, 9, 20])
 def test_a_ring_with_another_id_is_followed_once_it_has_replaced_all_nodes(version: int) -> None:
     network = Network()

@@ -108,7 +108,8 @@ class ConnectionEvents:
         """Send the operations that wait for a connection, and ask for the ring if it is needed."""
         self._outage.end()
         took_ms = now_ms - node.refused_ms if node.refused_ms >= 0 else 0
-        if not node.connected():
+        # A node of another ring may have taken over the address.
+        if not node.connected(must_respond=node.reached and self._discovery.has_founders_id):
             self._discovery.probe(now_ms, node)
         for op in list(node.blocked_ops):
             self._router.route(now_ms, op)

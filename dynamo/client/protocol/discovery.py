@@ -242,6 +242,11 @@ class RingDiscovery:
             self.nodes.pop(node.address, None)
         return True
 
+    @property
+    def has_founders_id(self) -> bool:
+        """Whether the ring's id distinguishes it from other rings with the same secret."""
+        return self._heard is not None and bool(self._heard.ring_id)
+
     def is_other_ring(self, now_ms: int, message: m.RingIs) -> bool:
         """Whether a response is from another ring with the same secret, and must be ignored."""
         known = None if self._heard is None else self._heard.ring_id

@@ -460,14 +460,17 @@ class NodeState:
         if is_typical:
             self.latency_ms += (took_ms - self.latency_ms) / 8
 
-    def connected(self) -> bool:
-        """Record a connection and return whether the node is healthy. A silent one must respond."""
+    def connected(self, must_respond: bool = False) -> bool:
+        """Record a connection and return whether the node is healthy.
+
+        An avoided node stays so until it responds, if it was silent or `must_respond` is set.
+        """
         self.reached = True
         self.unknown = False
         self.cause = ""
         self.refused_ms = -1
         self.blocked_ms = 0
-        if self.silent_ms < 0:
+        if self.silent_ms < 0 and not must_respond:
             self.alive()
         return not self.avoided
 
