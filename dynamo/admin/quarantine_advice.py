@@ -21,6 +21,7 @@ from dynamo.admin.quarantine import (
     has_quarantined,
     is_syncing,
 )
+from dynamo.admin.repair import permanent_losses
 from dynamo.admin.survey import Survey
 from dynamo.client.formatting import join_words
 
@@ -57,13 +58,21 @@ def advise(survey: Survey, name: str) -> QuarantineAdvice:
             "They may include the only copies of live keys, so do not discard them yet. "
             f"{suggest.command('repair')} waits for the sync; then check the ring's health again",
         )
-    if _lacks_current_replica(survey, name):
+    if permanent_losses(survey) or _lacks_current_replica(survey, name):
         return QuarantineAdvice(
-            f"{OUTDATED_DISK}, and in some partitions every other replica is outdated, was empty "
-            "or is down",
+            f"{OUTDATED_DISK}, and in some partitions every other replica is outdated, has lost "
+            "data or is down",
             f"They may include the only copies of live keys. {restore} returns them to the ring, "
             f"and also brings back those that were deleted. {purge} instead loses them all "
             "permanently",
+        )
+    if moved := survey.replies[name].get("set_aside_moved"):
+        return QuarantineAdvice(
+            f"{OUTDATED_DISK}, and {moved:,} of them belong to partitions that other nodes now own",
+            "Those keys were not compared with their replicas. If these have kept their disks, "
+            f"{purge} loses only deleted keys and any write that only this disk had. If they were "
+            f"restored or empty too, it loses live keys: {restore} instead returns them to the "
+            "ring, and also brings back those that were deleted",
         )
     return QuarantineAdvice(
         OUTDATED_DISK,
@@ -80,7 +89,12 @@ def _is_removed(survey: Survey, name: str) -> bool:
 
 
 def _lacks_current_replica(survey: Survey, name: str) -> bool:
-    """Whether a partition of this member has no replica that is known to have kept its data."""
+    """Whether a partition of this member may have synced without a replica that kept its data.
+
+    That needs a member of a release before 0.8.0. Later ones reinstate the rows in that case.
+    """
+    if all("set_aside_moved" in status for status in survey.replies.values()):
+        return False
     outdated = [member for member, status in survey.replies.items() if has_quarantined(status)]
     not_current = {name, *outdated, *survey.began_empty, *survey.unavailable}
     return any(name in owners and not_current.issuperset(owners) for owners in survey.ring.owners)

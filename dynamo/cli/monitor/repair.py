@@ -135,7 +135,8 @@ def repair(
     `repair serve-unsynced` resumes reads in a site whose nodes lost power with `durability =
     "interval"` and cannot reach another site to sync. Reads can then miss the writes of the last
     interval before that. It lasts until a node has synced or restarts, and nodes that started
-    with an empty disk refuse it. Exits with 5 if some keys remain unreadable.
+    with an empty disk refuse it. It does not apply to a partition whose rows are in quarantine.
+    Exits with 5 if some keys remain unreadable.
 
     `repair status` lists corrupt and lost keys, and each node's progress. IN SYNC is the age of its
     oldest successful sync, and DIFFER counts the keys that differed. PULLED, PUSHED and BYTES count

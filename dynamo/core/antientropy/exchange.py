@@ -36,7 +36,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RequestIds
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
-from dynamo.core.base.trust import CURRENT, CURRENT_REPLICA
+from dynamo.core.base.trust import CURRENT, CURRENT_REPLICA, IS_OUTDATED
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import DOWN, UP, FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
@@ -365,7 +365,8 @@ class Exchange:
                 peer.found_equal(partition, sent_at_ms)
                 self.verification.on_equal(partition, sender, message.req)
                 is_synced = partition not in peer.unsynced
-                self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
+                if freshness != IS_OUTDATED:  # else its rows are not in its tree
+                    self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
                 self.sync_status.record_sync(partition, sender, is_synced, freshness)
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:

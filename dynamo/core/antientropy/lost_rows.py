@@ -17,7 +17,8 @@ space:
     DUE          the expiry index is rebuilt from the rows (see `expiry_rebuild`)
     TREES        the trees are rebuilt from the rows
     CORRUPT      unrepaired keys stay marked; after a restart, their partition is synced
-    ASIDE        the rows kept for operator review are lost
+    ASIDE        the rows kept for operator review are lost. In an outdated partition, they may have
+                 been the only copies, so they count as lost rows
     COMPARED     a removed node compares its rows with the ring again
 
 Anti-entropy fetches the rows that other replicas have, and `loss_outcome` checks whether that was
@@ -43,7 +44,7 @@ from dynamo.core.base.spaces import (
     TREES,
 )
 from dynamo.core.base.storage_keys import partitions_between
-from dynamo.core.base.trust import CORRUPTION
+from dynamo.core.base.trust import CORRUPTION, CURRENT
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
@@ -128,6 +129,7 @@ class LostRows:
             IDS: replica.ids.restore_ids,
             DUE: self._lose_expiry_entries,
             CORRUPT: self._lose_corrupt,
+            ASIDE: self._lose_quarantined,
             COMPARED: lambda start, end: self._returning.compare_again(),
             HINTS: lambda start, end: self._lost_hint_ranges.append((start, end)),
         }
@@ -168,6 +170,15 @@ class LostRows:
     def _lose_expiry_entries(self, start: bytes, end: bytes | None) -> None:
         self._replica.expiry_index.lose(partitions_between(start, end, self._partitions))
         self._expiry_rebuilder.save_if_changed()
+
+    def _lose_quarantined(self, start: bytes, end: bytes | None) -> None:
+        trust = self._replica.trust
+        for partition in partitions_between(start, end, self._partitions):
+            is_owner = self._cluster.name in self._cluster.table.owners(partition)
+            # The step that found the loss may have reinstated the remaining rows since.
+            if is_owner and trust.freshness(partition) != CURRENT:
+                self._outcomes.open(partition, start, end)
+        self._outcomes.save()
 
     def _lose_corrupt(self, start: bytes, end: bytes | None) -> None:
         for storage_key in self._replica.missing:

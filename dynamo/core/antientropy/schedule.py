@@ -18,6 +18,7 @@ from dynamo.core.antientropy.verification import Verification
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.base.trust import IS_OUTDATED
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import MOVE, REPAIR, BackgroundSender
@@ -198,8 +199,11 @@ class WalkSchedule:
         peer.keys[partition] = walk.keys
 
     def _record_coverage(self, walk: TreeWalk) -> None:
-        """Narrow or inherit losses after a complete walk, unless this step has lost more rows."""
-        if self._replica.trees.known(walk.partition):
+        """Narrow or inherit losses after a complete walk, unless this step has lost more rows.
+
+        An outdated peer shows nothing, because its rows are in quarantine.
+        """
+        if self._replica.trees.known(walk.partition) and walk.freshness != IS_OUTDATED:
             self._replica.ledger.record_sync(walk.partition, walk.peer, walk.coverage, walk.counts)
 
     def _is_needed(self, walk: TreeWalk) -> bool:

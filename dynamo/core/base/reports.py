@@ -135,6 +135,7 @@ class Identity(TypedDict):
     duplicate_of: NotRequired[str]
     taken_alone: NotRequired[int]
     set_aside: NotRequired[int]
+    set_aside_moved: NotRequired[int]  # those in partitions that it does not own; since 0.8.0
     set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
     returned: NotRequired[dict[str, ReturnedNode]]
     removal_state: NotRequired[str]  # on a removed node, as in `ReturnedNode`; otherwise ""

@@ -22,6 +22,7 @@ change has `all`.
 from __future__ import annotations
 
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Iterator
 from typing import Any
 
@@ -74,8 +75,9 @@ class QuarantinedKeys:
         self._returning = context.component(ReturnCheck)
         self._visibility = context.component(Visibility)
         self._count = 0  # of the keys in ASIDE, as of the last scan
+        self._counts: Counter[int] = Counter()  # the same, by partition
         self._at = b""
-        self._counted = 0  # quarantined keys found so far in the current scan
+        self._counted: Counter[int] = Counter()  # found so far in the current scan
         self._saw_unsynced = False  # the current scan has met an unsynced partition
         self._due_ms: int | None = 0
         self._reinstated = 0  # keys of the current partition
@@ -86,6 +88,12 @@ class QuarantinedKeys:
     def count(self) -> int:
         """The number of keys that are offered to operators by default."""
         return self._returning.count if self._returning.is_active else self._count
+
+    @property
+    def moved(self) -> int:
+        """How many keys of a member were not compared with a replica, because it is not one."""
+        me, owners = self._cluster.name, self._cluster.table.owners
+        return sum(keys for partition, keys in self._counts.items() if me not in owners(partition))
 
     def run(self, now_ms: int) -> None:
         """Count the kept rows and drop those that the cluster already has."""
@@ -102,13 +110,13 @@ class QuarantinedKeys:
         rows = list(self._store.scan(ASIDE, self._at, None, STEP_ROWS))
         for storage_key, record in rows:
             if self._is_needed(storage_key, record):
-                self._counted += 1
+                self._counted[partition_of_storage_key(storage_key)] += 1
             else:
                 delete_quarantined(self._store, storage_key)
         if len(rows) == STEP_ROWS:
             self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
             return
-        self._count = self._counted
+        self._count, self._counts = self._counted.total(), self._counted
         waits = self._saw_unsynced
         self._restart_scan(now_ms + RECHECK_MS)
         if not waits:
@@ -134,7 +142,7 @@ class QuarantinedKeys:
             self._reinstated = 0
 
     def _restart_scan(self, due_ms: int) -> None:
-        self._at, self._counted, self._saw_unsynced, self._due_ms = b"", 0, False, due_ms
+        self._at, self._counted, self._saw_unsynced, self._due_ms = b"", Counter(), False, due_ms
 
     def _is_needed(self, storage_key: bytes, record: bytes) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""

@@ -223,6 +223,24 @@ def test_rows_return_if_a_replica_learns_of_two_missed_purges_in_turn(ring):
     ring.assert_serves(*LIVE, "deleted")
 
 
+def test_a_missed_purge_before_the_last_batch_starts_the_reinstatement_again(ring, monkeypatch):
+    monkeypatch.setattr(quarantined_keys, "STEP_ROWS", 3)
+    hand, (first, *others) = ring.hand, ring.replicas
+    ring.restore(*ring.replicas)
+    ring.start(first)
+    for name in others:
+        hand.wipe(name)
+        hand.start(name)
+    node = hand.nodes[first]
+    for _ in range(3_000):
+        if not node.replica.keys:
+            hand.run(1)
+    assert node.replica.keys == 3
+    node.cluster.change("c/0", CollectionMark(node.cluster.collected["0"].number + 2))
+    hand.run(2_000)
+    ring.assert_serves(*LIVE, "deleted")
+
+
 def test_a_later_restore_of_one_replica_is_quarantined_again(ring):
     older = ring.backups
     ring.back_up()
