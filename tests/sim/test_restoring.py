@@ -51,8 +51,9 @@ def test_replicas_may_lack_a_restored_row_only_if_it_adds_and_removes_no_put(
     assert bench.numbers() == ["I1"] * 3 * is_reported
 
 
-def test_a_restored_crdt_is_checked_after_a_drill_has_removed_the_checkers(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(("wiped", "numbers"), [(0, {"I7"}), (2, {"I7"}), (3, set())])
+def test_a_restored_crdt_is_checked_after_a_drill_unless_it_wiped_all_replicas(
+    monkeypatch: pytest.MonkeyPatch, wiped: int, numbers: set[str]
 ) -> None:
     bench, key = Bench(), crdts.PREFIX + b"counter"
     world, checker = bench.world, crdts.crdt_checker(bench.world)
@@ -61,8 +62,9 @@ def test_a_restored_crdt_is_checked_after_a_drill_has_removed_the_checkers(
     world.oracle.end_write(increment, OK, world.now_ms)
     offer(monkeypatch, [], storage_key=ring.storage_key(key, world.config.partitions))
     world.judges = []
-    restoring.check_restore(world, checker)
-    assert set(bench.numbers()) == {"I7"}
+    replicas = world.table.owners(ring.partition_of(key, world.config.partitions))
+    restoring.check_restore(world, checker, replicas[:wiped])
+    assert set(bench.numbers()) == numbers
 
 
 def test_an_offered_row_excuses_the_writes_whose_dots_it_covers(

@@ -6,6 +6,8 @@ end of the run, an operator restores those rows, and their replicas must then ha
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 
 from dynamo.core.base import messages as m
@@ -102,8 +104,14 @@ class _Restorer(AdminEndpoint):
                 self._is_done = not msgspec.json.decode(message.body)["more"]
 
 
-def check_restore(world: World, crdt_checker: crdts.CrdtChecker) -> None:
-    """Restore the offered rows, and check their replicas."""
+def check_restore(
+    world: World, crdt_checker: crdts.CrdtChecker, wiped: Collection[str] = ()
+) -> None:
+    """Restore the offered rows, and check their replicas.
+
+    `wiped` names the nodes whose disks a drill has destroyed. A CRDT that had no other replica has
+    lost the updates that were not in quarantine.
+    """
     offered = {name: rows for name, rows in _offered(world).items() if rows}
     if not offered:
         return
@@ -123,7 +131,8 @@ def check_restore(world: World, crdt_checker: crdts.CrdtChecker) -> None:
                     key = full_key_of(storage_key)
                     world.oracle.accuse("I1", key, f"{replica} lacks a restored row")
     for storage_key in merged:
-        if full_key_of(storage_key).startswith(crdts.PREFIX):
+        is_lost = {*world.table.owners(partition_of_storage_key(storage_key))} <= {*wiped}
+        if full_key_of(storage_key).startswith(crdts.PREFIX) and not is_lost:
             _check_crdt(world, crdt_checker, storage_key)
 
 

@@ -115,12 +115,14 @@ def run(
                 world, lambda: _await_convergence(scenario, world), scenario.rest_ms
             )
             crdts = crdt_checker(world)  # a drill removes the checkers
+            disks = {name: host.disk for name, host in world.hosts.items()}
             if scenario.drills and not oracle.violations:
                 from dynamo.sim.runs.drill import Drill  # it loads the admin package
 
                 Drill(world, _convergence_limit_ms(scenario, world)).run()
             if not oracle.violations:
-                restoring.check_restore(world, crdts)
+                wiped = [name for name in disks if world.hosts[name].disk is not disks[name]]
+                restoring.check_restore(world, crdts, wiped)
             if scenario.drills and scenario.buries and not oracle.violations:
                 from dynamo.sim.runs.restore_drill import RestoreDrill
 
