@@ -87,3 +87,23 @@ def test_losing_the_quarantine_of_an_outdated_partition_is_reported():
         ring.world.start(wiped)
         ring.advance(8)
         assert "no other node has" in health(ring).sentence
+
+
+@pytest.mark.parametrize("is_full", [False, True], ids=["with space", "full disks"])
+def test_groups_counters_and_expiring_keys_are_reinstated(is_full):
+    with filled_ring(nodes=4, partitions=1) as ring:
+        kv, replicas = ring.client(), ring.world.table.owners(0)
+        for number in range(3):
+            kv.group("room").put(number, number)
+        kv.counter("visits").increment(5)
+        kv.put("lasting", "x" * 2_000, ttl=3_600)
+        kv.put("brief", 1, ttl=2)
+        ring.wait_converged()
+        purge_and_restore(ring, back_up(ring, *replicas))
+        for name in replicas:
+            ring.world.hosts[name].disk.disk_full = is_full
+        ring.advance(4)
+        assert all(ring.world.hosts[x].node.trust.taken["no current replica"] for x in replicas)
+        assert [entry.value for entry in kv.group("room").range()] == [0, 1, 2]
+        assert kv.counter("visits").value == 5
+        assert (kv.get("lasting"), kv.get("brief")) == ("x" * 2_000, None)

@@ -210,6 +210,8 @@ class SyncStatus:
         """Record whether another replica of an outdated partition is current."""
         if partition in self.unsynced and self._is_outdated(partition):
             self._freshness.setdefault(partition, {})[peer] = freshness, at_ms
+            if freshness == CURRENT:  # it may have reported an empty disk that was the wrong one
+                self.to_reinstate.pop(partition, None)
             self._check_synced(partition)
 
     def _others_freshness(self, partition: int) -> list[int | None]:

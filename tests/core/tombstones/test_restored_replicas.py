@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, COMPARED, META
-from dynamo.core.base.trust import Partition
+from dynamo.core.base.trust import CURRENT, IS_OUTDATED, Partition
 from dynamo.core.cluster.items import FORCED, REMOVED, CollectionMark, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.safety import sync_status
@@ -239,6 +239,18 @@ def test_a_missed_purge_before_the_last_batch_starts_the_reinstatement_again(rin
     node.cluster.change("c/0", CollectionMark(node.cluster.collected["0"].number + 2))
     hand.run(2_000)
     ring.assert_serves(*LIVE, "deleted")
+
+
+def test_a_replica_that_turns_out_to_be_current_stops_the_reinstatement(ring):
+    first, second, last = ring.replicas
+    ring.restore(*ring.replicas)
+    ring.start(first, second)
+    status = ring.hand.nodes[first].exchange.sync_status
+    status.record_freshness(0, last, IS_OUTDATED, ring.hand.now)
+    assert list(status.to_reinstate) == [0]
+    status.record_freshness(0, last, CURRENT, ring.hand.now)  # its real disk was mounted
+    ring.hand.run(100)
+    assert ring.quarantined(first) == [*LIVE, "deleted"]
 
 
 def test_a_later_restore_of_one_replica_is_quarantined_again(ring):
