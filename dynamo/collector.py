@@ -11,7 +11,7 @@ from typing import Any
 
 from dynamo.client.calls.view import View
 from dynamo.client.errors import ConfigurationError
-from dynamo.server.exposition import Families, missing_dependency
+from dynamo.server.monitoring.exposition import Families, missing_dependency
 
 Samples = list[list[Any]]
 EVENTS = {

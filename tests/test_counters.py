@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from bench.common import monitor
-from dynamo.server import metrics
+from dynamo.server.monitoring import metrics
 
 ROOT = Path(__file__).resolve().parent.parent
 # Counters whose names are built at run time, other than from the reason of a `Malformed`.

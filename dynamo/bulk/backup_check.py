@@ -18,7 +18,7 @@ from dynamo.bulk.salvage import OfflineView, open_stores
 from dynamo.client.formatting import plural
 from dynamo.core.base import reports, spaces
 from dynamo.core.values.records import intact
-from dynamo.server.backup import DATA, checksums_of, describe_file, read_manifest
+from dynamo.server.backups.writing import DATA, checksums_of, describe_file, read_manifest
 from dynamo.storage import StoreError
 from dynamo.storage.offline import is_store
 

@@ -2,7 +2,7 @@
 
 A repeated command continues each file where it ends, if the nodes still hold the snapshots of that
 run. Otherwise it takes a new run, which displaces the earlier one once all of it has been verified.
-See `backup_directory` for the files, and `server/backup_download` for the requests.
+See `backup_directory` for the files, and `server/backups/download` for the requests.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.net.addresses import Address
 from dynamo.ownership import acting_as, check_links, owner_of
-from dynamo.server.backup import (
+from dynamo.server.backups.download import READ_BYTES_MAX
+from dynamo.server.backups.writing import (
     CONFIG_FILE,
     DAMAGED,
     DATA,
@@ -46,7 +47,6 @@ from dynamo.server.backup import (
     read_manifest,
     snapshot_ms,
 )
-from dynamo.server.backup_download import READ_BYTES_MAX
 from dynamo.storage import StoreError
 
 FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")

@@ -30,7 +30,7 @@ from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.core.cluster.items import LEFT
 from dynamo.fsync import write_synced
-from dynamo.server.backup import DATA, MANIFEST, PART, BackupError, period_of
+from dynamo.server.backups.writing import DATA, MANIFEST, PART, BackupError, period_of
 from dynamo.storage import StoreError
 
 KEEP_FILE = "keep.txt"  # in a backup that only an operator may delete; it holds the reason

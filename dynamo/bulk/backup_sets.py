@@ -17,7 +17,7 @@ from dynamo.bulk.progress import Advance, start_step
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
 from dynamo.core.values import dvv
-from dynamo.server.backup import BackupError, read_manifest
+from dynamo.server.backups.writing import BackupError, read_manifest
 from dynamo.storage import StoreError
 
 if TYPE_CHECKING:

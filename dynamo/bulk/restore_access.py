@@ -25,11 +25,11 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair, SecretFileError, read_client_key
-from dynamo.server import separate_ring
-from dynamo.server.backup import DATA, SECRET, BackupError
+from dynamo.server.backups.writing import DATA, SECRET, BackupError
 from dynamo.server.config import Settings, identity_of, parse_address
-from dynamo.server.keyring import PEER, RingSecret, server_keys
+from dynamo.server.disk import separate_ring
 from dynamo.server.restore import has_moved, ring_label
+from dynamo.server.security.keyring import PEER, RingSecret, server_keys
 from dynamo.storage import StoreError
 from dynamo.storage.offline import read_space
 

@@ -24,8 +24,8 @@ from dynamo.core.cluster.ring import Member
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.config import Settings, identity_of
-from dynamo.server.keyring import PEER, RingSecret, server_keys
 from dynamo.server.restore import has_moved
+from dynamo.server.security.keyring import PEER, RingSecret, server_keys
 
 TIMEOUT_S = 2.0  # for each round of connections, which are made in parallel
 KEYS_MAX = 3  # client keys to try

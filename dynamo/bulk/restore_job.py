@@ -17,7 +17,7 @@ from dynamo.bulk.salvage import salvage_store
 from dynamo.client.formatting import join_words
 from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
 from dynamo.server import restore
-from dynamo.server.backup import (
+from dynamo.server.backups.writing import (
     CONFIG_FILE,
     DATA,
     SECRET,

@@ -19,7 +19,7 @@ from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.backup import period_of
+from dynamo.server.backups.writing import period_of
 
 BUCKETS_LISTED = 1_000
 

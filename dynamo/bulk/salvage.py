@@ -92,7 +92,12 @@ class UnreadableData(NamedTuple):
 
 def _changed_files(store: Path, progress: ProgressCallback) -> Iterator[Path]:
     """Yield the files of a store that do not match the checksums of its backup, if it has any."""
-    from dynamo.server.backup import BackupError, checksums_of, describe_file, read_manifest
+    from dynamo.server.backups.writing import (
+        BackupError,
+        checksums_of,
+        describe_file,
+        read_manifest,
+    )
 
     folder = store.absolute().parent
     try:
@@ -137,7 +142,7 @@ def salvage_store(
 
     `engine` defaults to that of the source.
     """
-    from dynamo.server.backup import MANIFEST
+    from dynamo.server.backups.writing import MANIFEST
     from dynamo.storage.locking import copy_permissions
     from dynamo.storage.offline import write_store
 
@@ -377,7 +382,7 @@ def _bucket_properties(stores: list[SalvageReader]) -> dict[str, Properties]:
 def _secret_of(store: SalvageReader) -> bytes:
     """The secret that seals contexts of a store's ring, if its file is next to the data."""
     from dynamo.net.key_files import SecretFileError
-    from dynamo.server.keyring import read_ring_file
+    from dynamo.server.security.keyring import read_ring_file
 
     for folder in store.path.resolve().parents[:2]:
         with suppress(SecretFileError, OSError):

@@ -11,9 +11,9 @@ from pathlib import Path
 from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
 from dynamo.net.key_files import SecretFileError, read_secret
-from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
-from dynamo.server.key_generation import shared_secrets
-from dynamo.server.keyring import read_ring_file, update_client_keys
+from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
+from dynamo.server.security.key_generation import shared_secrets
+from dynamo.server.security.keyring import read_ring_file, update_client_keys
 
 CLIENT_FILE, NODES_FILE = f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key"
 _FIELDS = ("name", "public", "secret")

@@ -65,7 +65,7 @@ def make_independent(
     """
     # Imported late, because only a copy needs them.
     from dynamo.net.key_files import SecretFileError
-    from dynamo.server import separate_ring
+    from dynamo.server.disk import separate_ring
     from dynamo.storage import StoreDamaged, StoreError
 
     try:

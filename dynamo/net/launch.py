@@ -1,6 +1,6 @@
 """`Launch`: how a node's process was started, and therefore how to start and stop it.
 
-A node detects this (see `server/launch_detection`) and sends it to its peers, and
+A node detects this (see `server/startup/launch_detection`) and sends it to its peers, and
 `admin/node_advice` turns it into advice. It holds names, never commands, because it may come from
 another machine.
 """

@@ -29,7 +29,7 @@ from zlib import crc32
 from dynamo.core.base.spaces import HINTS, OBJECTS, RING
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.server.logs import RateLimitedLog
+from dynamo.server.monitoring.logs import RateLimitedLog
 from dynamo.storage import Store
 
 log = logging.getLogger("dynamo.server")

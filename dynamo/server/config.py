@@ -51,7 +51,7 @@ from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.net.launch import Launch
-from dynamo.server.initial_keys import (
+from dynamo.server.security.initial_keys import (
     ALL_NODES,
     check_loopback,
     initial_ring_keys,
@@ -59,7 +59,7 @@ from dynamo.server.initial_keys import (
     read_node_key,
     shared_keys,
 )
-from dynamo.server.keyring import RingSecret, make_ring_secret, read_ring_file
+from dynamo.server.security.keyring import RingSecret, make_ring_secret, read_ring_file
 from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.storage.contract import CACHE_BYTES
 from dynamo.storage.engines import engine_of

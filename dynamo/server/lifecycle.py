@@ -8,7 +8,7 @@ from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.node import Node
 from dynamo.net.addresses import Address
 from dynamo.server.config import Settings
-from dynamo.server.discovery import Discovery
+from dynamo.server.network.discovery import Discovery
 
 log = logging.getLogger("dynamo.server")
 

@@ -55,21 +55,15 @@ from dynamo.ownership import (
     is_root,
     owner_of,
 )
-from dynamo.server import (
-    backup,
-    backup_download,
-    huge_pages,
-    launch_detection,
-    logs,
-    ports,
-    rebuild,
-    site_seeds,
-)
+from dynamo.server.backups import download as backup_download
+from dynamo.server.backups import writing as backup
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
-from dynamo.server.discovery import Discovery
-from dynamo.server.disk_monitor import DiskMonitor
+from dynamo.server.disk import rebuild
+from dynamo.server.disk.monitor import DiskMonitor
+from dynamo.server.disk.prefetch import Prefetcher
+from dynamo.server.disk.reclaim import Reclaimer
 from dynamo.server.exit_codes import (
     FAILED,
     REFUSED,
@@ -79,17 +73,19 @@ from dynamo.server.exit_codes import (
     is_address_error,
     ownership_problem,
 )
-from dynamo.server.http_process import HttpProcess
-from dynamo.server.keyring import RingSecret
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server, StartError
-from dynamo.server.memory_pid import record_pid
-from dynamo.server.metrics import NodeMetrics
-from dynamo.server.prefetch import Prefetcher
-from dynamo.server.reclaim import Reclaimer
-from dynamo.server.secret_rotation import SecretRotation, with_current_secret
-from dynamo.server.start_check import StartCheck
-from dynamo.server.timing import RequestStats
+from dynamo.server.monitoring import logs
+from dynamo.server.monitoring.http_process import HttpProcess
+from dynamo.server.monitoring.metrics import NodeMetrics
+from dynamo.server.monitoring.timing import RequestStats
+from dynamo.server.network import ports
+from dynamo.server.network.discovery import Discovery
+from dynamo.server.security.keyring import RingSecret
+from dynamo.server.security.secret_rotation import SecretRotation, with_current_secret
+from dynamo.server.startup import huge_pages, launch_detection, site_seeds
+from dynamo.server.startup.memory_pid import record_pid
+from dynamo.server.startup.start_check import StartCheck
 from dynamo.storage import (
     MemoryStore,
     Store,

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backup import (
+from dynamo.server.backups.writing import (
     CONFIG_FILE,
     DATA,
     MANIFEST,
@@ -34,7 +34,7 @@ from dynamo.server.backup import (
     read_restored,
 )
 from dynamo.server.config import ConfigError, Settings, is_fileless
-from dynamo.server.keyring import RingSecret
+from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import StoreError
 from dynamo.storage.engines import choose_engine
 from dynamo.storage.locking import copy_permissions, locked
@@ -69,7 +69,7 @@ def separate_ring_converter(backup: Path, settings: Settings, file: Path) -> Con
     Returns None if the backup belongs to the ring in `settings`. Raises BackupError if neither is
     possible.
     """
-    from dynamo.server import separate_ring
+    from dynamo.server.disk import separate_ring
 
     note = read_manifest(backup)
     if note["cluster"] == settings.label:
@@ -99,7 +99,7 @@ def ring_label(settings: Settings, secret: RingSecret) -> str:
 
 def has_moved(backup: Path, settings: Settings) -> bool:
     """Whether the node's addresses are known to have changed since the backup."""
-    from dynamo.server import separate_ring
+    from dynamo.server.disk import separate_ring
 
     try:
         return bool((backup / CONFIG_FILE).stat().st_size) and separate_ring.has_moved(

@@ -12,7 +12,7 @@ from dynamo.admin.node_advice import RESTART, RETIRE, START, STOP, node_advice
 from dynamo.cli.common import exits
 from dynamo.net.launch import CONTAINER, KUBERNETES, MANUAL, PROGRAM, SYSTEMD, Launch, decode_launch
 from dynamo.net.tcp_probe import REFUSED
-from dynamo.server import launch_detection
+from dynamo.server.startup import launch_detection
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_json, run_text
 from tests.support.secure_ring import SecureRing

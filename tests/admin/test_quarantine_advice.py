@@ -14,7 +14,7 @@ from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO
-from dynamo.server.keyring import new_pair, write_key
+from dynamo.server.security.keyring import new_pair, write_key
 from tests.support.faulty_ring import FaultyRing, run_twice
 from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use_transport
 from tests.support.pages import DOCS

@@ -13,7 +13,7 @@ from itertools import count
 from pathlib import Path
 
 from dynamo.server.config import identity_of
-from dynamo.server.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
+from dynamo.server.security.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
 from tests.backups.catalog import LOSS_REPORTED, Catalog, require
 from tests.backups.damage import damage_store
 from tests.backups.layout import Layout

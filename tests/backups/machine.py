@@ -16,10 +16,12 @@ from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint
-from dynamo.server import main, rebuild, site_seeds
-from dynamo.server.backup import BackupRunner
-from dynamo.server.backup_download import BackupDownload
+from dynamo.server import main
+from dynamo.server.backups.download import BackupDownload
+from dynamo.server.backups.writing import BackupRunner
 from dynamo.server.config import load
+from dynamo.server.disk import rebuild
+from dynamo.server.startup import site_seeds
 from dynamo.storage import StoreDamaged, StoreError, StoreFailed, disk_store
 from dynamo.storage.engines import SQLITE
 

@@ -18,7 +18,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.node import Node
 from dynamo.core.values import dvv
-from dynamo.server.peers import SEED
+from dynamo.server.network.peers import SEED
 from tests.backups import seams
 from tests.backups.catalog import Result, run_command
 from tests.backups.ledger import Contents, number_of

@@ -21,7 +21,9 @@ from dynamo.admin.progress import ignore_progress
 from dynamo.admin.transport import AdminTransport, _Response
 from dynamo.bulk import backup_check
 from dynamo.net import tcp_probe
-from dynamo.server import backup, backup_download, clock, main
+from dynamo.server import clock, main
+from dynamo.server.backups import download as backup_download
+from dynamo.server.backups import writing as backup
 
 if TYPE_CHECKING:
     from tests.backups.ring import VirtualRing

@@ -17,7 +17,7 @@ from dynamo.bulk import backup_directory, backup_fetch, backup_retention, backup
 from dynamo.bulk.backup_check import NodeCheck
 from dynamo.core.antientropy.loss_outcome import LossOutcomes
 from dynamo.core.base.turn import Turn
-from dynamo.server.backup import read_manifest
+from dynamo.server.backups.writing import read_manifest
 from tests.backups import catalog
 from tests.backups.seeds import run_seed
 

@@ -15,7 +15,7 @@ from dynamo.admin.progress import wait_until
 from dynamo.bulk import backup_fetch
 from dynamo.bulk.backup_fetch import NodeFetch
 from dynamo.cli.common import exits
-from dynamo.server.backup import BackupError, read_manifest
+from dynamo.server.backups.writing import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring

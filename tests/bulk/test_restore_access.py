@@ -11,7 +11,7 @@ import pytest
 
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
-from dynamo.server.keyring import new_pair, read_key, write_key
+from dynamo.server.security.keyring import new_pair, read_key, write_key
 from tests.support.commands import Out, run_json, run_text
 from tests.support.ports import port_ranges
 from tests.support.secure_ring import SecureRing

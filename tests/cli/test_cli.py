@@ -415,7 +415,7 @@ def test_init_with_join_inherits_the_cluster_settings(
     here: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from dynamo.server.config import load
-    from dynamo.server.keyring import make_ring_secret
+    from dynamo.server.security.keyring import make_ring_secret
 
     main(["config", "init", "ring", "--nodes", "3", "--name", "shop"])
     first = here / "ring" / "n1.toml"
@@ -460,7 +460,7 @@ def test_joining_node_gets_ports_unused_on_its_host(here: Path, host: str, port:
 def test_config_show_lists_value_sources_and_hides_the_secret(
     here: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from dynamo.server.keyring import make_ring_secret
+    from dynamo.server.security.keyring import make_ring_secret
 
     main(["config", "init"])
     make_ring_secret(here / "cluster.secret")

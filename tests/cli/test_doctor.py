@@ -514,6 +514,6 @@ def test_metrics_are_available_on_the_client_port(
     assert json.loads(capsys.readouterr().out)["ready"] is True
     assert main(["metrics", "n9"]) == exits.REFUSED
     assert "members: n1, n2 and n3" in capsys.readouterr().err
-    monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
+    monkeypatch.setattr("dynamo.server.monitoring.exposition.find_spec", lambda name: None)
     assert main(["metrics"]) == exits.USAGE
     assert "pip install 'dynamo-ring[metrics]'" in capsys.readouterr().err

@@ -28,7 +28,7 @@ from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
-from dynamo.server.metrics import NAMED_MAX, _links
+from dynamo.server.monitoring.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
 from tests.support.manual_ring import ManualRing
 

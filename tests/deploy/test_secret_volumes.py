@@ -20,8 +20,8 @@ READ = f"""
 import os
 from pathlib import Path
 from dynamo.net.key_files import SecretFileError, read_client_key
-from dynamo.server.initial_keys import shared_keys
-from dynamo.server.keyring import read_ring_file
+from dynamo.server.security.initial_keys import shared_keys
+from dynamo.server.security.keyring import read_ring_file
 
 readers = {{"admin.key": read_client_key, "nodes.key": shared_keys}}
 readers["cluster.secret"] = read_ring_file

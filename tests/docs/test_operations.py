@@ -19,9 +19,9 @@ from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
-from dynamo.server.exposition import aged, format_metrics
-from dynamo.server.metrics import NAMED_MAX, NodeMetrics
-from dynamo.server.timing import OUTCOMES, RequestStats
+from dynamo.server.monitoring.exposition import aged, format_metrics
+from dynamo.server.monitoring.metrics import NAMED_MAX, NodeMetrics
+from dynamo.server.monitoring.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
 from tests.support.pages import DOCS, ROOT
 from tests.support.stub_node import write_settings
@@ -128,7 +128,7 @@ def test_metrics_are_cached_for_one_second(
     node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = [1_000.0]
-    monkeypatch.setattr("dynamo.server.metrics.time.monotonic", lambda: now[0])
+    monkeypatch.setattr("dynamo.server.monitoring.metrics.time.monotonic", lambda: now[0])
     first = node_metrics.report()
     now[0] += 0.9
     assert node_metrics.report() is first

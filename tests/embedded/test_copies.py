@@ -17,8 +17,8 @@ from dynamo.embedded import copies, pipes
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import Ring
-from dynamo.server import separate_ring
-from dynamo.server.keyring import RingSecret
+from dynamo.server.disk import separate_ring
+from dynamo.server.security.keyring import RingSecret
 from tests.support.repetitions import slow_after
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(120)]

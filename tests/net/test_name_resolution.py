@@ -33,7 +33,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
 from dynamo.net.addresses import Address
 from dynamo.server.loop import Server
-from dynamo.server.peers import Peers
+from dynamo.server.network.peers import Peers
 from tests.support.client_fakes import FakeRing, ring_is
 from tests.support.stalls import ignore_stalls
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from dynamo.server import backup_destination
-from dynamo.server.backup import BackupError
-from dynamo.server.backup_destination import BACKUP_DIRECTORY, check_destination
+from dynamo.server.backups import destination as backup_destination
+from dynamo.server.backups.destination import BACKUP_DIRECTORY, check_destination
+from dynamo.server.backups.writing import BackupError
 from tests.support.pods import DEPLOY
 
 # Each mount is "device root point options [tags] - type".
@@ -125,7 +125,7 @@ def test_a_real_tmpfs_that_only_the_node_has_is_refused(tmp_path: Path) -> None:
     if subprocess.run([*unshare, "true"], capture_output=True).returncode:
         pytest.skip("cannot create a mount namespace")
     code = (
-        "import pathlib, sys, types; from dynamo.server.backup_destination import *; "
+        "import pathlib, sys, types; from dynamo.server.backups.destination import *; "
         "folder = pathlib.Path(sys.argv[1]); "
         "check_destination(folder / 'x', types.SimpleNamespace(data_dir=folder.parent))"
     )

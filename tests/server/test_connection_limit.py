@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo.server import connection_limit
-from dynamo.server.connection_limit import (
+from dynamo.server.network import connection_limit
+from dynamo.server.network.connection_limit import (
     CLIENTS_SHARE,
     ConnectionLimit,
     ListeningPort,

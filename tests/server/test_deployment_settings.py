@@ -15,10 +15,10 @@ from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.ring import Member, OwnershipTable
 from dynamo.core.node import Node
-from dynamo.server import discovery
 from dynamo.server.config import DEFAULT_FILE, ConfigError, load
-from dynamo.server.key_generation import shared_secrets
 from dynamo.server.lifecycle import Lifecycle
+from dynamo.server.network import discovery
+from dynamo.server.security.key_generation import shared_secrets
 from dynamo.storage import MemoryStore, open_store
 from tests.support.cluster_state import cluster_state
 from tests.support.commands import Out, run_json

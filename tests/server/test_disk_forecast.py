@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from dynamo.server import disk_monitor
-from dynamo.server.disk_forecast import DiskHistory, Forecast, Sample
-from dynamo.server.disk_monitor import DiskMonitor
+from dynamo.server.disk import monitor as disk_monitor
+from dynamo.server.disk.forecast import DiskHistory, Forecast, Sample
+from dynamo.server.disk.monitor import DiskMonitor
 
 MB, GB = 10**6, 10**9
 HOUR_S, DAY_S = 3_600, 86_400

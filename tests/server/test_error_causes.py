@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo.net.key_files import SecretFileError, write_secret
-from dynamo.server import backup, main
+from dynamo.server import main
+from dynamo.server.backups import writing as backup
 from dynamo.server.config import ConfigError
 from dynamo.storage import StoreError, StoreMismatch, open_store
 

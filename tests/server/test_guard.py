@@ -33,9 +33,9 @@ from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair, read_client_key
 from dynamo.server import loop
 from dynamo.server.config import load
-from dynamo.server.guard import require_authentication
-from dynamo.server.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from dynamo.server.loop import Server, monotonic_ms
+from dynamo.server.security.guard import require_authentication
+from dynamo.server.security.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
 from tests.support.ports import port_ranges
 from tests.support.stub_node import STATUS, StubNode, direct_get, from_client
 

@@ -21,8 +21,8 @@ from dynamo.core.base.config import Config
 from dynamo.core.base.messages import NOT_A_MEMBER
 from dynamo.core.cluster.items import NODE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
-from dynamo.server.guard import ACCEPTED, REFUSED, ZAP, require_authentication
-from dynamo.server.handshake_monitor import (
+from dynamo.server.security.guard import ACCEPTED, REFUSED, ZAP, require_authentication
+from dynamo.server.security.handshake_monitor import (
     CHECK_MS,
     CONNECT_MS,
     HANDSHAKE_MS,
@@ -30,7 +30,7 @@ from dynamo.server.handshake_monitor import (
     WATCHED_MAX,
     HandshakeMonitor,
 )
-from dynamo.server.keyring import PEER, new_pair
+from dynamo.server.security.keyring import PEER, new_pair
 from tests.support.cluster_state import cluster_state
 from tests.support.ports import port_ranges
 

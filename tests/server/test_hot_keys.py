@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.server.hot_keys import KEYS_MAX, WINDOW_MS, HotKeys
+from dynamo.server.monitoring.hot_keys import KEYS_MAX, WINDOW_MS, HotKeys
 
 HOT = full_key(b"shop", b"hot")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from dynamo.server import huge_pages
+from dynamo.server.startup import huge_pages
 
 
 @pytest.mark.parametrize(

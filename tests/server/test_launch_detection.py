@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.admin.node_advice import START, STOP, node_advice
 from dynamo.net.launch import CONTAINER, KUBERNETES, MANUAL, SYSTEMD, Launch
-from dynamo.server import launch_detection
+from dynamo.server.startup import launch_detection
 from tests.support import ROOT
 
 NODE = "python dynamo node start"

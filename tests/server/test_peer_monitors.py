@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from unittest.mock import Mock, call
 
-from dynamo.server.peers import IDLE_MS, Peers
+from dynamo.server.network.peers import IDLE_MS, Peers
 
 
 def test_a_monitor_is_stopped_before_its_socket_is_closed() -> None:

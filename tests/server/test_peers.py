@@ -17,7 +17,7 @@ from dynamo.client.drivers import sockets
 from dynamo.client.protocol.engine import Engine
 from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.cluster.ring import Member
-from dynamo.server.peers import RECONNECT_MS, Peers
+from dynamo.server.network.peers import RECONNECT_MS, Peers
 
 pytestmark = pytest.mark.net
 

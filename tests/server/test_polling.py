@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from dynamo.server.polling import Poller
+from dynamo.server.network.polling import Poller
 
 Link = tuple[Poller, zmq.Socket, zmq.Socket]
 

@@ -15,8 +15,8 @@ from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.embedded.pidfile import until
-from dynamo.server import prefetch
-from dynamo.server.prefetch import BEHIND_MS, CLIENT_RESERVE, READS_PER_MESSAGE, Prefetcher
+from dynamo.server.disk import prefetch
+from dynamo.server.disk.prefetch import BEHIND_MS, CLIENT_RESERVE, READS_PER_MESSAGE, Prefetcher
 from dynamo.storage import disk_store, open_store
 from dynamo.storage.prefetched_rows import SUBMITTED_MAX, UNCACHED
 from dynamo.storage.read_speed import KEPT_S, SLOW_READS, TEST_S_MAX

@@ -14,7 +14,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import ASIDE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster import ring as partitioning
-from dynamo.server.reclaim import SAMPLE_MS, Reclaimer
+from dynamo.server.disk.reclaim import SAMPLE_MS, Reclaimer
 from dynamo.storage import open_store
 from dynamo.storage.obsolete import OBSOLETE_FILE, ObsoleteBytes
 from tests.support.commands import run_json, run_text

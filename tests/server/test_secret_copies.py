@@ -19,8 +19,14 @@ from dynamo.cli.nodes import secret as commands
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.net.key_files import read_client_key
 from dynamo.server.config import identity_of
-from dynamo.server.keyring import RingSecret, new_pair, read_ring_file, server_keys, write_key
-from dynamo.server.secret_rotation import SecretRotation, can_restart_with
+from dynamo.server.security.keyring import (
+    RingSecret,
+    new_pair,
+    read_ring_file,
+    server_keys,
+    write_key,
+)
+from dynamo.server.security.secret_rotation import SecretRotation, can_restart_with
 from tests.server.test_secret_rotation import (
     NAMES,
     SECRET,

@@ -23,8 +23,8 @@ from dynamo.cli.nodes import secret as commands
 from dynamo.core.node import ClusterIdentity
 from dynamo.net.key_files import SecretFileError, read_client_key
 from dynamo.server.config import identity_of
-from dynamo.server.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
-from dynamo.server.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
+from dynamo.server.security.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
+from dynamo.server.security.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing, strict_load
 from tests.support.secure_ring import ring as ring

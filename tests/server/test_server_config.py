@@ -12,7 +12,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, read_client_key
 from dynamo.server.config import ConfigError, Settings, load
-from dynamo.server.keyring import CLIENT, port_pair
+from dynamo.server.security.keyring import CLIENT, port_pair
 
 GOOD = """
 [node]

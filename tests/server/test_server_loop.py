@@ -28,12 +28,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.speed import LONG_STEPS_MIN, StepTimes
 from dynamo.embedded.processes import free_ports
-from dynamo.server import admission, loop, send_queues
-from dynamo.server import peers as peers_module
-from dynamo.server.keyring import make_ring_secret
-from dynamo.server.log_events import EVENT_MESSAGES
+from dynamo.server import admission, loop
 from dynamo.server.loop import Server, StartError
-from dynamo.server.send_queues import batches
+from dynamo.server.monitoring.log_events import EVENT_MESSAGES
+from dynamo.server.network import peers as peers_module
+from dynamo.server.network import send_queues
+from dynamo.server.network.send_queues import batches
+from dynamo.server.security.keyring import make_ring_secret
 from tests.support.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
 pytestmark = pytest.mark.net

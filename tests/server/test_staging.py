@@ -18,9 +18,9 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.core.base.spaces import META, RING
 from dynamo.server import restore as backups
-from dynamo.server import separate_ring
 from dynamo.server.config import load
-from dynamo.server.keyring import RingSecret, replace_ring_secret
+from dynamo.server.disk import separate_ring
+from dynamo.server.security.keyring import RingSecret, replace_ring_secret
 from dynamo.storage import open_store
 from dynamo.storage.offline import read_space
 from tests.nemesis import twins

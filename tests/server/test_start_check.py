@@ -15,10 +15,10 @@ import pytest
 
 from dynamo.admin.progress import wait_until
 from dynamo.core.cluster.failure_detector import UP
-from dynamo.server import start_check
 from dynamo.server.config import load
-from dynamo.server.keyring import new_pair, read_ring_file, write_key
-from dynamo.server.start_check import StartCheck
+from dynamo.server.security.keyring import new_pair, read_ring_file, write_key
+from dynamo.server.startup import start_check
+from dynamo.server.startup.start_check import StartCheck
 from tests.support.commands import Out, run_json
 
 FILE, SECRET = Path("ring/n1.toml"), Path("ring/cluster.secret")
@@ -123,7 +123,7 @@ def test_a_new_address_is_reported_only_if_it_is_unavailable(problem: Problem) -
 def test_metrics_without_their_package_are_reported(
     problem: Problem, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
+    monkeypatch.setattr("dynamo.server.monitoring.exposition.find_spec", lambda name: None)
     assert problem() == ""
     edit("# metrics =", "metrics =")
     assert "prometheus-client" in problem()

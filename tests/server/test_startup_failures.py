@@ -156,7 +156,7 @@ def test_node_waits_for_its_network_address_to_come_up(node: Node) -> None:
 
 ENDS_SOON = """
 import sys
-from dynamo.server import ports
+from dynamo.server.network import ports
 ports.TRIES, ports.WAIT_S = 2, 0.1
 from dynamo.__main__ import main
 sys.exit(main(sys.argv[1:]))

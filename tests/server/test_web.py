@@ -29,11 +29,11 @@ from dynamo.embedded import layout
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.net.addresses import Address
-from dynamo.server import http_process, web
 from dynamo.server.config import ConfigError, load
-from dynamo.server.http_process import HttpProcess
 from dynamo.server.loop import Server, StartError
-from dynamo.server.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
+from dynamo.server.monitoring import http_process, web
+from dynamo.server.monitoring.http_process import HttpProcess
+from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from tests.support.stub_node import StubNode, write_settings
 
 parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")
@@ -293,7 +293,7 @@ def test_a_report_larger_than_the_socket_buffer_arrives_whole(
 def test_a_missing_package_is_named_with_the_command_that_installs_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("dynamo.server.exposition.find_spec", lambda name: None)
+    monkeypatch.setattr("dynamo.server.monitoring.exposition.find_spec", lambda name: None)
     with pytest.raises(StartError, match=r"pip install 'dynamo-ring\[metrics\]'"):
         HttpProcess("n1", Address(HOST, 1))
 

@@ -66,7 +66,7 @@ def set_up(request: dict, received: list[int], connection: socket.socket) -> Non
 def fill_caches() -> None:
     """Compute what is the same in every node, and takes a fifth of its startup."""
     from dynamo.core.base import frames, messages
-    from dynamo.server.metrics import build_fingerprint
+    from dynamo.server.monitoring.metrics import build_fingerprint
 
     build_fingerprint()
     for kinds in (messages.FROM_PEER, messages.FROM_CLIENT):

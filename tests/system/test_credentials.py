@@ -16,7 +16,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.net.key_files import read_client_key
 from dynamo.server.config import ConfigError, load
-from dynamo.server.keyring import read_ring_file
+from dynamo.server.security.keyring import read_ring_file
 from tests.support.commands import Out
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring

@@ -14,7 +14,7 @@ import pytest
 import dynamo
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeFailed, free_ports
-from dynamo.server import rebuild
+from dynamo.server.disk import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite.corruption import VERIFIED_BYTES_MAX
 from tests.support.engines import hide_rocksdict

@@ -11,7 +11,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded.pidfile import until
-from dynamo.server import rebuild
+from dynamo.server.disk import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from tests.support.commands import run_json, run_text
 

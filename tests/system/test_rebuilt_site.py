@@ -16,8 +16,8 @@ import pytest
 
 import dynamo
 import dynamo.admin
-from dynamo.server import site_seeds
 from dynamo.server.config import load
+from dynamo.server.startup import site_seeds
 from tests.support.gateway import until
 from tests.support.ports import port_ranges
 

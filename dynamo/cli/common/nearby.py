@@ -111,7 +111,7 @@ def _files() -> dict[str, tuple[Address, str, Path]]:
     """Loopback addresses of nodes whose files are here, each with the tag of its ring."""
     from dynamo.net.key_files import SecretFileError
     from dynamo.server.config import ConfigError, load
-    from dynamo.server.initial_keys import is_loopback
+    from dynamo.server.security.initial_keys import is_loopback
 
     configured: dict[str, tuple[Address, str, Path]] = {}
     files = chain(*(sorted(Path().glob(pattern)) for pattern in ("*.toml", "*/*.toml")))

@@ -155,13 +155,13 @@ def _print_success(
 
 
 def _period_json(notes: Sequence[reports.BackupNote]) -> dict[str, int] | None:
-    from dynamo.server.backup import period_of
+    from dynamo.server.backups.writing import period_of
 
     return dict(zip(("from_ms", "to_ms"), period_of(notes), strict=True)) if notes else None
 
 
 def _period_text(notes: Sequence[reports.BackupNote]) -> str:
-    from dynamo.server.backup import period_of
+    from dynamo.server.backups.writing import period_of
 
     first, last = (time_text(at_ms / 1000) for at_ms in period_of(notes))
     if first == last:

@@ -24,8 +24,8 @@ from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.fsync import make_directory, write_user_file
-from dynamo.server.initial_keys import INITIAL_ADMIN, is_loopback
-from dynamo.server.key_generation import join_keys, key_line, new_ring_keys
+from dynamo.server.security.initial_keys import INITIAL_ADMIN, is_loopback
+from dynamo.server.security.key_generation import join_keys, key_line, new_ring_keys
 from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 

@@ -59,7 +59,7 @@ def init(shell: Shell, directory: Path) -> None:
     Writes to DIR the files cluster.secret and nodes.key, which every node needs, and admin.key for
     operators. Keeps existing files, so it is safe to run again.
     """
-    from dynamo.server.key_generation import shared_secrets
+    from dynamo.server.security.key_generation import shared_secrets
 
     files = [str(file) for file in shared_secrets(directory)]
     if shell.json:
@@ -111,7 +111,7 @@ def _grants(text: str) -> list[list[str]]:
 
 def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str]] | None) -> None:
     """Save a new key before registering it, so that no registered key lacks a file."""
-    from dynamo.server.keyring import new_pair, write_key
+    from dynamo.server.security.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
     own = require_key(shell.connection)
@@ -147,7 +147,7 @@ def admit(shell: Shell, file: Path) -> None:
 
     The ring does not remember revoked keys. If FILE has one, every copy of it works again.
     """
-    from dynamo.server.keyring import read_key as read_node_key
+    from dynamo.server.security.keyring import read_key as read_node_key
 
     name, pair = read_node_key(file)
     contact = choose_contact(shell.connection)
@@ -260,7 +260,7 @@ def update(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     SECRET is the ring's current secret file, in any phase of a rotation. Changes only the files
     given as KEY, which keep their permissions, and needs no running node.
     """
-    from dynamo.server.keyring import check_same_ring, read_ring_file, update_client_keys
+    from dynamo.server.security.keyring import check_same_ring, read_ring_file, update_client_keys
 
     ring_secret = read_ring_file(secret)
     check_same_ring(clients, ring_secret)
@@ -288,7 +288,7 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     given as KEY are updated; all other client key files stop working. For a running ring, use
     `dynamo secret`.
     """
-    from dynamo.server.keyring import replace_ring_secret
+    from dynamo.server.security.keyring import replace_ring_secret
 
     replace_ring_secret(secret, clients)
     if shell.json:

@@ -46,7 +46,7 @@ def metrics(shell: Shell, node: str | None) -> None:
         shell.emit(report)
         return
     from dynamo.client.errors import ConfigurationError
-    from dynamo.server.exposition import format_metrics, missing_dependency
+    from dynamo.server.monitoring.exposition import format_metrics, missing_dependency
 
     if why := missing_dependency():
         raise ConfigurationError(f"{why}. Alternatively, use --json, which does not need it")

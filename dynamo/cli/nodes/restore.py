@@ -73,9 +73,9 @@ def restore(
     connect to each other.
     """
     from dynamo.bulk.restore_job import RestoreJob
-    from dynamo.server.backup import BackupError
-    from dynamo.server.launch_detection import usual_launch
+    from dynamo.server.backups.writing import BackupError
     from dynamo.server.restore import load_settings
+    from dynamo.server.startup.launch_detection import usual_launch
 
     try:
         job = RestoreJob(backup, load_settings(config, backup), config)
@@ -128,7 +128,7 @@ def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
 
 def _check_stopped(settings: Settings, config: Path) -> None:
     from dynamo.cli.nodes.stopping import process_of
-    from dynamo.server.launch_detection import usual_launch
+    from dynamo.server.startup.launch_detection import usual_launch
 
     # Check for the process, because a secured node ignores unauthenticated queries.
     pid = process_of(settings)

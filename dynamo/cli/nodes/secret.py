@@ -1,4 +1,4 @@
-"""`dynamo secret`: replace the ring's secret in phases (see `server/secret_rotation`).
+"""`dynamo secret`: replace the ring's secret in phases (see `server/security/secret_rotation`).
 
 The nodes determine the state of a rotation. The operator's secret file is one copy of many, so it
 must agree with them before anything changes. It is then written before any node, so that a command
@@ -26,8 +26,8 @@ from dynamo.cli.common.shared import Shell, command, group
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.net.key_files import read_client_key, read_secret, write_secret
-from dynamo.server import keyring
 from dynamo.server.config import identity_of
+from dynamo.server.security import keyring
 
 SWITCH_S, POLL_S = 30.0, 0.1
 RECONNECT_S = 1.5  # for clients to return to a node, before the next one drains

@@ -36,7 +36,7 @@ _LISTENING = "0A"  # of /proc/net/tcp
 def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop the node configured in `config`, and return the exit code."""
     from dynamo.server.config import load
-    from dynamo.server.launch_detection import usual_launch
+    from dynamo.server.startup.launch_detection import usual_launch
 
     settings = load(config, os.environ, make=False, insecure=True)
     launch = usual_launch(settings, config, os.environ)
@@ -115,7 +115,7 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 def process_of(settings: Settings) -> int | None:
     """Return the pid of the node, None if it is not running, or 0 if it cannot be identified."""
-    from dynamo.server.memory_pid import pid_path
+    from dynamo.server.startup.memory_pid import pid_path
 
     if settings.durability != "memory":
         return lock_holder(settings.data_dir / "LOCK")

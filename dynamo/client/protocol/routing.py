@@ -75,7 +75,7 @@ class RoutingTable:
         if not self.nodes:
             raise Malformed("a ring in which no node has an address")
         self.by_name = {node.name: node for node in self.nodes}
-        # The members that are too old for the ring's groups or sites (see `server/locked_out`).
+        # Members too old for the ring's groups or sites (see `server/network/locked_out`).
         self.locked_out = [name for name, host, port, *_ in members if host and not port]
         self.owners: list[tuple[NodeState, ...]]
         if not message.owners and before is not None and before.version == version:

@@ -18,13 +18,14 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "repair": anti-entropy and scrub progress, and keys with no intact replica.
 - "keys": public access keys and their permissions.
 - "buckets": bucket properties.
-- "rights": the caller's own access key. `server/guard` responds, if the ring has authentication.
-- "secret": the phase of a secret rotation (see `server/secret_rotation`).
+- "rights": the caller's own access key. `server/security/guard` responds, if the ring has
+  authentication.
+- "secret": the phase of a secret rotation (see `server/security/secret_rotation`).
 - "groups", "groups named": oversized groups, without or with their names.
 - "aside PLACE": a page of the keys held for operator review (see `quarantined_keys`).
-- "metrics": all metrics (see `server/metrics`).
-- "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/hot_keys`).
-- "compaction": the state of compaction. "compact" also starts one (see `server/reclaim`).
+- "metrics": all metrics (see `server/monitoring/metrics`).
+- "usage", "top", "hot": bucket sizes and top keys (see `usage` and `server/monitoring/hot_keys`).
+- "compaction": the state of compaction. "compact" also starts one (see `server/disk/reclaim`).
 - "exchange": not a query; starts anti-entropy with all peers and returns {}.
 
 Any other query returns {}. The reply types are in `base/reports`.

@@ -238,10 +238,10 @@ class Change(Request, tag=7):
 
 
 class Backup(Request, tag=8):
-    """Request a backup of the receiving node (see `server/backup`)."""
+    """Request a backup of the receiving node (see `server/backups/writing`)."""
 
     path: str  # "" with an action, so that nodes before 0.6.0 reject that
-    action: str = ""  # this and the following fields are for `server/backup_download`
+    action: str = ""  # this and the following fields are for `server/backups/download`
     id: str = ""
     file: str = ""
     offset: int = 0

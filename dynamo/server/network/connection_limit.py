@@ -27,8 +27,8 @@ import stat
 from collections import Counter
 from contextlib import suppress
 
-from dynamo.server.logs import RateLimitedLog
-from dynamo.server.metrics import descriptor_limit, open_descriptors
+from dynamo.server.monitoring.logs import RateLimitedLog
+from dynamo.server.monitoring.metrics import descriptor_limit, open_descriptors
 
 log = logging.getLogger("dynamo.server")
 

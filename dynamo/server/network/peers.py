@@ -35,7 +35,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NAME
 from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name, shared_resolver
-from dynamo.server.send_queues import Backlog, PeerQueue
+from dynamo.server.network.send_queues import Backlog, PeerQueue
 
 TEMPORARY_QUEUES_MAX = 16
 IDLE_MS = 10_000

@@ -13,7 +13,7 @@ from dynamo.core.cluster.access import ANY_NODE
 from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import KeyPair, read_secret
-from dynamo.server.keyring import check_library, read_key
+from dynamo.server.security.keyring import check_library, read_key
 
 INITIAL_ADMIN = "admin"  # the name of a ring's initial admin key
 ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes

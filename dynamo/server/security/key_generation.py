@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from dynamo.fsync import make_directory
 from dynamo.net.key_files import SecretFileError, write_secret
-from dynamo.server.initial_keys import ALL_NODES, INITIAL_ADMIN
-from dynamo.server.keyring import (
+from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
+from dynamo.server.security.keyring import (
     CLIENT,
     make_ring_secret,
     new_pair,

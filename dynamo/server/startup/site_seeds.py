@@ -23,7 +23,7 @@ from dynamo.core.cluster.bootstrap import later_member_seeds, other_site_seeds
 from dynamo.core.node import Node
 from dynamo.fsync import update_synced
 from dynamo.server.config import ConfigError, Settings, parse_address
-from dynamo.server.initial_keys import is_loopback
+from dynamo.server.security.initial_keys import is_loopback
 
 log = logging.getLogger("dynamo.server")
 

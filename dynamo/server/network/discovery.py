@@ -24,7 +24,7 @@ from dataclasses import replace
 from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
 from dynamo.server.config import ANY, AUTO, Settings
-from dynamo.server.initial_keys import is_loopback
+from dynamo.server.security.initial_keys import is_loopback
 
 RETRY_S, REFRESH_S = 0.5, 2.0
 ADDRESSES_MAX = 1_000  # of one name

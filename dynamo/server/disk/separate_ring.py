@@ -29,7 +29,7 @@ from dynamo.core.cluster import ring_clone
 from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import ConfigError, NodeSection, Settings, parse_address
-from dynamo.server.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
+from dynamo.server.security.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
 from dynamo.storage.offline import read_space, reassign
 from dynamo.textfile import read_text
 

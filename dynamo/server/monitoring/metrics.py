@@ -31,7 +31,7 @@ from dynamo.core.node import Node
 from dynamo.core.version import VERSION
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
-from dynamo.server.timing import BOUNDS_MS, Histogram, RequestStats
+from dynamo.server.monitoring.timing import BOUNDS_MS, Histogram, RequestStats
 from dynamo.storage.disk_store import DiskStore
 
 Family = tuple[str, str, str, list[list[Any]]]
@@ -100,7 +100,7 @@ def build_fingerprint() -> str:
 
     Unlike the version, it distinguishes checkouts between two releases.
     """
-    root = Path(__file__).parent.parent
+    root = Path(__file__).parents[2]
     checksum = 0
     for part in ("core", "server", "storage"):
         for path in sorted((root / part).rglob("*.py")):

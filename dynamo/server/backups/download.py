@@ -28,7 +28,7 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.turn import NEVER_MS, Turn
-from dynamo.server.backup import (
+from dynamo.server.backups.writing import (
     BackupError,
     BackupOrder,
     BackupRunner,

@@ -22,7 +22,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dynamo.server.exposition import CONTENT_TYPE, aged, format_metrics
+from dynamo.server.monitoring.exposition import CONTENT_TYPE, aged, format_metrics
 
 CONNECTIONS_MAX = 32
 REQUEST_BYTES = 8 << 10

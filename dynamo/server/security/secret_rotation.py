@@ -32,10 +32,10 @@ from dynamo.core.cluster.releases import CONTEXT_KEY
 from dynamo.core.node import Node
 from dynamo.net.key_files import SecretFileError
 from dynamo.server.config import Settings, identity_of
-from dynamo.server.initial_keys import ALL_NODES
-from dynamo.server.keyring import RingSecret, read_ring_file, server_keys
 from dynamo.server.lifecycle import DRAIN_MS_MIN
 from dynamo.server.loop import Server
+from dynamo.server.security.initial_keys import ALL_NODES
+from dynamo.server.security.keyring import RingSecret, read_ring_file, server_keys
 
 log = logging.getLogger("dynamo.server")
 

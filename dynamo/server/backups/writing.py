@@ -39,10 +39,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backup_destination import BackupError as BackupError
-from dynamo.server.backup_destination import check_destination
+from dynamo.server.backups.destination import BackupError as BackupError
+from dynamo.server.backups.destination import check_destination
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
-from dynamo.server.keyring import RingSecret
+from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import Store, StoreError
 from dynamo.textfile import read_text
 

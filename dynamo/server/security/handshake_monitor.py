@@ -31,7 +31,7 @@ from itertools import count
 import zmq
 
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.server.logs import RateLimitedLog
+from dynamo.server.monitoring.logs import RateLimitedLog
 
 BLOCK_REASON = "key"
 # A rejected node reconnects after this long.

@@ -28,9 +28,9 @@ import msgspec
 
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
-from dynamo.server.exposition import missing_dependency
-from dynamo.server.initial_keys import is_loopback
 from dynamo.server.loop import StartError
+from dynamo.server.monitoring.exposition import missing_dependency
+from dynamo.server.security.initial_keys import is_loopback
 
 log = logging.getLogger("dynamo.server")
 
@@ -112,7 +112,13 @@ class HttpProcess:
             if self._closed.is_set() or self._listener is None:
                 return None
             shared = (self._listener.fileno(), self._child_socket.fileno())
-            command = [sys.executable, "-m", "dynamo.server.web", self._name, *map(str, shared)]
+            command = [
+                sys.executable,
+                "-m",
+                "dynamo.server.monitoring.web",
+                self._name,
+                *map(str, shared),
+            ]
             self._process = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, pass_fds=shared
             )

@@ -23,11 +23,11 @@ from dynamo.core.cluster.failure_detector import UP
 from dynamo.core.node import Node
 from dynamo.net.addresses import Address
 from dynamo.net.resolver import is_name
-from dynamo.server import ports
 from dynamo.server.config import ANY, AUTO, ConfigError, Settings
-from dynamo.server.exposition import missing_dependency
-from dynamo.server.keyring import RingSecret
-from dynamo.server.secret_rotation import SecretRotation, can_restart_with
+from dynamo.server.monitoring.exposition import missing_dependency
+from dynamo.server.network import ports
+from dynamo.server.security.keyring import RingSecret
+from dynamo.server.security.secret_rotation import SecretRotation, can_restart_with
 from dynamo.storage import engines
 
 log = logging.getLogger("dynamo.server")

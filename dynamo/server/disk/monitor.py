@@ -9,8 +9,8 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.core.node import Node
-from dynamo.server.disk_forecast import DiskHistory, Sample
-from dynamo.server.reclaim import StoreFiles
+from dynamo.server.disk.forecast import DiskHistory, Sample
+from dynamo.server.disk.reclaim import StoreFiles
 from dynamo.storage.disk_store import default_reserve
 from dynamo.storage.engines import SQLITE
 

@@ -31,9 +31,9 @@ from dynamo.core.base.messages import DENIED
 from dynamo.core.cluster.access import Access, Rights, key_report
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.net.key_files import ClientKey, KeyPair
-from dynamo.server.handshake_monitor import PEER_RETRY_MS, HandshakeMonitor
-from dynamo.server.keyring import CLIENT, PEER, port_pair, server_keys
-from dynamo.server.logs import AUDIT, RateLimitedLog
+from dynamo.server.monitoring.logs import AUDIT, RateLimitedLog
+from dynamo.server.security.handshake_monitor import PEER_RETRY_MS, HandshakeMonitor
+from dynamo.server.security.keyring import CLIENT, PEER, port_pair, server_keys
 
 audit = logging.getLogger(AUDIT)
 

@@ -1,0 +1,11 @@
+"""A node's sockets and addresses.
+
+peers             connections to other nodes, following the cluster state
+send_queues       outgoing queues, bounded in bytes and in time
+polling           waits for input
+lean_socket       the class of the sockets
+connection_limit  stops accepting connections while file descriptors are short
+discovery         resolves the seeds and the node's own address
+ports             waits until the node's addresses exist and its ports are free
+locked_out        keeps clients away from members that are too old for the ring
+"""
