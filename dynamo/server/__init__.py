@@ -2,7 +2,7 @@
 
 main         startup and shutdown, with `lifecycle` and `exit_codes`
 config       loads and validates the TOML file and environment overrides
-loop         the event loop: poll, receive, `Node.step`, send
+loop         the event loop: poll, receive, `Node.step`, send; `loop_node` is its view of a node
 cache_table  invalidates the read caches of a one-node local ring's clients
 startup/     what a node checks and sets up when it starts
 network/     sockets and addresses

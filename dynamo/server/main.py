@@ -74,13 +74,14 @@ from dynamo.server.exit_codes import (
     ownership_problem,
 )
 from dynamo.server.lifecycle import Lifecycle
-from dynamo.server.loop import Server, StartError
+from dynamo.server.loop import Server
 from dynamo.server.monitoring import logs
 from dynamo.server.monitoring.http_process import HttpProcess
 from dynamo.server.monitoring.metrics import NodeMetrics
 from dynamo.server.monitoring.timing import RequestStats
 from dynamo.server.network import ports
 from dynamo.server.network.discovery import Discovery
+from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation, with_current_secret
 from dynamo.server.startup import huge_pages, launch_detection, site_seeds

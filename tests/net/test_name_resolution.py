@@ -32,8 +32,8 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
 from dynamo.net.addresses import Address
-from dynamo.server.loop import Server
 from dynamo.server.network.peers import Peers
+from dynamo.server.network.sockets import NodeSockets
 from tests.support.client_fakes import FakeRing, ring_is
 from tests.support.stalls import ignore_stalls
 
@@ -359,8 +359,8 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
         "n3": Member("n3", "n3.test", port - 1, port),
     }
     config = SimpleNamespace(probe_ms=100)
-    node = SimpleNamespace(_context=context, _settings=SimpleNamespace(config=config), _guard=None)
-    node._socket = partial(Server._socket, cast(Any, node))
+    node = SimpleNamespace(_context=context, _settings=SimpleNamespace(config=config), guard=None)
+    node._socket = partial(NodeSockets._socket, cast(Any, node))
     cluster = SimpleNamespace(
         name="n1",
         membership_version=1,
@@ -368,7 +368,7 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
         member=members.get,
         has_later_boot=None,
     )
-    connect = partial(Server._connect, cast(Any, node))
+    connect = partial(NodeSockets.connect, cast(Any, node))
     peers = Peers(cast(Any, cluster), connect, Counter(), 1_000, lambda name: -1)
     try:
         queue = peers.queue("n3", 0)
@@ -404,7 +404,7 @@ def test_tcp_maxrt_is_unset_so_that_paused_nodes_stay_connected() -> None:
     client = open_sockets(f"127.0.0.1:{closed.getsockname()[1]}")
     try:
         sockets = [*client._sockets.values()]
-        sockets.append(Server._socket(cast(Any, SimpleNamespace(_context=context)), zmq.PUSH))
+        sockets.append(NodeSockets._socket(cast(Any, SimpleNamespace(_context=context)), zmq.PUSH))
         assert [max(made.get(zmq.TCP_MAXRT), 0) for made in sockets] == [0, 0]
     finally:
         client.close()

@@ -29,11 +29,12 @@ from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.speed import LONG_STEPS_MIN, StepTimes
 from dynamo.embedded.processes import free_ports
 from dynamo.server import admission, loop
-from dynamo.server.loop import Server, StartError
+from dynamo.server.loop import Server
 from dynamo.server.monitoring.log_events import EVENT_MESSAGES
+from dynamo.server.network import outbound, send_queues
 from dynamo.server.network import peers as peers_module
-from dynamo.server.network import send_queues
 from dynamo.server.network.send_queues import batches
+from dynamo.server.network.sockets import CLIENT_FRAME_SPARE_BYTES, StartError
 from dynamo.server.security.keyring import make_ring_secret
 from tests.support.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
@@ -217,7 +218,7 @@ def test_oversized_frame_affects_only_its_own_connection(tmp_path: Path) -> None
     rig = Rig(tmp_path, tuning="value_bytes_max = 1024")
     try:
         bad = rig.client()
-        bad.send(bytes(1024 + loop.CLIENT_FRAME_SPARE_BYTES + 1))
+        bad.send(bytes(1024 + CLIENT_FRAME_SPARE_BYTES + 1))
         assert rig.answers()
         assert not rig.node.stats
     finally:
@@ -487,7 +488,7 @@ def test_a_large_response_is_announced_in_a_frame_of_its_own(rig: Rig) -> None:
     client.send(from_client(STATUS))
     rig.receive(client)
     response = m.GetOk(1, b"", [[1, bytes(700_000)]], [])
-    rig.server._flush([(b"reader", response)], 0)
+    rig.server._outbound.flush([(b"reader", response)], 0)
     assert [rig.receive(client)[3] for _ in range(2)] == [[m.InProgress(1, 700)], [response]]
 
 
@@ -522,7 +523,7 @@ def test_late_peer_gets_its_backlog_in_order_and_a_new_loss_is_reported(rig: Rig
 def test_client_that_does_not_read_has_a_bounded_backlog_and_blocks_no_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(loop, "CLIENT_BACKLOG_BYTES", 1 << 20)
+    monkeypatch.setattr(outbound, "CLIENT_BACKLOG_BYTES", 1 << 20)
     rig = Rig(tmp_path)
     try:
         deaf = rig.client(RCVHWM=1, RCVBUF=65_536)

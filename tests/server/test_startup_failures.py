@@ -24,7 +24,7 @@ from dynamo.embedded.processes import NodeProcess, PortTaken, free_ports
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
 from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code
-from dynamo.server.loop import StartError
+from dynamo.server.network.sockets import StartError
 from dynamo.storage import (
     StoreError,
     StoreUnusable,

@@ -30,10 +30,11 @@ from dynamo.embedded.pidfile import until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError, load
-from dynamo.server.loop import Server, StartError
+from dynamo.server.loop import Server
 from dynamo.server.monitoring import http_process, web
 from dynamo.server.monitoring.http_process import HttpProcess
 from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
+from dynamo.server.network.sockets import StartError
 from tests.support.stub_node import StubNode, write_settings
 
 parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")

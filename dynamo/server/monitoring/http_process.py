@@ -28,8 +28,8 @@ import msgspec
 
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
-from dynamo.server.loop import StartError
 from dynamo.server.monitoring.exposition import missing_dependency
+from dynamo.server.network.sockets import StartError
 from dynamo.server.security.initial_keys import is_loopback
 
 log = logging.getLogger("dynamo.server")

@@ -1,5 +1,8 @@
 """A node's sockets and addresses.
 
+sockets           creates, protects and binds the sockets
+inbound           checks and decodes incoming frames
+outbound          encodes and sends outgoing frames
 peers             connections to other nodes, following the cluster state
 send_queues       outgoing queues, bounded in bytes and in time
 polling           waits for input

@@ -14,7 +14,7 @@ never learn of its removal if whole frames were rejected.
   PC3 A peer that fails probes is reconnected every `RECONNECT_MS`, even if the socket accepts
   frames
       or the peer's frames arrive. ZeroMQ gives up permanently after a corrupt greeting, and a
-      middlebox can keep a half-open connection. ZeroMQ heartbeats cannot be used (see `loop`).
+      middlebox can keep a half-open connection. ZeroMQ heartbeats are not used (see `sockets`).
   PC4 A restarted peer is reconnected immediately, and its backlog is dropped. ZeroMQ retries only
       once per second. Until then the peer would appear up while frames to it piled up, and it
       would then process them in one long step, including writes already sent to fallback nodes.
