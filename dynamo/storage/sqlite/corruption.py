@@ -16,6 +16,7 @@ from dynamo.storage.sqlite import database
 
 CHECK_MARKER = "verify"  # file that makes the next start check the whole database
 VERIFIED_BYTES_MAX = 32 << 20  # a database of up to this size is checked in full at every start
+READ_BYTES = 4 << 20  # the size of the reads that load such a database
 QUARANTINED_MAX = 3  # databases; beyond that, the disk is failing and needs an operator
 
 _WRITE_VERSION_AT = 18  # in the header of the database
@@ -40,9 +41,28 @@ def check_directory(path: Path) -> None:
             raise database.Corrupt("its header is invalid")
     if is_requested := marker.exists():
         log.warning("checking the whole store for corruption", extra={"data": {"mib": size >> 20}})
+    is_small = size <= VERIFIED_BYTES_MAX
+    is_cached = is_small and _load_into_page_cache(file)
     with closing(database.open_read_only(path)) as connection:
-        database.verify(connection, synced, is_requested or size <= VERIFIED_BYTES_MAX)
+        if is_cached:  # without a memory map, the check reads each page separately, and twice
+            connection.execute(f"PRAGMA mmap_size = {size}").fetchall()
+        database.verify(connection, synced, is_requested or is_small)
     marker.unlink(missing_ok=True)
+
+
+def _load_into_page_cache(file: Path) -> bool:
+    """Read a file sequentially, and return whether all of it is readable.
+
+    If not, it must not be mapped into memory, where a read error would kill the process.
+    """
+    buffer = bytearray(READ_BYTES)
+    try:
+        with file.open("rb", buffering=0) as opened:
+            while opened.readinto(buffer):
+                pass
+    except OSError:
+        return False
+    return True
 
 
 def request_check(path: Path) -> None:
