@@ -39,15 +39,16 @@ from dynamo.storage.contract import (
     check_range,
     pages,
 )
+from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.loader import Cursor, DiskLoader
 from dynamo.storage.log_sync import LogSyncer
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
-from dynamo.storage.read_speed import SLOW_S, ReadSpeed
-from dynamo.storage.reader_pool import ReaderPool
+from dynamo.storage.read_speed import ReadSpeed
 from dynamo.storage.runs import StoreRun
+from dynamo.storage.thread_pool import ThreadPool
 
 Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
 KeyRange = tuple[bytes, bytes]  # on-disk keys, start <= key < end
@@ -119,7 +120,7 @@ class DiskStore(ABC):
         self._reserve_bytes = reserve_bytes
         self._cache_bytes = cache_bytes
         self.read_speed = ReadSpeed()
-        self.readers = ReaderPool()
+        self.readers = ThreadPool("dynamo-read")
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._free: bool | None = None
@@ -281,7 +282,7 @@ class DiskStore(ABC):
             return self.read_speed.timed(self._read, key) if kept is UNCACHED else kept
         began_s = perf_counter()
         value = self._read(key)
-        if perf_counter() - began_s >= SLOW_S:
+        if perf_counter() - began_s >= WAIT_S_MIN:
             self.read_speed.is_timing = True
         return value
 

@@ -7,14 +7,13 @@ wait, and each SQLite connection has its own cache.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from time import perf_counter, thread_time
+from time import perf_counter
 from weakref import WeakSet
 
 from dynamo.storage.contract import Row
-from dynamo.storage.read_speed import thread_sleeps
+from dynamo.storage.disk_waits import WaitStopwatch
 
 CHECK_S = 0.0005  # how often a slice checks whether it has waited, which costs two system calls
-WAIT_S_MIN = 0.00025  # a shorter wait between two checks is ignored
 
 Cursor = Generator[Row, None, None]
 
@@ -50,12 +49,14 @@ class DiskLoader:
         return self._read(bytes([space]) + key)
 
     def run(self, reads: Iterator[None], wait_us: int) -> tuple[bool, int]:
-        stopwatch = _WaitStopwatch()
+        stopwatch, check_at = WaitStopwatch(), perf_counter() + CHECK_S
         try:
             for _ in reads:
-                if perf_counter() >= stopwatch.check_at and stopwatch.waited_us() > wait_us:
-                    return False, stopwatch.total_us
-            return True, stopwatch.waited_us()
+                if perf_counter() >= check_at:
+                    if (waited_us := int(stopwatch.check() * 1e6)) > wait_us:
+                        return False, waited_us
+                    check_at = perf_counter() + CHECK_S
+            return True, int(stopwatch.check() * 1e6)
         finally:
             if not self._keeps_cursors:
                 self.close_cursors()
@@ -65,25 +66,3 @@ class DiskLoader:
         self._closings += 1
         for cursor in list(self._cursors):
             cursor.close()
-
-
-class _WaitStopwatch:
-    """Adds up the time for which this thread was blocked, as opposed to running or preempted."""
-
-    def __init__(self) -> None:
-        self.total_us = 0
-        self._blocks, self._off_cpu_s = _thread_waits()
-        self.check_at = perf_counter() + CHECK_S
-
-    def waited_us(self) -> int:
-        blocks, off_cpu_s = _thread_waits()
-        if blocks > self._blocks and off_cpu_s - self._off_cpu_s >= WAIT_S_MIN:
-            self.total_us += int((off_cpu_s - self._off_cpu_s) * 1e6)
-        self._blocks, self._off_cpu_s = blocks, off_cpu_s
-        self.check_at = perf_counter() + CHECK_S
-        return self.total_us
-
-
-def _thread_waits() -> tuple[int, float]:
-    """Return how often this thread has blocked, and a clock that stops while it runs."""
-    return thread_sleeps(), perf_counter() - thread_time()

@@ -18,9 +18,9 @@ from enum import Enum
 from functools import partial
 from typing import Final
 
-from dynamo.storage.reader_pool import THREADS_MAX, ReaderPool
+from dynamo.storage.thread_pool import THREADS_MAX, ThreadPool
 
-# Further reads wait here. That bounds the rows that arrive at once, and `ReaderPool.wait`.
+# Further reads wait here. That bounds the rows that arrive at once, and `ThreadPool.wait`.
 SUBMITTED_MAX = 2 * THREADS_MAX
 ROW_OVERHEAD_BYTES = 160
 
@@ -38,7 +38,7 @@ class PrefetchedRows:
     """A cache of committed rows by on-disk key. None stands for a row that does not exist."""
 
     def __init__(
-        self, readers: ReaderPool, read: Callable[[bytes], bytes | None], bytes_max: int
+        self, readers: ThreadPool, read: Callable[[bytes], bytes | None], bytes_max: int
     ) -> None:
         """`read` runs in the threads of `readers`."""
         self._readers = readers
@@ -99,7 +99,7 @@ class PrefetchedRows:
             self._reading[key] = False
 
     def load(self, key: bytes, done: Callable[[], None]) -> None:
-        """Read a row in a thread. `ReaderPool.finish` calls `done`, even if the read has failed."""
+        """Read a row in a thread. `ThreadPool.finish` calls `done`, even if the read has failed."""
         if key not in self._callbacks:
             self._queued[key] = None
         self._callbacks.setdefault(key, []).append(done)

@@ -4,9 +4,8 @@
       ▲                       │                                   │
       └─── FAST_READS fast ───┴───── or none blocks for KEPT_S ───┘
 
-A read is long if it takes `SLOW_S`. It has blocked only if the thread also went to sleep, which
-excludes large values, a busy machine and a CPU limit. That test costs a system call, so it begins
-after a long read. Fast reads in between do not hide slow ones.
+A read is long if it takes `WAIT_S_MIN`. Checking whether it has blocked costs system calls (see
+`disk_waits`), so that begins after a long read. Fast reads in between do not hide slow ones.
 
 Reads in threads cannot be timed, because they also wait for the interpreter lock. While reads are
 slow, the event loop therefore does some itself (`is_test_due`), until the next one blocks.
@@ -20,7 +19,8 @@ from statistics import median_low
 from time import perf_counter
 from typing import TypeVar
 
-SLOW_S = 0.00025  # a shorter wait is cheaper than passing the read to a thread
+from dynamo.storage.disk_waits import WAIT_S_MIN, WaitStopwatch
+
 SLOW_READS = 3
 FAST_READS = 512
 KEPT_S = 60.0
@@ -52,11 +52,11 @@ class ReadSpeed:
 
     def timed(self, read: Callable[[Argument], Result], argument: Argument) -> Result:
         """Call `read` in this thread, and record whether it blocked."""
-        sleeps, began_s = thread_sleeps(), perf_counter()
+        stopwatch, began_s = WaitStopwatch(), perf_counter()
         result = read(argument)
         now_s = perf_counter()
-        if now_s - began_s >= SLOW_S and thread_sleeps() > sleeps:
-            self._record_blocked(now_s - began_s, now_s)
+        if now_s - began_s >= WAIT_S_MIN and stopwatch.check():
+            self._record_blocked(stopwatch.waited_s, now_s)
         elif not self.is_slow:  # otherwise it was probably prefetched, which shows nothing
             self._record_fast()
         return result
@@ -96,10 +96,3 @@ class ReadSpeed:
         self.is_slow = self.is_timing = False
         self._durations_s.clear()
         self._fast_reads = 0
-
-
-def thread_sleeps() -> int:
-    """How often this thread has given up the CPU voluntarily."""
-    import resource  # Windows lacks it, and some commands import the stores there
-
-    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_nvcsw

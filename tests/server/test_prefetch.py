@@ -56,7 +56,7 @@ class Rig:
     """A node of two, whose rows are cached only once they have been prefetched."""
 
     def __init__(self, tmp_path, monkeypatch) -> None:
-        monkeypatch.setattr(disk_store, "ReaderPool", ManualReaders)
+        monkeypatch.setattr(disk_store, "ThreadPool", ManualReaders)
         self.disk = FakeDisk(monkeypatch)
         settings = write_settings(tmp_path, [7001, 7101, 7002, 7102], False, "")
         self.store = open_store(settings.data_dir, "fsync", "ring", "n1", cache_bytes=64 << 10)

@@ -16,6 +16,7 @@ from dynamo.embedded.pidfile import until
 from dynamo.storage import StoreFailed, log_sync, open_store
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.log_sync import SLOW_SYNCS, LogSyncer
+from dynamo.storage.thread_pool import THREADS_MAX
 from tests.nemesis.machines import Machines, preloaded
 from tests.support.engines import ENGINES
 
@@ -104,10 +105,32 @@ def test_commit_waits_for_the_running_sync(store):
 
 
 def test_closing_ends_the_thread():
-    syncer = LogSyncer()
-    syncer.begin(lambda: None)
+    syncer, threads = LogSyncer(), []
+    syncer.begin(lambda: threads.append(threading.current_thread()))
     syncer.close()
-    assert not syncer._thread.is_alive()
+    assert [thread.is_alive() for thread in threads] == [False]
+
+
+def test_sync_is_not_queued_behind_reads(store):
+    may_end = threading.Event()
+    for _ in range(THREADS_MAX):
+        store.readers.submit(lambda: may_end.wait(60), lambda _: None)
+    try:
+        begin_sync(store)
+        await_signal(store)
+        assert store.finish_sync() is not None
+    finally:
+        may_end.set()
+
+
+def test_sync_runs_even_if_no_thread_can_start(store, monkeypatch):
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    begin_sync(store)
+    await_signal(store)
+    assert store.finish_sync() is not None
 
 
 @pytest.mark.net

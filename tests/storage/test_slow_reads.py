@@ -15,8 +15,8 @@ from dynamo.storage import StoreCorrupt, disk_store, open_store, read_speed
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.prefetched_rows import UNCACHED
 from dynamo.storage.read_speed import FAST_READS, KEPT_S, SLOW_READS, TEST_S_MAX, ReadSpeed
-from dynamo.storage.reader_pool import THREADS_MAX, ReaderPool
 from dynamo.storage.sqlite.database import LOG_FILE
+from dynamo.storage.thread_pool import THREADS_MAX, ThreadPool
 from tests.support import corrupt_store
 from tests.support.slow_reads import FakeDisk
 
@@ -125,7 +125,7 @@ def test_stores_can_be_imported_without_the_resource_module():
 
 
 def test_jobs_overlap_and_signal_their_end():
-    pool, barrier, results = ReaderPool(), threading.Barrier(THREADS_MAX), []
+    pool, barrier, results = ThreadPool("test"), threading.Barrier(THREADS_MAX), []
     descriptor = pool.open_signal()
     for _ in range(2 * THREADS_MAX):
         pool.submit(lambda: barrier.wait(PATIENCE_S), results.append)
@@ -141,7 +141,7 @@ def test_jobs_run_even_if_no_thread_can_start(monkeypatch):
     def refuse(thread):
         raise RuntimeError("can't start new thread")
 
-    pool, results = ReaderPool(), []
+    pool, results = ThreadPool("test"), []
     monkeypatch.setattr(threading.Thread, "start", refuse)
     pool.submit(lambda: 1, results.append)
     pool.finish()

@@ -7,17 +7,18 @@ from typing import Any
 
 import pytest
 
-from dynamo.storage import read_speed
+from dynamo.storage import disk_waits, read_speed
 from dynamo.storage.disk_store import DiskStore
 
 
 class FakeDisk:
-    """The clock of `read_speed`. Time passes only in `read`, or when a test advances it."""
+    """The clocks of a store. Time passes only in `read`, or when a test advances it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s, self.sleeps = 0.0, 0
         monkeypatch.setattr(read_speed, "perf_counter", lambda: self.now_s)
-        monkeypatch.setattr(read_speed, "thread_sleeps", lambda: self.sleeps)
+        monkeypatch.setattr(disk_waits, "off_cpu_s", lambda: self.now_s)
+        monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: self.sleeps)
 
     def read(self, seconds: float) -> None:
         self.now_s += seconds
@@ -30,11 +31,11 @@ class FakeDisk:
 
 
 class ManualReaders:
-    """A `ReaderPool` without threads. A job is `queued`, then `running`, then `ended`."""
+    """A `ThreadPool` without threads. A job is `queued`, then `running`, then `ended`."""
 
     descriptor = -1
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
         self.queued: list[tuple[Callable[[], Any], Callable[[Any], None]]] = []
         self.running: list[tuple[Any, Callable[[Any], None]]] = []
         self.ended: list[tuple[Any, Callable[[Any], None]]] = []

@@ -1,4 +1,4 @@
-"""Read-only connections for the threads that read a SQLite store (see `reader_pool`)."""
+"""Read-only connections for the threads that read a SQLite store (see `thread_pool`)."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
-from dynamo.storage import loader, open_store, read_speed
+from dynamo.storage import disk_waits, loader, open_store, read_speed
 from tests.support.engines import on_each_engine
 from tests.support.manual_ring import ManualRing, value_id
 
@@ -99,11 +99,12 @@ class DiskRing(ManualRing):
 
 @pytest.fixture
 def hand(tmp_path, monkeypatch) -> Iterator[DiskRing]:
-    monkeypatch.setattr(read_speed, "SLOW_S", float("inf"))
-    monkeypatch.setattr(loader, "_thread_waits", lambda: (0, 0.0))
+    monkeypatch.setattr(read_speed, "WAIT_S_MIN", float("inf"))
+    monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: 0)
     ring = DiskRing(tmp_path / "n1")
     monkeypatch.setattr(loader, "CHECK_S", 0.0)
-    monkeypatch.setattr(loader, "_thread_waits", lambda: (n := ring.reads(), n * READ_S))
+    monkeypatch.setattr(disk_waits, "thread_sleeps", ring.reads)
+    monkeypatch.setattr(disk_waits, "off_cpu_s", lambda: ring.reads() * READ_S)
     monkeypatch.setattr(read_ahead, "IDLE_SLICE_US", 0)
     monkeypatch.setattr(read_ahead, "LOAD_MS", 20)  # so that pages also end early
     monkeypatch.setattr(read_ahead, "TRUST_ROWS", 1 << 30)
@@ -228,7 +229,7 @@ def test_a_job_whose_rows_are_cached_rarely_reads_ahead(hand, monkeypatch):
     monkeypatch.setattr(read_ahead, "TRUST_ROWS", 3)
     real, loads = loader.DiskLoader.run, []
     monkeypatch.setattr(loader.DiskLoader, "run", lambda *args: loads.append(1) or real(*args))
-    monkeypatch.setattr(loader, "_thread_waits", lambda: (0, 0.0))
+    monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: 0)
     ahead = read_ahead.ReadAhead(context := NodeContext(hand.config, "n1", hand.stores["n1"], None))
     for _ in range(2):
         assert [ahead.rows("job", OBJECTS, [(b"", None)], 5) for _ in range(9)] == [5] * 9

@@ -1,4 +1,4 @@
-"""Threads that wait for a slow disk, so that its reads overlap and the event loop continues."""
+"""Threads that wait for a slow disk, so that the event loop continues and reads overlap."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ Job = Callable[[], Any]
 Done = Callable[[Any], None]
 
 
-class ReaderPool:
+class ThreadPool:
     """Runs jobs in threads, which start on demand. Only one thread may call its methods."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self._name = name  # of the threads
         self.unfinished = 0  # jobs whose callback has not run
         self.descriptor = -1  # see `open_signal`
         self._signal = -1
@@ -27,6 +28,11 @@ class ReaderPool:
         self._results: SimpleQueue[tuple[Done, Any]] = SimpleQueue()
         self._collected: list[tuple[Done, Any]] = []
         self._threads: list[Thread] = []
+
+    @property
+    def has_results(self) -> bool:
+        """Whether `finish` would call a callback."""
+        return bool(self._collected) or not self._results.empty()
 
     def open_signal(self) -> int:
         """Return a descriptor that is readable from the end of a job until `clear_signal`."""
@@ -48,7 +54,7 @@ class ReaderPool:
             self._add_thread()
 
     def _add_thread(self) -> None:
-        thread = Thread(target=self._serve, name="dynamo-read", daemon=True)
+        thread = Thread(target=self._serve, name=self._name, daemon=True)
         try:
             thread.start()
         except RuntimeError:  # the process is at its limit on threads
