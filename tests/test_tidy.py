@@ -60,7 +60,8 @@ BELOW = {
     "integrations": "embedded",
     "dynamo": "collector embedded merge",  # the public API in `dynamo/__init__.py`
     "collector": "client server",
-    "bulk": "admin datafiles server",
+    "bulk": "backups datafiles",
+    "backups": "admin server",
     "embedded": "admin server",
     "admin": "client",
     "datafiles": "client",

@@ -18,10 +18,24 @@ class ProgressReport(NamedTuple):
 
 
 ProgressCallback = Callable[[ProgressReport], None]
+Advance = Callable[[int], None]  # receives the number of items processed since the last call
 
 
 def ignore_progress(progress: ProgressReport) -> None:
     """The default `ProgressCallback`."""
+
+
+def start_step(progress: ProgressCallback, step: str, total: int | None = None) -> Advance:
+    """Report the start of a step, and return the function that advances it."""
+    done = 0
+
+    def advance(count: int) -> None:
+        nonlocal done
+        done += count
+        progress(ProgressReport(step, done, total))
+
+    advance(0)
+    return advance
 
 
 def wait_until(poll: Callable[[], T], timeout: float | None, interval: float) -> T:

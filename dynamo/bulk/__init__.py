@@ -3,11 +3,10 @@
     import_job       one import of a file, from `import_items` and `mapping` to `importing`
     exporting        one export, and its resumable output file
     rollback_job     one rollback: `rollback_source` reads the saved state, `rollback` restores it
-    salvage          reads the keys of offline data directories, which may be corrupt
+    salvage          exports the keys of offline data directories, which may be corrupt
     records          the line format of an export
     crdt_states      compares saved CRDT states with live ones
     scratch          temporary tables on disk
-    progress         counts processed items for a `ProgressCallback`
 
 Nothing here prints, prompts or exits: it returns results, raises `DynamoError` subclasses and
 reports through callbacks. Start with `records`.

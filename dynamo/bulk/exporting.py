@@ -14,12 +14,11 @@ from typing import Any, TypeVar
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
-from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport
 from dynamo.admin.repair import corrupt_keys, permanent_losses
 from dynamo.admin.survey import describe_loss, query_responding, survey_live_nodes
 from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
 from dynamo.bulk.export_markers import MarkedOutput
-from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import format_line
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Position, ScanWalk

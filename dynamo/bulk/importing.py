@@ -23,9 +23,9 @@ import time
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 
+from dynamo.admin.progress import Advance
 from dynamo.bulk.crdt_states import content, is_absorbed, is_state
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
-from dynamo.bulk.progress import Advance
 from dynamo.bulk.records import EXPIRED, BadLine, Record, parse_line
 from dynamo.client.api.raw import Raw, Stored, StoredKey
 from dynamo.client.calls.batch import Flow

@@ -19,9 +19,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from dynamo.admin.progress import Advance
 from dynamo.bulk.crdt_states import content, is_state, reissued
 from dynamo.bulk.importing import PAUSE_S, RETRY_S
-from dynamo.bulk.progress import Advance
 from dynamo.client.api.raw import Raw, Stored, StoredKey
 from dynamo.client.calls.batch import Flow
 from dynamo.client.errors import AccessDenied, DynamoError, WrongType

@@ -10,9 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
-from dynamo.admin.progress import ProgressCallback
+from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.bulk.importing import CALL_S, CALL_TRIES
-from dynamo.bulk.progress import Advance, start_step
 from dynamo.bulk.records import key_label
 from dynamo.bulk.rollback import (
     CREATE,

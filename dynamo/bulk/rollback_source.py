@@ -6,12 +6,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dynamo.admin.errors import Refused
+from dynamo.admin.progress import Advance
+from dynamo.backups.coverage import absent_members, is_one_run
+from dynamo.backups.sets import BackupReader
 from dynamo.bulk import records
-from dynamo.bulk.backup_coverage import absent_members, is_one_run
-from dynamo.bulk.backup_sets import BackupReader
 from dynamo.bulk.crdt_states import content
 from dynamo.bulk.export_markers import MarkerCheck
-from dynamo.bulk.progress import Advance
 from dynamo.bulk.rollback import KeySelection, SavedKey
 from dynamo.client.api.raw import Stored
 from dynamo.client.formatting import join_words, key_text, time_text
@@ -19,7 +19,7 @@ from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.backups.writing import period_of
+from dynamo.server.backups.manifest import period_of
 
 BUCKETS_LISTED = 1_000
 

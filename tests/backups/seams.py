@@ -19,7 +19,7 @@ import pytest
 
 from dynamo.admin.progress import ignore_progress
 from dynamo.admin.transport import AdminTransport, _Response
-from dynamo.bulk import backup_check
+from dynamo.backups import check as backup_check
 from dynamo.net import tcp_probe
 from dynamo.server import clock, main
 from dynamo.server.backups import download as backup_download
@@ -28,7 +28,7 @@ from dynamo.server.backups import writing as backup
 if TYPE_CHECKING:
     from tests.backups.ring import VirtualRing
 
-PACKAGES = ("dynamo.admin", "dynamo.bulk", "dynamo.cli.nodes", "dynamo.server")
+PACKAGES = ("dynamo.admin", "dynamo.backups", "dynamo.bulk", "dynamo.cli.nodes", "dynamo.server")
 _rings: list[VirtualRing] = []  # commands and clocks belong to the last one
 
 

@@ -13,11 +13,15 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo.bulk import backup_directory, backup_fetch, backup_retention, backup_sets, restore_job
-from dynamo.bulk.backup_check import NodeCheck
+from dynamo.backups import directory as backup_directory
+from dynamo.backups import fetch as backup_fetch
+from dynamo.backups import restore_job
+from dynamo.backups import retention as backup_retention
+from dynamo.backups import sets as backup_sets
+from dynamo.backups.check import NodeCheck
 from dynamo.core.antientropy.loss_outcome import LossOutcomes
 from dynamo.core.base.turn import Turn
-from dynamo.server.backups.writing import read_manifest
+from dynamo.server.backups.manifest import read_manifest
 from tests.backups import catalog
 from tests.backups.seeds import run_seed
 
@@ -63,7 +67,7 @@ def retention_ignores_losses(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def restore_ignores_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restore_job, "check_node", _unchecked)
-    monkeypatch.setattr("dynamo.server.restore.checksums_of", lambda _: {})
+    monkeypatch.setattr("dynamo.backups.restore.checksums_of", lambda _: {})
 
 
 def any_sync_counts_as_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,10 +12,10 @@ import pytest
 import dynamo
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
-from dynamo.bulk import backup_fetch
-from dynamo.bulk.backup_fetch import NodeFetch
+from dynamo.backups import fetch as backup_fetch
+from dynamo.backups.fetch import NodeFetch
 from dynamo.cli.common import exits
-from dynamo.server.backups.writing import BackupError, read_manifest
+from dynamo.server.backups.manifest import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring

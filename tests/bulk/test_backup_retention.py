@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from dynamo.admin.progress import wait_until
-from dynamo.bulk.backup_directory import locked
+from dynamo.backups.directory import locked
 from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring, local
 from tests.support.commands import Out, run_json, run_text

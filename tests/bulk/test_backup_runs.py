@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from dynamo.admin import backup as runs
-from dynamo.bulk import backup_directory
-from dynamo.bulk.backup_coverage import NodeState, find_gaps
-from dynamo.bulk.backup_fetch import NodeFetch
+from dynamo.backups import directory as backup_directory
+from dynamo.backups.coverage import NodeState, find_gaps
+from dynamo.backups.fetch import NodeFetch
 from dynamo.cli.common import exits
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import DONE, Ownership

@@ -14,10 +14,10 @@ import pytest
 
 import dynamo
 from dynamo.admin.progress import wait_until
+from dynamo.backups import restore as backups
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
-from dynamo.server import restore as backups
-from dynamo.server.backups.writing import BackupError
+from dynamo.server.backups.manifest import BackupError
 from dynamo.storage.losses import Losses
 from tests.support.commands import Out, run_json, run_text
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from dynamo.bulk import restore_duplicates
-from dynamo.bulk.restore_job import COPY_PROCEDURE
+from dynamo.backups import restore_duplicates
+from dynamo.backups.restore_job import COPY_PROCEDURE
 from dynamo.cli.common import exits
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import pytest
 
 import dynamo
-from dynamo.bulk.salvage import SalvageTotals, UnreadableData
+from dynamo.backups.keys import SalvageTotals
+from dynamo.backups.salvage import UnreadableData
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main

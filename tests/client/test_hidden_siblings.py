@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 import dynamo
-from dynamo.bulk.backup_check import check_rows
+from dynamo.backups.check import check_rows
+from dynamo.backups.stores import find_stores, open_stores
 from dynamo.bulk.export_file import ExportTotals
 from dynamo.bulk.exporting import export_keys
-from dynamo.bulk.salvage import find_stores, open_stores
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.api.raw import Raw

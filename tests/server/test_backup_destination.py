@@ -14,7 +14,7 @@ import pytest
 
 from dynamo.server.backups import destination as backup_destination
 from dynamo.server.backups.destination import BACKUP_DIRECTORY, check_destination
-from dynamo.server.backups.writing import BackupError
+from dynamo.server.backups.manifest import BackupError
 from tests.support.pods import DEPLOY
 
 # Each mount is "device root point options [tags] - type".

@@ -64,7 +64,7 @@ def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: i
     kept: dict[Path, str] = {}
     with shell.progress_callback() as progress:
         if fetch:
-            from dynamo.bulk.backup_fetch import fetch_backups
+            from dynamo.backups.fetch import fetch_backups
 
             notes, missing, is_resumed, displaced = fetch_backups(
                 shell.connection, into, node, timeout, progress
@@ -72,7 +72,7 @@ def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: i
         else:
             notes, missing = back_up_nodes(shell.connection, into, node, timeout, progress)
         if keep and not missing:
-            from dynamo.bulk.backup_retention import apply_retention
+            from dynamo.backups.retention import apply_retention
 
             deleted, kept = apply_retention(into.resolve(), keep, progress)
     if shell.json:
@@ -155,13 +155,13 @@ def _print_success(
 
 
 def _period_json(notes: Sequence[reports.BackupNote]) -> dict[str, int] | None:
-    from dynamo.server.backups.writing import period_of
+    from dynamo.server.backups.manifest import period_of
 
     return dict(zip(("from_ms", "to_ms"), period_of(notes), strict=True)) if notes else None
 
 
 def _period_text(notes: Sequence[reports.BackupNote]) -> str:
-    from dynamo.server.backups.writing import period_of
+    from dynamo.server.backups.manifest import period_of
 
     first, last = (time_text(at_ms / 1000) for at_ms in period_of(notes))
     if first == last:
@@ -178,7 +178,7 @@ def verify(shell: Shell, directory: Path) -> int:
     their checksums. Exits with 5 if the backup is corrupt, does not cover every partition, or mixes
     different runs.
     """
-    from dynamo.bulk.backup_sets import verify_backup
+    from dynamo.backups.sets import verify_backup
 
     with shell.progress_callback() as progress:
         notes, keys, problems, is_readable = verify_backup(directory, progress)

@@ -17,7 +17,7 @@ from dynamo.cli.nodes.node import CONFIG
 from dynamo.client.formatting import duration_text, plural
 
 if TYPE_CHECKING:
-    from dynamo.bulk.restore_job import RestoreJob
+    from dynamo.backups.restore_job import RestoreJob
     from dynamo.server.config import Settings
 
 OWN_RING = (
@@ -72,9 +72,9 @@ def restore(
     configuration files and secret before you start any of them. The clone and the original cannot
     connect to each other.
     """
-    from dynamo.bulk.restore_job import RestoreJob
-    from dynamo.server.backups.writing import BackupError
-    from dynamo.server.restore import load_settings
+    from dynamo.backups.restore import load_settings
+    from dynamo.backups.restore_job import RestoreJob
+    from dynamo.server.backups.manifest import BackupError
     from dynamo.server.startup.launch_detection import usual_launch
 
     try:
@@ -101,7 +101,7 @@ def restore(
 
 
 def _print_result(shell: Shell, job: RestoreJob, dry_run: bool) -> None:
-    from dynamo.server.restore import has_moved
+    from dynamo.backups.restore import has_moved
 
     settings = job.settings
     age = duration_text(max(0.0, time.time() - job.note["wall_ms"] / 1000))

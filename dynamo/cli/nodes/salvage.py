@@ -9,14 +9,11 @@ from typing import Any
 
 import click
 
+from dynamo.backups.keys import SalvageTotals
+from dynamo.backups.salvage import UnreadableData, salvage_store
+from dynamo.backups.stores import find_stores
 from dynamo.bulk.records import key_field, key_label
-from dynamo.bulk.salvage import (
-    SalvageTotals,
-    UnreadableData,
-    find_stores,
-    salvage_keys,
-    salvage_store,
-)
+from dynamo.bulk.salvage import salvage_keys
 from dynamo.bulk.streams import open_stdout
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command

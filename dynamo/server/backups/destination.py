@@ -17,6 +17,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from dynamo.server.backups.manifest import BackupError
 from dynamo.server.config import Settings
 
 BACKUP_DIRECTORY = "/var/lib/dynamo-backups"
@@ -28,10 +29,6 @@ PROC = Path("/proc")
 TEMPORARY_TYPES = ("tmpfs", "ramfs", "devtmpfs", "overlay", "aufs", "fuse.fuse-overlayfs")
 TEMPORARY_POINTS = ("/tmp", "/var/tmp")
 _SCRATCH = re.compile(r"backup\.(fetch|part.*)|.*\.part")  # in the data directory
-
-
-class BackupError(Exception):
-    """A backup or restore failed. The message says why and what to do."""
 
 
 class Mount(NamedTuple):

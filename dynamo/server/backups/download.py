@@ -28,14 +28,8 @@ from typing import Any
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.turn import NEVER_MS, Turn
-from dynamo.server.backups.writing import (
-    BackupError,
-    BackupOrder,
-    BackupRunner,
-    Flushes,
-    check_unused,
-    read_manifest,
-)
+from dynamo.server.backups.manifest import BackupError, read_manifest
+from dynamo.server.backups.writing import BackupOrder, BackupRunner, Flushes, check_unused
 from dynamo.server.config import Settings
 
 DIRECTORY = "backup.fetch"  # in the data directory

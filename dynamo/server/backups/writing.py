@@ -28,10 +28,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from hashlib import file_digest
 from pathlib import Path
 from threading import Thread
-from typing import Any, NamedTuple, Protocol, TypedDict, cast, runtime_checkable
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
 import msgspec
 
@@ -39,19 +38,24 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.destination import BackupError as BackupError
+from dynamo.server.backups.checksums import describe_file
 from dynamo.server.backups.destination import check_destination
+from dynamo.server.backups.manifest import (
+    CONFIG_FILE,
+    DATA,
+    MANIFEST,
+    PART,
+    SECRET,
+    BackupError,
+    read_restored,
+)
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import Store, StoreError
-from dynamo.textfile import read_text
 
 log = logging.getLogger("dynamo.server")
 
-MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
-RESTORED = "restored.json"  # in a restored data directory: when, and from which backup
-PART = ".part"  # suffix of an incomplete directory
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
@@ -60,9 +64,6 @@ def secret_path(file: Path) -> Path:
     named = read_file(file, os.environ).get("cluster", {}).get("secret_file")
     named = os.environ.get("DYNAMO_CLUSTER_SECRET_FILE", named or SECRET)
     return file.resolve().parent / named
-
-
-# --- backing up -----------------------------------------------------------------------------------
 
 
 Finish = Callable[[], reports.Backup]
@@ -234,8 +235,8 @@ def _describe(
 
 
 def verify_draft(draft: Path) -> str:
-    """Read a backup in a child process (see `bulk/backup_check`). Return its problems, or ""."""
-    command = [sys.executable, "-P", "-m", "dynamo.bulk.backup_check", str(draft)]
+    """Read a backup in a child process (see `backups/check`). Return its problems, or ""."""
+    command = [sys.executable, "-P", "-m", "dynamo.backups.check", str(draft)]
     environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
     child = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
@@ -324,12 +325,6 @@ class BackupRunner:
             self.responses.append((client, m.StatusIs(req, body)))
 
 
-def describe_file(path: Path) -> reports.BackupFile:
-    """Return the size and checksum of a file."""
-    with path.open("rb") as file:
-        return {"sha256": file_digest(file, "sha256").hexdigest(), "bytes": file.tell()}
-
-
 def size_of(folder: Path) -> int:
     """The total size in bytes of the files in a directory."""
     return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
@@ -342,51 +337,3 @@ def _read_settings(file: Path) -> tuple[bytes, bytes]:
         return configuration, secret_path(file).read_bytes()
     except (OSError, ValueError, ConfigError) as error:
         raise BackupError(f"cannot read {file} or its secret file: {error}") from None
-
-
-# --- reading --------------------------------------------------------------------------------------
-
-
-def read_manifest(backup: Path) -> reports.BackupNote:
-    """Read `backup.json`. Raises BackupError if the directory is not a complete backup."""
-    try:
-        return msgspec.json.decode(read_text(backup / MANIFEST), type=reports.BackupNote)
-    except FileNotFoundError:
-        pass
-    except (OSError, ValueError) as error:
-        raise BackupError(f"cannot read {backup / MANIFEST}: {error}") from None
-    inside = sorted(path.parent.name for path in backup.glob(f"*/{MANIFEST}"))
-    if inside:
-        raise BackupError(
-            f"{backup} holds backups of {', '.join(inside)}: specify one of these subdirectories"
-        )
-    raise BackupError(f"{backup} is not a complete backup: it has no {MANIFEST}")
-
-
-class Restored(TypedDict):
-    """When a data directory was restored, and the node, ring and run of its backup."""
-
-    wall_ms: int
-    node: str
-    cluster: str
-    run: str
-
-
-def read_restored(data_dir: Path) -> Restored:
-    """Raises OSError if the directory was not restored, or ValueError."""
-    return msgspec.json.decode((data_dir / RESTORED).read_bytes(), type=Restored)
-
-
-def checksums_of(note: reports.BackupNote) -> dict[str, reports.BackupFile]:
-    """The files of a backup by path, or {} if it was written without checksums."""
-    return note.get("files") or note.get("checksums", {})
-
-
-def snapshot_ms(note: reports.BackupNote) -> int:
-    """When the node took its snapshot, in Unix milliseconds."""
-    return note["wall_ms"] - note["took_ms"]
-
-
-def period_of(notes: Sequence[reports.BackupNote]) -> tuple[int, int]:
-    """The times of the first and the last snapshot."""
-    return min(map(snapshot_ms, notes)), max(map(snapshot_ms, notes))

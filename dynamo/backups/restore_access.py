@@ -17,6 +17,7 @@ import msgspec
 
 from dynamo.admin import suggest
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport, Pin
+from dynamo.backups.restore import has_moved, ring_label
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.formatting import join_words
 from dynamo.client.options import resolve
@@ -25,10 +26,9 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair, SecretFileError, read_client_key
-from dynamo.server.backups.writing import DATA, SECRET, BackupError
+from dynamo.server.backups.manifest import DATA, SECRET, BackupError
 from dynamo.server.config import Settings, identity_of, parse_address
 from dynamo.server.disk import separate_ring
-from dynamo.server.restore import has_moved, ring_label
 from dynamo.server.security.keyring import PEER, RingSecret, server_keys
 from dynamo.storage import StoreError
 from dynamo.storage.offline import read_space

@@ -20,7 +20,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS, DesiredStatus
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.rows.identity import BEGAN_EMPTY, Incarnation
-from dynamo.server.backups.writing import period_of
+from dynamo.server.backups.manifest import period_of
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader

@@ -9,15 +9,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin.errors import Refused
-from dynamo.admin.progress import ProgressCallback
-from dynamo.bulk import salvage
-from dynamo.bulk.backup_check import check_files, check_rows
-from dynamo.bulk.backup_coverage import NodeState, absent_members, find_gaps
-from dynamo.bulk.progress import Advance, start_step
+from dynamo.admin.progress import Advance, ProgressCallback, start_step
+from dynamo.backups.check import check_files, check_rows
+from dynamo.backups.coverage import NodeState, absent_members, find_gaps
+from dynamo.backups.keys import SalvageTotals, merged_keys
+from dynamo.backups.stores import find_stores, open_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
 from dynamo.core.values import dvv
-from dynamo.server.backups.writing import BackupError, read_manifest
+from dynamo.server.backups.manifest import BackupError, read_manifest
 from dynamo.storage import StoreError
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ class BackupReader:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.stores = salvage.find_stores(directory)
+        self.stores = find_stores(directory)
         self.gaps: list[str] = []
         self.is_damaged = False
         self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
@@ -60,7 +60,7 @@ class BackupReader:
 
     def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
         """Yield each key with the values that were live when the backup was taken."""
-        with salvage.open_stores(self.stores, None, False) as readers:
+        with open_stores(self.stores, None, False) as readers:
             if len({store.identity.get("cluster") for store in readers.values()} - {None}) > 1:
                 raise Refused(
                     f"{self._directory} holds the data of more than one ring: specify one"
@@ -68,8 +68,8 @@ class BackupReader:
             for store in readers.values():
                 self.add_damage(check_rows(store, 0, advance)[1])
             self.gaps += find_gaps([*self.notes.values()], _states(readers))
-            for full, values, _ in salvage.merged_keys(
-                readers, salvage.SalvageTotals(), False, advance, self.taken_ms
+            for full, values, _ in merged_keys(
+                readers, SalvageTotals(), False, advance, self.taken_ms
             ):
                 yield full, values
 
@@ -80,7 +80,7 @@ def _states(readers: Mapping[str, SalvageReader]) -> dict[str, NodeState]:
 
 def read_states(directory: Path) -> dict[str, NodeState]:
     """Read the state of each node in a backup. Raises StoreError or a client error."""
-    with salvage.open_stores(salvage.find_stores(directory), None, False) as readers:
+    with open_stores(find_stores(directory), None, False) as readers:
         return _states(readers)
 
 

@@ -19,7 +19,8 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.writing import (
+from dynamo.server.backups.checksums import describe_file
+from dynamo.server.backups.manifest import (
     CONFIG_FILE,
     DATA,
     MANIFEST,
@@ -29,7 +30,6 @@ from dynamo.server.backups.writing import (
     BackupError,
     Restored,
     checksums_of,
-    describe_file,
     read_manifest,
     read_restored,
 )

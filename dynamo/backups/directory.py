@@ -18,7 +18,7 @@ import msgspec
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.writing import DATA, PART, BackupError, read_manifest
+from dynamo.server.backups.manifest import DATA, PART, BackupError, read_manifest
 
 ID_FILE = "id"
 INCOMPLETE = "incomplete.before-"  # every release skips this name when it looks for nodes

@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin.errors import Refused
-from dynamo.admin.progress import ProgressCallback
-from dynamo.bulk.progress import Advance, start_step
-from dynamo.bulk.salvage import OfflineView, open_stores
+from dynamo.admin.progress import Advance, ProgressCallback, start_step
+from dynamo.backups.keys import OfflineView
+from dynamo.backups.stores import open_stores
 from dynamo.client.formatting import plural
 from dynamo.core.base import reports, spaces
 from dynamo.core.values.records import intact
-from dynamo.server.backups.writing import DATA, checksums_of, describe_file, read_manifest
+from dynamo.server.backups.checksums import describe_file
+from dynamo.server.backups.manifest import DATA, checksums_of, read_manifest
 from dynamo.storage import StoreError
 from dynamo.storage.offline import is_store
 

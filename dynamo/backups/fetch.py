@@ -24,29 +24,28 @@ from dynamo.admin.backup import (
     take_snapshots,
 )
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.progress import ProgressCallback, ProgressReport
+from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport, start_step
 from dynamo.admin.survey import Survey
 from dynamo.admin.transport import Denied
-from dynamo.bulk import backup_directory as parts
-from dynamo.bulk.backup_check import check_files, check_node
-from dynamo.bulk.backup_coverage import absent_members, find_gaps, is_one_run, is_prepared_run
-from dynamo.bulk.backup_sets import read_states
-from dynamo.bulk.progress import Advance, start_step
+from dynamo.backups import directory as parts
+from dynamo.backups.check import check_files, check_node
+from dynamo.backups.coverage import absent_members, find_gaps, is_one_run, is_prepared_run
+from dynamo.backups.sets import read_states
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
 from dynamo.net.addresses import Address
 from dynamo.ownership import acting_as, check_links, owner_of
+from dynamo.server.backups.checksums import describe_file
 from dynamo.server.backups.download import READ_BYTES_MAX
-from dynamo.server.backups.writing import (
+from dynamo.server.backups.manifest import (
     CONFIG_FILE,
-    DAMAGED,
     DATA,
     MANIFEST,
     BackupError,
-    describe_file,
     read_manifest,
     snapshot_ms,
 )
+from dynamo.server.backups.writing import DAMAGED
 from dynamo.storage import StoreError
 
 FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")

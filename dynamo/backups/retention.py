@@ -15,22 +15,22 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.admin.progress import ProgressCallback, ignore_progress
-from dynamo.bulk import backup_directory as parts
-from dynamo.bulk.backup_check import check_files
-from dynamo.bulk.backup_coverage import (
+from dynamo.backups import directory as parts
+from dynamo.backups.check import check_files
+from dynamo.backups.coverage import (
     NodeState,
     absent_members,
     find_gaps,
     is_one_run,
     latest,
 )
-from dynamo.bulk.backup_sets import read_states, verify_backup
+from dynamo.backups.sets import read_states, verify_backup
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.core.cluster.items import LEFT
 from dynamo.fsync import write_synced
-from dynamo.server.backups.writing import DATA, MANIFEST, PART, BackupError, period_of
+from dynamo.server.backups.manifest import DATA, MANIFEST, PART, BackupError, period_of
 from dynamo.storage import StoreError
 
 KEEP_FILE = "keep.txt"  # in a backup that only an operator may delete; it holds the reason

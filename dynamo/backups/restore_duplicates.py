@@ -18,13 +18,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
-from dynamo.bulk.restore_access import PEERS_MAX, client_keys, items_of, ring_rows, secret_for
+from dynamo.backups.restore import has_moved
+from dynamo.backups.restore_access import PEERS_MAX, client_keys, items_of, ring_rows, secret_for
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import Member
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.config import Settings, identity_of
-from dynamo.server.restore import has_moved
 from dynamo.server.security.keyring import PEER, RingSecret, server_keys
 
 TIMEOUT_S = 2.0  # for each round of connections, which are made in parallel

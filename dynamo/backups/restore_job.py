@@ -8,24 +8,23 @@ from pathlib import Path
 
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
-from dynamo.admin.progress import ProgressCallback, ignore_progress
-from dynamo.bulk.backup_check import check_files, check_node
-from dynamo.bulk.progress import start_step
-from dynamo.bulk.restore_access import check_access
-from dynamo.bulk.restore_duplicates import check_duplicates
-from dynamo.bulk.salvage import salvage_store
+from dynamo.admin.progress import ProgressCallback, ignore_progress, start_step
+from dynamo.backups import restore
+from dynamo.backups.check import check_files, check_node
+from dynamo.backups.restore_access import check_access
+from dynamo.backups.restore_duplicates import check_duplicates
+from dynamo.backups.salvage import salvage_store
 from dynamo.client.formatting import join_words
 from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
-from dynamo.server import restore
-from dynamo.server.backups.writing import (
+from dynamo.server.backups.manifest import (
     CONFIG_FILE,
     DATA,
     SECRET,
     BackupError,
     checksums_of,
     read_manifest,
-    size_of,
 )
+from dynamo.server.backups.writing import size_of
 from dynamo.server.config import Settings
 from dynamo.storage import StoreError
 from dynamo.storage.losses import Gap, Losses

@@ -1,0 +1,87 @@
+"""Finds and opens the stores of stopped nodes and of backups, which may be corrupt."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dynamo.admin.errors import Refused
+from dynamo.client.errors import ConfigurationError
+
+if TYPE_CHECKING:
+    from dynamo.storage.salvage import SalvageReader
+
+_INACTIVE = re.compile(r"\.before-|\.part$")  # replaced and incomplete data directories
+_NODE_FILES = ("backup.json", "node.toml", "place")  # of a backup, a local node, a data directory
+
+
+def find_stores(directory: Path) -> dict[str, Path]:
+    """Find the data directories in `directory`, keyed by node name.
+
+    A node whose database is gone is included, and its reader reports that.
+    """
+    from dynamo.storage.offline import is_store
+
+    if not directory.is_dir():
+        raise ConfigurationError(f"there is no directory {directory}")
+    for path in (directory, directory / "data"):
+        if is_store(path):
+            return {directory.resolve().name: path}
+    stores = {}
+    for child in sorted(directory.iterdir()):
+        if not _INACTIVE.search(child.name):
+            within = [path for path in (child, child / "data") if is_store(path)]
+            if within:
+                stores[child.name] = within[0]
+            elif _belongs_to_node(child):
+                is_data = os.path.exists(child / "place")
+                stores[child.name] = child if is_data else child / "data"
+    if not any(map(is_store, stores.values())):
+        raise ConfigurationError(
+            f"{directory} contains no node data: specify the data_dir from a node's configuration "
+            "file, or a backup"
+        )
+    return stores
+
+
+def _belongs_to_node(folder: Path) -> bool:
+    """Whether a directory without a readable database is that of a node nevertheless."""
+    if not folder.is_dir() or folder.name == "lost+found":
+        return False
+    signs = [folder.with_name(f"{folder.name}.toml"), *(folder / name for name in _NODE_FILES)]
+    return not os.access(folder, os.R_OK | os.X_OK) or any(map(os.path.exists, signs))
+
+
+@contextmanager
+def open_stores(
+    stores: Mapping[str, Path], near: Path | None, older: bool
+) -> Iterator[dict[str, SalvageReader]]:
+    """Open the stores, keeping temporary files under `near`."""
+    from dynamo.storage import StoreLocked
+    from dynamo.storage.offline import open_salvage_reader
+
+    # Silence the store's repair logs; the final summary covers them.
+    logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
+    scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", suffix=".part", dir=near))
+    try:
+        with ExitStack() as stack:
+            yield {
+                name: stack.enter_context(open_salvage_reader(path, scratch / name, older))
+                for name, path in stores.items()
+            }
+    except StoreLocked as error:
+        reason = str(error).partition(". ")[0]
+        raise Refused(
+            f"{reason}: stop it first. For a running ring, use `dynamo export FILE --url RING` or "
+            "`dynamo backup DIR --url RING`",
+            code="node_up",
+        ) from None
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
