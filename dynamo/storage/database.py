@@ -11,7 +11,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from rocksdict import (
@@ -61,19 +61,7 @@ NO_WRITE_STALLS = {
 }
 
 _CONFIG = "rocksdict-config.json"  # written on every open, even a read-only one
-# The partitioner gives each space its own tables. The delete markers of queues, such as hints and
-# put ids, are then compacted without the values beside them, and earlier, because that is cheap.
-_OPTIONS_FILE = """
-[Version]
-  rocksdb_version=9.8.4
-  options_file_version=1.1
-[DBOptions]
-  compaction_verify_record_count=false
-  allow_fallocate={preallocate}
-[CFOptions "default"]
-  sst_partitioner_factory={{id=SstPartitionerFixedPrefixFactory;length=1;}}
-[TableOptions/BlockBasedTable "default"]
-"""
+_OPTIONS = Path(__file__).with_name("rocksdb_options")
 
 # Log recovery modes: tolerate a torn end, stop at the first fault, or skip all faults.
 TOLERATE_TORN_TAIL = DBRecoveryMode.tolerate_corrupted_tail_records()
@@ -190,12 +178,27 @@ def is_unlocked(path: Path) -> bool:
 
 @contextmanager
 def open_read_only(path: Path, substitutes: Mapping[str, Path] | None = None) -> Iterator[Rdict]:
-    """Open the database in `path` read-only, without writing or locking anything there.
+    """Open the database in `path` read-only, without changing or locking any of its files.
 
     `substitutes` maps file names to substitutes. If it is given, the write-ahead log is ignored.
+    The database is opened through a directory of links, which is created in `path` if the system's
+    temporary directory is full, read-only or missing.
     """
-    with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
-        for file in path.iterdir():
+    with ExitStack() as stack:
+        try:
+            database = stack.enter_context(_open_through_links(path, substitutes, None))
+        except OSError:
+            database = stack.enter_context(_open_through_links(path, substitutes, path))
+        yield database
+
+
+@contextmanager
+def _open_through_links(
+    path: Path, substitutes: Mapping[str, Path] | None, parent: Path | None
+) -> Iterator[Rdict]:
+    files = list(path.iterdir())
+    with tempfile.TemporaryDirectory(".part", "dynamo-", parent) as folder:
+        for file in files:
             seen = Path(folder, file.name)
             if file.name == _CONFIG:
                 shutil.copyfile(file, seen)
@@ -248,13 +251,15 @@ def _base_options(preallocate: bool) -> tuple[Options, Options]:
 
     A compaction must not verify a table's entry count, because a repaired table (`blocks`) still
     declares its original one.
+
+    The partitioner gives each space its own tables. The delete markers of queues, such as hints and
+    put ids, are then compacted without the values beside them, and earlier, because that is cheap.
+
+    rocksdict can load options only from a directory. The package includes one for each value of
+    `allow_fallocate`, so that no writable directory is needed.
     """
-    with tempfile.TemporaryDirectory(prefix="dynamo-") as folder:
-        Path(folder, "OPTIONS-000001").write_text(
-            _OPTIONS_FILE.format(preallocate=str(preallocate).lower())
-        )
-        Path(folder, _CONFIG).write_text('{"raw_mode": true, "prefix_extractors": {}}')
-        options, families = Options.load_latest(folder)
+    folder = _OPTIONS / ("preallocate" if preallocate else "no_preallocate")
+    options, families = Options.load_latest(str(folder))
     return options, families["default"]
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -128,6 +129,18 @@ def test_unreadable_block_loses_only_its_rows_and_is_reported(rows: Rows, tmp_pa
     assert losses == [], "the loss is not reported again after a commit"
     assert store.get(OBJECTS, b"newer") == b"2"
     store.close()
+
+
+def test_table_is_repaired_without_a_temporary_directory(
+    rows: Rows, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    path = rows.copy(tmp_path / "n1")
+    overwrite(tables(path)[-1], 100_000)
+    store, losses = open_with_losses(path)
+    assert 0 < check_rows(rows, store, losses) < 60
+    store.close()
+    assert not list(path.glob("dynamo-*"))
 
 
 def test_corruption_found_by_a_compaction_does_not_fail_commits(rows: Rows, tmp_path: Path) -> None:

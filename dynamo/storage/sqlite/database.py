@@ -135,6 +135,7 @@ def open_read_write(path: Path, cache_bytes: int | None = None) -> sqlite3.Conne
             PRAGMA journal_mode = WAL;
             PRAGMA synchronous = NORMAL;
             PRAGMA secure_delete = OFF;
+            PRAGMA temp_store = MEMORY;
             PRAGMA cache_size = -{(cache_bytes or CACHE_BYTES) >> 10};
             """
         )
