@@ -77,7 +77,7 @@ BELOW = {
 # Modules that import no layer, which every layer but the core may use.
 LEAVES = (
     *("dynamo._import_hooks", "dynamo.fsync", "dynamo.ownership"),
-    *("dynamo.sources", "dynamo.textfile"),
+    *("dynamo.log_queue", "dynamo.sources", "dynamo.textfile"),
 )
 # The import hooks load the aliases when an old path or name is used.
 HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")

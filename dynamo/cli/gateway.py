@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo import web
+from dynamo import log_queue, web
 from dynamo.cli.common.shared import ALWAYS_AVAILABLE, DURATION, Shell, command
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 
@@ -144,6 +144,7 @@ def gateway(
             "the ring uses authentication, so Redis clients need a password: add --tokens FILE"
         )
     buckets = _redis_buckets(redis_db)
+    log_queue.install()
     with ExitStack() as sockets, suppress(KeyboardInterrupt):
         listener, redis = sockets.enter_context(listen(host, port)), None
         urls = {"url": url_of(listener, "https" if tls else "http")}

@@ -1,4 +1,5 @@
 # Prometheus alerting rules for one ring, whose nodes are all scraped by the job "dynamo".
+# The thresholds assume the default settings.
 # Each runbook is the command that prints its section of the manual. See `dynamo docs metrics#alerts`.
 groups:
   - name: dynamo
@@ -49,22 +50,24 @@ groups:
           summary: "{{ $labels.instance }} is running, but is not serving or does not count toward read quorums"
           action: "GET /healthz gives the reason"
           runbook: "dynamo docs monitoring#other-problems"
+      # The comparison with the median finds nothing if half of the nodes or more are slow.
       - alert: DynamoEventLoopLagHigh
-        expr: dynamo_late_seconds > 0.05 and dynamo_late_seconds > 5 * scalar(quantile(0.5, dynamo_late_seconds))
+        expr: >
+          dynamo_late_seconds > 0.05 and dynamo_late_seconds > 5 * scalar(quantile(0.5, dynamo_late_seconds))
+          or dynamo_late_seconds > 0.15
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} stalls repeatedly, which delays requests"
           action: "check the machine with vmstat 1 (st, wa). Use dynamo node drain until it is fixed"
           runbook: "dynamo docs monitoring#slow-nodes-and-packet-loss"
+      # Links are not compared with each other, because one node can have most of a small ring's links.
       - alert: DynamoLinkLatencyHigh
-        expr: >
-          dynamo_probe_round_trip_seconds > 0.05 + 5 * quantile_over_time(0.5, dynamo_probe_round_trip_seconds[1d])
-          and dynamo_probe_round_trip_seconds > 5 * scalar(quantile(0.5, dynamo_probe_round_trip_seconds))
+        expr: dynamo_probe_round_trip_seconds > 0.05 + 5 * quantile_over_time(0.5, dynamo_probe_round_trip_seconds[1d])
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "latency from {{ $labels.instance }} to {{ $labels.peer }} is far above its usual level and that of other links"
+          summary: "latency from {{ $labels.instance }} to {{ $labels.peer }} is far above its usual level"
           action: "run dynamo links to see whether the node or the link is slow"
           runbook: "dynamo docs monitoring#slow-nodes-and-packet-loss"
       - alert: DynamoLinkPacketLoss
@@ -108,6 +111,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used half of its hint capacity for {{ $labels.home }}"
           action: "restart or remove the target node. Beyond 1 GiB, anti-entropy replaces hinted handoff"
+          runbook: "dynamo docs monitoring#other-problems"
+      - alert: DynamoHintsOld
+        expr: dynamo_oldest_hint_age_seconds > 90 * 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has hints that have been pending for half of the hint window"
+          action: "run dynamo hints, and restart or remove the target node. After 3 hours, anti-entropy replaces hinted handoff"
           runbook: "dynamo docs monitoring#other-problems"
       - alert: DynamoReplicationLagHigh
         expr: min by (source, target) (dynamo_site_lag_seconds) > 60
@@ -155,8 +166,9 @@ groups:
           summary: "tombstones have been waiting to be purged for a day"
           action: "restart or remove the node named by dynamo_tombstones_kept_by"
           runbook: "dynamo docs monitoring#other-problems"
+      # Transfers that are queued behind stalled ones count as moving, so that state is ignored.
       - alert: DynamoRebalanceStalled
-        expr: dynamo_transfers{state="waiting"} > 0 and on (instance) dynamo_transfers{state="moving"} == 0
+        expr: dynamo_transfers{state="waiting"} > 0
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -171,12 +183,15 @@ groups:
           summary: "{{ $labels.instance }} will reject writes within two days, because its disk is filling up"
           action: "run dynamo health to see the cause and the time that is left"
           runbook: "dynamo docs disk-space#reclaiming-space"
+      # On a small disk, the reserve and the space for compactions can exceed 10 %.
       - alert: DynamoDiskFull
-        expr: dynamo_disk_free_bytes / dynamo_disk_size_bytes < 0.1
+        expr: >
+          dynamo_disk_free_bytes / dynamo_disk_size_bytes < 0.1
+          or dynamo_disk_room_bytes / dynamo_disk_size_bytes < 0.05
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} has less than 10 % free disk space, and will reject writes when it runs out"
+          summary: "{{ $labels.instance }} has little free disk space, and rejects writes once only its reserve is left"
           action: "free some space, or add a node"
           runbook: "dynamo docs disk-space#reclaiming-space"
       - alert: DynamoFrequentRestarts
@@ -186,13 +201,23 @@ groups:
           summary: "{{ $labels.instance }} restarted three times within an hour"
           action: "check its log (under systemd: journalctl -u dynamo@NAME) for the cause, such as a failing disk or lack of memory"
           runbook: "dynamo docs operate#startup-failures-and-exit-codes"
+      # The second condition finds bursts between scrapes. The third is for nodes before 0.8.0.
       - alert: DynamoFileDescriptorsLow
-        expr: process_open_fds{job="dynamo"} / process_max_fds > 0.8
-        for: 5m
+        expr: >
+          dynamo_connection_limit_ratio > 0.8
+          or increase(dynamo_ports_shut_total[10m]) > 0
+          or (process_open_fds{job="dynamo"} / process_max_fds > 0.4 unless dynamo_connection_limit_ratio)
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} is running out of file descriptors"
+          summary: "{{ $labels.instance }} is running out of file descriptors, and accepts no new clients at its connection limit"
           action: "find the source of the connections, or raise the limit (under systemd: set LimitNOFILE with systemctl edit dynamo@NAME) and restart the node"
+          runbook: "dynamo docs monitoring#other-problems"
+      - alert: DynamoLogBlocked
+        expr: dynamo_log_blocked_seconds > 5 or increase(dynamo_log_lines_dropped_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write its log, or has dropped log lines"
+          action: "check the program that reads the node's stderr, or the disk of its log file"
           runbook: "dynamo docs monitoring#other-problems"
       - alert: DynamoNodeAvoided
         expr: max by (peer) (dynamo_avoided_nodes) > 0

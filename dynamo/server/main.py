@@ -40,6 +40,7 @@ from pathlib import Path
 from types import FrameType
 from typing import NamedTuple, NoReturn, cast
 
+from dynamo import log_queue
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import RING
@@ -132,6 +133,7 @@ def start(
         return _print_error(
             "a node cannot run under python -O, because its assertions protect the data"
         )
+    log_queue.install()
     wake = _catch_signals()
     where, ownership = path, ExitStack()
     try:
@@ -164,7 +166,7 @@ def start(
         log.critical(str(error))
         if exit_with_stdin:
             _prevent_restart()  # the restore may not have finished
-        os._exit(REFUSED)
+        log_queue.exit_now(REFUSED)
     except Exception as error:
         return _end(error, where)
     finally:
@@ -394,6 +396,7 @@ def _loop(
     reclaimer = Reclaimer(store, lambda: replica.net_bytes)
     disk_monitor = DiskMonitor(settings.data_dir, store, node, reclaimer.error)
     node.inspection.disk = disk_monitor.report
+    node.inspection.process = partial(_process_status, server)
     usage = Usage(node.cluster, store, replica, node.visibility, node.read_ahead)
     node.inspection.handlers |= {"compact": reclaimer.request, "compaction": reclaimer.report}
     node.inspection.queries |= {
@@ -435,6 +438,15 @@ def _loop(
     server.run(between_turns, reclaimer.wait_ms)
     server.finish_sync(wait=True)
     return node.duplicates.should_restart(monotonic_ms())
+
+
+def _process_status(server: Server) -> reports.ProcessStatus:
+    queue = log_queue.stderr_queue()
+    return {
+        "connection_limit_ratio": server.connection_limit.ratio(monotonic_ms()),
+        "log_blocked_ms": int(1000 * queue.blocked_s) if queue else 0,
+        "log_lines_dropped": queue.dropped_lines if queue else 0,
+    }
 
 
 def _open_store(settings: Settings, resources: ExitStack) -> Store:
@@ -607,5 +619,4 @@ def _die(message: str, error: BaseException, where: Path, problem: str) -> NoRet
         log.critical(f"{message}. {where}: {problem}")
     else:
         log.critical(message, exc_info=error)
-    sys.stderr.flush()
-    os._exit(FAILED)
+    log_queue.exit_now(FAILED)

@@ -17,6 +17,7 @@ from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from socket import socket
 
+from dynamo import log_queue
 from dynamo.web.serving import SHUTDOWN_S, STOP_SIGNALS, ServerError
 
 CHECK_S = 0.2
@@ -85,6 +86,7 @@ def _stop(processes: list[BaseProcess]) -> None:
 
 def _work(serve: Serve, listener: socket) -> None:
     os.setpgid(0, 0)  # Ctrl-C reaches only the parent, which stops each worker once
+    log_queue.install()
     threading.Thread(target=_exit_with_parent, daemon=True).start()
     serve(listener)
 

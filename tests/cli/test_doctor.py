@@ -219,6 +219,12 @@ def transfer(why: str) -> dict[str, Any]:
          lambda replies: set_metric(replies, "process_max_fds", 1_024)),
         ("descriptors", "using 60,000", "LimitNOFILE",
          lambda replies: set_metric(replies, "process_open_fds", 60_000)),
+        ("descriptors", "using 27,000", "LimitNOFILE",
+         lambda replies: set_metric(replies, "process_open_fds", 27_000)),
+        ("descriptors", "81 % of its connection limit", "LimitNOFILE",
+         lambda replies: replies["status"]["n2"].update(connection_limit_ratio=0.81)),
+        ("logs", "n2 cannot write its log", "stderr of n2",
+         lambda replies: replies["status"]["n2"].update(log_blocked_ms=6_000)),
     ],
 )  # fmt: skip
 def test_each_check_detects_its_problem_and_suggests_a_fix(

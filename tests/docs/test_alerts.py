@@ -5,6 +5,7 @@ Needs `promtool` (Debian: apt-get install prometheus).
 
 from __future__ import annotations
 
+import math
 import re
 import shlex
 import shutil
@@ -14,7 +15,17 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from dynamo.admin.health import disk_checks, link_checks, node_checks
+from dynamo.admin.health.checks import (
+    CONNECTION_LIMIT_RATIO_MAX,
+    DESCRIPTORS_USED_MAX,
+    LOG_BLOCKED_S,
+)
 from dynamo.cli.manual import slug
+from dynamo.core.base.config import Config
+from dynamo.server.disk import forecast
+from dynamo.server.monitoring.timing import BOUNDS_MS
+from dynamo.server.network.connection_limit import CLIENTS_SHARE
 from tests.support.commands import Out, run_text
 from tests.support.pages import DOCS, ROOT, blocks
 
@@ -40,6 +51,7 @@ WELL = {
     'dynamo_request_duration_seconds_bucket{kind="get",le="1"': "0+6000x100",
     'dynamo_request_duration_seconds_bucket{kind="get",le="+Inf"': "0+6000x100",
     'dynamo_hint_bytes{home="n4"': "1000000x100",
+    "dynamo_oldest_hint_age_seconds{": "600x100",
     'dynamo_site_lag_seconds{source="eu",target="us"': "0.2x100",
     "dynamo_oldest_unverified_arc_age_seconds{": "60x100",
     "dynamo_damaged_keys{": "0x100",
@@ -52,12 +64,17 @@ WELL = {
     "dynamo_unreadable_ranges_total{": "0x100",
     "dynamo_oldest_tombstone_age_seconds{": "60x100",
     'dynamo_transfers{state="moving"': "4x100",
-    'dynamo_transfers{state="waiting"': "2x100",
+    'dynamo_transfers{state="waiting"': "0x10 2x10 0x80",
     "dynamo_disk_free_bytes{": "5000000000x100",
+    "dynamo_disk_room_bytes{": "4280000000x100",
     "dynamo_disk_size_bytes{": "9000000000x100",
     "dynamo_disk_full_in_seconds{": "600000x100",
     'process_start_time_seconds{job="dynamo"': "1700000000x100",
-    'process_open_fds{job="dynamo"': "100x100",
+    'dynamo_connection_limit_ratio{job="dynamo"': "0.2x100",
+    'dynamo_ports_shut_total{job="dynamo"': "0x100",
+    "dynamo_log_blocked_seconds{": "0.001x100",
+    "dynamo_log_lines_dropped_total{": "0x100",
+    'process_open_fds{job="dynamo"': "500x100",  # mostly tables
     'process_max_fds{job="dynamo"': "1024x100",
 }
 # Alert -> the series that n1 reports instead.
@@ -83,13 +100,15 @@ ILL = {
         "dynamo_oldest_tombstone_age_seconds{": "90000x100",
         'dynamo_tombstones_kept_by{blocker="n4"': "1x100",
     },
-    "DynamoRebalanceStalled": {'dynamo_transfers{state="moving"': "0x100"},
+    "DynamoRebalanceStalled": {'dynamo_transfers{state="waiting"': "2x100"},
     "DynamoDiskFillingUp": {"dynamo_disk_full_in_seconds{": "_x90 3600-60x10"},
     "DynamoDiskFull": {"dynamo_disk_free_bytes{": "800000000x100"},
     "DynamoFrequentRestarts": {
         'process_start_time_seconds{job="dynamo"': "1700000000x70 1700000100+100x30"
     },
-    "DynamoFileDescriptorsLow": {'process_open_fds{job="dynamo"': "900x100"},
+    "DynamoFileDescriptorsLow": {'dynamo_connection_limit_ratio{job="dynamo"': "0.2x98 0.81x2"},
+    "DynamoLogBlocked": {"dynamo_log_blocked_seconds{": "30+60x100"},
+    "DynamoHintsOld": {"dynamo_oldest_hint_age_seconds{": "600+60x100"},
     "DynamoNodeAvoided": {'dynamo_avoided_nodes{peer="n2"': "1x100"},
     "DynamoUnresolvedSiblings": {"dynamo_conflicted_keys{": "1x100"},
     "DynamoSecretRotationUnfinished": {"dynamo_secret_rotating{": "1x100"},
@@ -174,6 +193,87 @@ def test_healthy_ring_fires_no_alert(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ILL)
 def test_each_fault_fires_only_its_own_alert(name: str, tmp_path: Path) -> None:
     assert fired(scraped_series(ILL[name]), [name], tmp_path) == ""
+
+
+# --- Thresholds -----------------------------------------------------------------------------------
+
+# Situation -> the alert, and the series that differ from those of a healthy ring.
+SITUATIONS = {
+    "a burst of connections closes a port": (
+        "DynamoFileDescriptorsLow",
+        {'dynamo_ports_shut_total{job="dynamo",instance="n1"}': "0x97 1x3"},
+    ),
+    "a node before 0.8.0 nears half of its descriptors": (
+        "DynamoFileDescriptorsLow",
+        {'dynamo_connection_limit_ratio{job="dynamo",instance="n1"}': "_x100"},
+    ),
+    "a slow log drops lines": (
+        "DynamoLogBlocked",
+        {'dynamo_log_lines_dropped_total{instance="n1"}': "0x97 40x3"},
+    ),
+    "most nodes stall": (
+        "DynamoEventLoopLagHigh",
+        {f'dynamo_late_seconds{{instance="{name}"}}': "0.2x100" for name in NODES[:2]},
+    ),
+    "most links are slow": (
+        "DynamoLinkLatencyHigh",
+        {
+            f'dynamo_probe_round_trip_seconds{{peer="n4",instance="{name}"}}': "0.001x80 0.2x20"
+            for name in NODES[:2]
+        },
+    ),
+    "the reserve exceeds a tenth of the disk": (
+        "DynamoDiskFull",
+        {'dynamo_disk_room_bytes{instance="n1"}': "400000000x100"},
+    ),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("situation", SITUATIONS)
+def test_alerts_fire_in_the_other_situations_that_they_cover(
+    situation: str, tmp_path: Path
+) -> None:
+    name, series = SITUATIONS[situation]
+    assert fired(scraped_series({}) | series, [name], tmp_path) == ""
+
+
+def thresholds(name: str) -> list[float]:
+    """Return the numbers, other than 0, with which an alert compares its metrics."""
+    rules = yaml.safe_load(RULES.read_text("utf-8"))["groups"][0]["rules"]
+    (expression,) = (rule["expr"] for rule in rules if rule["alert"] == name)
+    products = re.findall(r"[<>] ([\d.]+(?: \* [\d.]+)*)", expression)
+    return [math.prod(map(float, x.split(" * "))) for x in products if x != "0"]
+
+
+def test_thresholds_match_the_limits_of_a_node_and_the_checks_of_doctor() -> None:
+    defaults, slow_s = Config(), link_checks.SLOW_MS / 1000
+    ratio_max = CONNECTION_LIMIT_RATIO_MAX
+    expected = {
+        "DynamoFileDescriptorsLow": [ratio_max, ratio_max * CLIENTS_SHARE],
+        "DynamoLogBlocked": [LOG_BLOCKED_S],
+        "DynamoHintBacklogHigh": [defaults.hint_bytes_max / 2],
+        "DynamoHintsOld": [defaults.hint_window_ms / 1000 / 2],
+        "DynamoDiskFull": [disk_checks.DISK_FREE_MIN, disk_checks.DISK_ROOM_MIN],
+        "DynamoClockSkew": [node_checks.SKEW_S],
+        "DynamoLinkPacketLoss": [link_checks.LOSS_RATIO],
+        "DynamoLinkLatencyHigh": [slow_s],
+        "DynamoEventLoopLagHigh": [
+            slow_s,
+            link_checks.OUTLIER_FACTOR,
+            link_checks.SEVERE_LAG_MS / 1000,
+        ],
+    }
+    assert {name: thresholds(name) for name in expected} == expected
+    assert ratio_max < 1
+    assert ratio_max * CLIENTS_SHARE == DESCRIPTORS_USED_MAX
+
+
+def test_thresholds_are_within_what_the_metrics_can_report() -> None:
+    (latency_s,) = thresholds("DynamoRequestLatencyHigh")
+    assert latency_s * 1000 in BOUNDS_MS[:-1]
+    (full_in_s,) = thresholds("DynamoDiskFillingUp")
+    assert full_in_s * 1000 < forecast.PERIODS_MS[-1] * forecast.RISES_MAX * forecast.REACH
 
 
 # --- Stopped nodes and network partitions ---------------------------------------------------------

@@ -93,6 +93,7 @@ def test_connections_share_the_descriptors_that_tables_do_not_need(
         monkeypatch.setattr(connection_limit, "descriptor_limit", lambda: 1000)
         monkeypatch.setattr(connection_limit, "_lowest_free", lambda: open_tables + connections)
         monkeypatch.setattr(connection_limit, "open_descriptors", lambda: open_tables + connections)
+        assert limiter.ratio(0) == pytest.approx(connections / 300, abs=0.001)
         limiter.check(0)
         limiter.close()
     assert stats["ports_shut"] == is_shut

@@ -58,7 +58,10 @@ from dynamo.core.base.groups import GROUP_ROWS_SUPPORTED
 from dynamo.core.base.messages import EMPTY
 
 DESCRIPTORS_MIN = 4_096
-DESCRIPTORS_USED_MAX = 0.8
+CONNECTION_LIMIT_RATIO_MAX = 0.8
+# For nodes before 0.8.0, which report only their descriptors. They accept clients up to half.
+DESCRIPTORS_USED_MAX = CONNECTION_LIMIT_RATIO_MAX / 2
+LOG_BLOCKED_S = 5
 # Hints for a live node are delivered in seconds. For a node that is down, allow an hour.
 HINT_STUCK_S, HINT_OLD_S = 300, 3_600
 # Anti-entropy checks each partition every ten seconds; a large repair can delay it for minutes.
@@ -363,15 +366,43 @@ def transfers(inputs: CheckInput) -> Iterator[Finding]:
 
 
 def descriptors(inputs: CheckInput) -> Iterator[Finding]:
-    for name in inputs.metrics:
+    fix = (
+        "raise the limit and restart the node: LimitNOFILE=65536 in its systemd unit, or "
+        "ulimit -Hn 65536"
+    )
+    for name, reply in inputs.survey.replies.items():
         limit = inputs.metric(name, "process_max_fds") or 0
         used = inputs.metric(name, "process_open_fds") or 0
-        if 0 < limit < DESCRIPTORS_MIN or used > DESCRIPTORS_USED_MAX * limit > 0:
+        ratio = reply.get("connection_limit_ratio")
+        if ratio is not None and ratio > CONNECTION_LIMIT_RATIO_MAX:
+            yield Finding(
+                f"{name} is short of file descriptors",
+                f"find the clients that leave connections open, or {fix}",
+                why=f"it is at {100 * ratio:.0f} % of its connection limit, and accepts no new "
+                "clients from 100 %",
+                nodes=(name,),
+                is_urgent=True,
+            )
+        elif 0 < limit < DESCRIPTORS_MIN or (
+            ratio is None and used > DESCRIPTORS_USED_MAX * limit > 0
+        ):
             yield Finding(
                 f"{name} has a limit of {limit:,.0f} file descriptors and is using {used:,.0f}",
-                "raise the limit and restart the node: LimitNOFILE=65536 in its systemd unit, or "
-                "ulimit -Hn 65536",
+                fix,
                 nodes=(name,),
+            )
+
+
+def logs(inputs: CheckInput) -> Iterator[Finding]:
+    for name, reply in inputs.survey.replies.items():
+        if (blocked_s := reply.get("log_blocked_ms", 0) / 1000) > LOG_BLOCKED_S:
+            yield Finding(
+                f"{name} cannot write its log",
+                f"check the program that reads the stderr of {name}, or the disk of its log file",
+                why=f"the log has been blocked for {duration_text(blocked_s)}, with "
+                f"{plural(reply.get('log_lines_dropped', 0), 'line')} dropped since startup",
+                nodes=(name,),
+                is_urgent=True,
             )
 
 
@@ -462,6 +493,7 @@ CHECKS = (
     Check("directories", "no data directory was unexpectedly empty", directories, _STATUS),
     Check("disks", "all nodes have enough disk space", disks, _METRICS),
     Check("descriptors", "file descriptor limits are sufficient", descriptors, _METRICS),
+    Check("logs", "all nodes can write their logs", logs, _STATUS),
 )
 
 

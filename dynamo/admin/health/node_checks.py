@@ -240,8 +240,8 @@ def _too_few_synced(survey: Survey, gone: str) -> Iterator[Finding]:
         f"{gone}{100 * len(unread) / len(survey.ring.owners):.0f} % of the keys have fewer than "
         f"R={survey.r} synced replicas, because {join_words(names)} may have lost writes",
         fix,
-        "reads of these keys fail until the replicas have synced, except with always_available"
-        + _writes(survey),
+        "reads of these keys fail until the replicas have synced (with always_available, they "
+        "fail only while all replicas are outdated)" + _writes(survey),
         CRITICAL,
         not down,
         why='with durability = "interval", a crash can lose the latest writes' if crashed else "",
@@ -413,7 +413,8 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
         ):
             fix = (
                 f"check firewalls and routes between this machine and {survey.ring.nodes[name]}, "
-                "or connect from a member's machine"
+                "or connect from a member's machine. If its log reports too many connections, "
+                "close idle clients to free file descriptors"
             )
         elif survey.probes.get(name) == OPEN and survey.is_up_for_peers(name):
             fix = f"retry with a longer --timeout; check the load of {name} and the route to it"

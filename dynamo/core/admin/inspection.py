@@ -123,6 +123,7 @@ class Inspection:
         self.auth_mode = ""  # the authentication mode, set by the server
         self.build = ""  # the build id, set by the server
         self.disk: Callable[[], reports.Disk | None] = lambda: None  # set by the server
+        self.process: Callable[[], reports.ProcessStatus] = reports.ProcessStatus  # likewise
         # Queries with an argument. They raise ValueError if it is malformed.
         self.queries: dict[str, Callable[[str], object]] = {}
         name, store, cluster, replica = self._name, self._store, self._cluster, self._replica
@@ -198,6 +199,7 @@ class Inspection:
             "writable": self._store.has_free_space(),
             "directory_error": self._store.directory_error(),
             "disk": self.disk(),
+            **self.process(),
             "peers": self._detector.states(),
             "silent_ms": self._detector.silent_ms(self._turn.now_ms),
             "links": self._detector.links.report(),

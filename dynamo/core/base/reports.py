@@ -201,7 +201,15 @@ class Disk(TypedDict):
     compaction_error: str  # "" unless there is still too little space to compact
 
 
-class Status(Identity):
+class ProcessStatus(TypedDict):
+    """The status fields about a node's process, which a simulated node omits."""
+
+    connection_limit_ratio: NotRequired[float]  # at 1, the node accepts no new clients
+    log_blocked_ms: NotRequired[int]  # how long writing to the log has been blocking or failing
+    log_lines_dropped: NotRequired[int]
+
+
+class Status(Identity, ProcessStatus):
     """A node's overall status."""
 
     node: str

@@ -4,7 +4,7 @@
     {"at": "2026-11-24T11:20:03.123Z", "level": "warning", "node": "n1", "part": "server", ...}
 
 Pass a record's fields as `extra={"data": {...}}`. Stored values and secrets are never logged.
-Stdout carries only the ready line.
+Stdout carries only the ready line. Neither stream can block a node (see `log_queue`).
 """
 
 from __future__ import annotations
@@ -14,9 +14,12 @@ import logging
 import sys
 from collections.abc import Callable
 from datetime import UTC, datetime
+from functools import partial
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any, TextIO
+
+from dynamo import log_queue
 
 ROOT = "dynamo"
 AUDIT = "dynamo.audit"
@@ -25,11 +28,20 @@ AUDIT = "dynamo.audit"
 def setup(node: str, form: str, level: str, stream: TextIO | None = None) -> None:
     """Send all `dynamo.*` loggers to stderr only, in the given format."""
     handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(_Json(node) if form == "json" else _Text(node))
+    formatter = _Json(node) if form == "json" else _Text(node)
+    handler.setFormatter(formatter)
+    if (queue := log_queue.stderr_queue()) is not None:
+        queue.notice = partial(_dropped_notice, formatter)
     root = logging.getLogger(ROOT)
     root.handlers = [handler]
     root.setLevel(level.upper())
     root.propagate = False
+
+
+def _dropped_notice(formatter: logging.Formatter, count: int) -> str:
+    record = logging.LogRecord(f"{ROOT}.log", logging.WARNING, "", 0, log_queue.DROPPED, (), None)
+    record.data = {"count": count}
+    return formatter.format(record)
 
 
 def open_audit_log(path: Path, node: str) -> None:

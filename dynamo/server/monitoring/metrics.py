@@ -168,7 +168,7 @@ class NodeMetrics:
         text = "1 if a change to this node's files would stop its next start"
         yield _gauge("restart_blocked", text, int(bool(status.get("start_problem"))))
         yield from self._requests(status)
-        yield from _hints(status)
+        yield from _hints(status, self._node.hints.oldest())
         yield from self._replicas(status)
         yield from _tombstones(status["deleted"])
         yield from self._ring(status)
@@ -182,10 +182,11 @@ class NodeMetrics:
         for name, (key, text) in COUNTERS.items():
             yield _counter(name, text, stats[key])
         yield from _disk(settings.data_dir)
-        yield _disk_forecast(status)
+        yield from _disk_forecast(status)
         read_us = self._store.read_speed.read_us if isinstance(self._store, DiskStore) else 0
         text = "Typical duration of a read that waits for the disk; 0 while reads are fast"
         yield _gauge("slow_read_seconds", text, read_us / 1e6)
+        yield from _process_limits(status)
         yield from _process(self._began_s)
 
     def _requests(self, status: reports.Status) -> Iterable[Family]:
@@ -293,7 +294,10 @@ def _samples_or_max(label: str, values: dict[str, float]) -> list[list[Any]]:
     return [[{label: name}, value] for name, value in sorted(values.items())]
 
 
-def _hints(status: reports.Status) -> Iterable[Family]:
+def _hints(status: reports.Status, since_wall_ms: dict[str, int]) -> Iterable[Family]:
+    age_ms = status["wall_ms"] - min(since_wall_ms.values(), default=status["wall_ms"])
+    text = "Upper bound on the age of the oldest pending hint"
+    yield _gauge("oldest_hint_age_seconds", text, max(0, age_ms) / 1000)
     yield _gauge("hints", "Pending hints, by target replica", _top_samples("home", status["hints"]))
     yield _gauge(
         "hint_bytes",
@@ -337,12 +341,24 @@ def _disk(path: Path) -> Iterable[Family]:
     yield _gauge("disk_size_bytes", "Size of the file system of the data directory", disk.total)
 
 
-def _disk_forecast(status: reports.Status) -> Family:
+def _disk_forecast(status: reports.Status) -> Iterable[Family]:
     disk = status["disk"]
+    room: int | list[Any] = disk["room_bytes"] if disk else []
+    text = "Free space that puts can use before the node rejects them to keep its reserve"
+    yield _gauge("disk_room_bytes", text, room if status["writable"] else 0)
     left_ms = disk["full_in_ms"] if disk else None
     seconds: float | list[Any] = [] if left_ms is None else left_ms / 1000
     text = "Estimated time until the disk is full; absent unless it is filling steadily"
-    return _gauge("disk_full_in_seconds", text, seconds if status["writable"] else 0)
+    yield _gauge("disk_full_in_seconds", text, seconds if status["writable"] else 0)
+
+
+def _process_limits(status: reports.Status) -> Iterable[Family]:
+    text = "File descriptors in use, relative to the number at which new clients are not accepted"
+    yield _gauge("connection_limit_ratio", text, status.get("connection_limit_ratio", 0))
+    text = "How long writing to the log has been blocking or failing"
+    yield _gauge("log_blocked_seconds", text, status.get("log_blocked_ms", 0) / 1000)
+    text = "Log lines dropped because the log was full or was not being read"
+    yield _counter("log_lines_dropped", text, status.get("log_lines_dropped", 0))
 
 
 def _process(began_s: float) -> Iterable[Family]:

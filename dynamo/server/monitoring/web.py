@@ -22,6 +22,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from dynamo import log_queue
 from dynamo.server.monitoring.exposition import CONTENT_TYPE, aged, format_metrics
 
 CONNECTIONS_MAX = 32
@@ -209,6 +210,7 @@ def main(name: str, listener: str, node: str) -> None:
         signal.signal(number, signal.SIG_IGN)
     with suppress(OSError):  # a service manager may forbid it
         os.nice(5)
+    log_queue.install()
     asyncio.run(run(name, socket.socket(fileno=int(listener)), socket.socket(fileno=int(node))))
 
 

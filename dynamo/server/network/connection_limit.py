@@ -40,6 +40,7 @@ BLOCKED_CHECK_MS = 500
 # Up to this share of the limit, open tables may be mistaken for connections. Telling them apart
 # takes a system call per descriptor.
 UNCOUNTED_TABLES_SHARE = 1 / 64
+RATIO_CACHE_MS = 1_000
 ATTACH_FILTER, DETACH_FILTER = 26, 27  # Linux SOL_SOCKET options that Python does not define
 
 
@@ -113,8 +114,6 @@ def _listens(candidate: socket.socket, port: int) -> bool:
 class ConnectionLimit:
     """Blocks and unblocks ports according to descriptor usage. Call `check` at `due_ms`."""
 
-    __slots__ = ("_limited_log", "_open_tables", "_ports", "_stats", "due_ms", "tables")
-
     def __init__(self, stats: Counter[str]) -> None:
         self._ports: list[ListeningPort] = []
         self._stats = stats
@@ -122,6 +121,8 @@ class ConnectionLimit:
         self._open_tables = 0  # at the last count
         self.tables = 0  # the descriptors that are reserved for the store's tables
         self.due_ms = 0
+        self._ratio, self._ratio_due_ms = 0.0, 0
+        self._open_when_counted = 0  # all descriptors, when `ratio` last counted the tables
 
     def add(self, name: str, port: int, share: float) -> None:
         """Manage a port on which this process is already listening."""
@@ -153,6 +154,25 @@ class ConnectionLimit:
                     open=used,
                     limit=limit,
                 )
+
+    def ratio(self, now_ms: int) -> float:
+        """Return the descriptors in use, relative to the number that blocks the client port."""
+        if now_ms >= self._ratio_due_ms and self._ports:
+            self._ratio_due_ms = now_ms + RATIO_CACHE_MS
+            limit = max(1, descriptor_limit() - self.tables)
+            try:
+                used = self._count_without_tables(limit)
+            except OSError:  # counting needs a free descriptor
+                used = limit
+            self._ratio = round(used / (limit * CLIENTS_SHARE), 3)
+        return self._ratio
+
+    def _count_without_tables(self, limit: int) -> int:
+        """Count the descriptors in use. Tables are counted again only after a large change."""
+        total = open_descriptors()
+        if self.tables and abs(total - self._open_when_counted) > limit * UNCOUNTED_TABLES_SHARE:
+            self._open_tables, self._open_when_counted = _count_open_tables(), total
+        return max(0, total - min(self._open_tables, self.tables))
 
     def close(self) -> None:
         for port in self._ports:

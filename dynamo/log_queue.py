@@ -1,0 +1,171 @@
+"""Standard output and error for servers, which must keep serving while nothing reads their log.
+
+    logging, warnings, tracebacks ──▶ sys.stderr ──▶ bounded queue ──▶ a thread ──▶ descriptor 2
+
+Only the thread can block. Making the descriptor non-blocking instead would affect every process
+that shares it, such as a shell, and would not help with a file on a stalled disk.
+
+While the log keeps up, a caller waits a few milliseconds at most for its line to be written, so
+that even a process that is killed has logged its last line. A full queue drops its oldest lines,
+because the latest ones explain an exit. A line in their place gives their number.
+"""
+
+from __future__ import annotations
+
+import atexit
+import io
+import os
+import select
+import sys
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+QUEUE_BYTES_MAX = 1 << 20
+WRITE_WAIT_S = 0.005
+# An exit waits for queued lines while the reader takes one per `EXIT_STALL_S`, up to `EXIT_WAIT_S`.
+EXIT_STALL_S, EXIT_WAIT_S = 1.0, 5.0
+DROPPED = "dropped log lines, because the log was full or was not being read"
+
+# Returns the line that reports a number of dropped lines.
+Notice = Callable[[int], str]
+
+
+def _plain_notice(count: int) -> str:
+    return f"{DROPPED} count={count}"
+
+
+class LogQueue(io.RawIOBase):
+    """A binary stream that a thread copies to a descriptor. Each write should be whole lines."""
+
+    def __init__(self, descriptor: int, notice: Notice | None = _plain_notice) -> None:
+        self.notice = notice
+        self.dropped_lines = 0
+        self._descriptor = descriptor
+        self._reported_lines = 0
+        self._queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._is_writing = False
+        self._is_mid_line = False  # the descriptor has taken only the start of a line
+        self._blocked_since: float | None = None
+        self._changed = threading.Condition()  # reentrant, because a finalizer may log
+        threading.Thread(target=self._run, name="log writer", daemon=True).start()
+
+    @property
+    def blocked_s(self) -> float:
+        """How long the descriptor has been blocking or failing, or 0 if the last write worked."""
+        since = self._blocked_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def isatty(self) -> bool:
+        return os.isatty(self._descriptor)
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        lines = bytes(data)
+        if sys.is_finalizing():  # the thread has been stopped, and may hold the lock
+            return len(lines)
+        with self._changed:
+            keeps_up = self._is_idle()
+            self._queue.append(lines)
+            self._queued_bytes += len(lines)
+            while self._queued_bytes > QUEUE_BYTES_MAX and len(self._queue) > 1:
+                self.dropped_lines += self._take().count(b"\n")
+            self._changed.notify_all()
+            if keeps_up:
+                self._changed.wait_for(self._is_idle, WRITE_WAIT_S)
+        return len(lines)
+
+    def drain(self) -> None:
+        """Wait for the queued lines to be written, unless the reader has stopped or is too slow."""
+        deadline = time.monotonic() + EXIT_WAIT_S
+        with self._changed:
+            while not self._is_idle():
+                if not self._changed.wait(min(EXIT_STALL_S, deadline - time.monotonic())):
+                    return
+
+    def _is_idle(self) -> bool:
+        return not self._queue and not self._is_writing
+
+    def _take(self) -> bytes:
+        lines = self._queue.popleft()
+        self._queued_bytes -= len(lines)
+        return lines
+
+    # --- the thread -------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._queue)
+                lines, dropped = self._take(), self.dropped_lines
+                self._is_writing = True
+            is_written = self._report(dropped) and self._send(lines)
+            with self._changed:
+                if not is_written:
+                    self.dropped_lines += lines.count(b"\n")
+                self._is_writing = False
+                self._changed.notify_all()
+
+    def _report(self, dropped: int) -> bool:
+        """Report the lines that were dropped since the last report. Returns False on an error."""
+        if self.notice is not None and dropped > self._reported_lines:
+            start = "\n" if self._is_mid_line else ""
+            if not self._send(f"{start}{self.notice(dropped - self._reported_lines)}\n".encode()):
+                return False
+            self._reported_lines = dropped
+        return True
+
+    def _send(self, data: bytes) -> bool:
+        """Write to the descriptor, however long that takes. Returns False on an error."""
+        if self._blocked_since is None:
+            self._blocked_since = time.monotonic()
+        while data:
+            try:
+                size = os.write(self._descriptor, data)
+            except BlockingIOError:  # another process has made the descriptor non-blocking
+                select.select([], [self._descriptor], [])
+            except OSError:  # a full disk, or a pipe without a reader
+                return False
+            else:
+                self._is_mid_line, data = not data.endswith(b"\n", 0, size), data[size:]
+        self._blocked_since = None
+        return True
+
+
+_queues: dict[str, LogQueue] = {}
+
+
+def install() -> None:
+    """Queue the output to `sys.stdout` and `sys.stderr` from now until the process exits.
+
+    A stream that the program has replaced is left alone.
+    """
+    for name, notice in (("stdout", None), ("stderr", _plain_notice)):
+        stream = getattr(sys, name)
+        if stream is not None and stream is getattr(sys, f"__{name}__"):
+            stream.flush()
+            queue: Any = LogQueue(stream.fileno(), notice)
+            _queues[name] = queue
+            text = io.TextIOWrapper(queue, stream.encoding, "backslashreplace", line_buffering=True)
+            setattr(sys, name, text)
+            atexit.register(queue.drain)
+
+
+def stderr_queue() -> LogQueue | None:
+    """Return the queue of `sys.stderr`, if it has one."""
+    return _queues.get("stderr")
+
+
+def exit_now(code: int) -> NoReturn:
+    """Exit without running finalizers, once the queued log lines have been written."""
+    if (queue := stderr_queue()) is not None:
+        queue.drain()
+    os._exit(code)
