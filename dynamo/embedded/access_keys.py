@@ -10,13 +10,19 @@ from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
-from dynamo.net.key_files import SecretFileError, read_secret
+from dynamo.net.key_files import SecretFileError, read_secret, undo_fs_group
 from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.security.key_generation import shared_secrets
 from dynamo.server.security.keyring import read_ring_file, update_client_keys
 
 CLIENT_FILE, NODES_FILE = f"{INITIAL_ADMIN}.key", f"{ALL_NODES}.key"
 _FIELDS = ("name", "public", "secret")
+
+
+def restore_modes(path: Path) -> None:
+    """Make a ring's private files private again after a mount in a pod with `fsGroup`."""
+    for name in (SECRET, CLIENT_FILE, NODES_FILE, "ring.run"):
+        undo_fs_group(path / name)
 
 
 def prepare(path: Path, is_new: bool) -> None:

@@ -209,6 +209,7 @@ class RingLifecycle:
 
     def _join_or_create(self, lease: RingLease) -> None:
         with lease.locked():
+            access_keys.restore_modes(self.path)
             copied = copies.is_copy(self.path)
             if copied:
                 copies.delete_runtime_files(self.path)
@@ -342,6 +343,7 @@ class RingLifecycle:
 
     def _launch(self, name: str, cold_start: int = 0) -> None:
         """Start a node's process. Only a node that is alone supports client caches."""
+        access_keys.restore_modes(self.path)  # another pod may have mounted the volume meanwhile
         self._processes[name].launch(self._config_of(name), self.nodes == [name], cold_start)
 
     def _launch_all(self) -> None:

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.embedded import pipes
+from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
@@ -49,11 +50,11 @@ class RingLease:
         self._folder_inode = self._folder.stat().st_ino
         self._thread_lock = threading.RLock()
         self._lock_depth = 0
-        self._write_end = -1  # the pipe's write end
-        self._user_lock = -1
-        self._holder_list = -1  # the locked holder list (see `pipes`)
-        self._read_end = -1  # the read end, on a file system without named pipes
-        self._exclusive_lock = -1  # the exclusive lock file, on such a file system
+        self._write_end = HeldDescriptor()  # the pipe's write end
+        self._user_lock = HeldDescriptor()
+        self._holder_list = HeldDescriptor()  # the locked holder list (see `pipes`)
+        self._read_end = HeldDescriptor()  # the read end, on a file system without named pipes
+        self._exclusive_lock = HeldDescriptor()  # the exclusive lock file, on such a file system
         self._seen_version: tuple[int, int] | None = None
 
     @contextmanager
@@ -113,8 +114,8 @@ class RingLease:
             ) from None
         # Check the lock after opening the pipe. A user releases its lock before its write end, so
         # any user seen now was present at the open, and the nodes have not seen EOF.
-        self._write_end, self._holder_list = file, holder_list
-        self._user_lock = _open(self._folder / "users.lock")
+        self._write_end, self._holder_list = HeldDescriptor(file), HeldDescriptor(holder_list)
+        self._user_lock = HeldDescriptor(_open(self._folder / "users.lock"))
         if self.is_last:
             self.leave()
             return False
@@ -124,7 +125,7 @@ class RingLease:
     def _lock_as_user(self, how: int) -> bool:
         # Releases up to 0.5.0 lock only the pipe, which other systems than Linux do not support.
         files = [self._user_lock, self._write_end] if sys.platform == "linux" else [self._user_lock]
-        return all(lock(file, how) for file in files)
+        return all(lock(file.number, how) for file in files)
 
     def create(self) -> None:
         """Become the first user, stopping any nodes left from an earlier run. Raises NodeFailed."""
@@ -134,20 +135,21 @@ class RingLease:
         self.stop_nodes()
         try:
             os.mkfifo(self._folder / "users", 0o600)
-            self._write_end = pipes.writing_end(self._folder / "users")
-            self._user_lock = _open(self._folder / "users.lock")
-            fcntl.flock(self._user_lock, fcntl.LOCK_SH)  # raises if the file system has no locks
+            self._write_end = HeldDescriptor(pipes.writing_end(self._folder / "users"))
+            self._user_lock = HeldDescriptor(_open(self._folder / "users.lock"))
+            fcntl.flock(self._user_lock.number, fcntl.LOCK_SH)  # raises if locks are unsupported
             self._lock_as_user(fcntl.LOCK_SH)
-            self._holder_list = pipes.hide(self._write_end, self._folder / "users")
+            holder_list = pipes.hide(self._write_end.number, self._folder / "users")
+            self._holder_list = HeldDescriptor(holder_list)
         except OSError:
             # On a file system without named pipes, the ring can have only one user.
             self._lock_exclusively(sole)
-            self._read_end, self._write_end = os.pipe()
+            self._read_end, self._write_end = map(HeldDescriptor, os.pipe())
 
     def _lock_exclusively(self, file: Path) -> None:
-        if self._exclusive_lock < 0:
-            self._exclusive_lock = _open(file)
-        if not lock(self._exclusive_lock, fcntl.LOCK_EX):
+        if not self._exclusive_lock:
+            self._exclusive_lock = HeldDescriptor(_open(file))
+        if not lock(self._exclusive_lock.number, fcntl.LOCK_EX):
             raise NodeFailed(
                 f"the ring at {self._path} is in use, and its file system has no named pipes, "
                 "which sharing requires: use dynamo.connect with the ring's URL"
@@ -155,22 +157,22 @@ class RingLease:
 
     def open_stdin(self) -> int:
         """Open a read end of the pipe, for a node's stdin."""
-        if self._read_end >= 0:
-            return os.dup(self._read_end)
-        if self._holder_list >= 0:
-            return pipes.reading_end(self._write_end)
+        if self._read_end:
+            return os.dup(self._read_end.number)
+        if self._holder_list:
+            return pipes.reading_end(self._write_end.number)
         return os.open(self._folder / "users", os.O_RDONLY | os.O_NONBLOCK)
 
     @property
     def is_last(self) -> bool:
         """Return whether this is the only user. Check only when leaving: it may drop the shared
         lock."""
-        return self._read_end >= 0 or (self._write_end >= 0 and self._lock_as_user(fcntl.LOCK_EX))
+        return bool(self._read_end or (self._write_end and self._lock_as_user(fcntl.LOCK_EX)))
 
     @property
     def is_removed(self) -> bool:
         """Whether the ring's directory was removed or moved. Another ring may be at its path."""
-        file = self._holder_list if self._holder_list >= 0 else self._write_end
+        file = (self._holder_list or self._write_end).number
         return self.is_moved or (file >= 0 and os.fstat(file).st_nlink == 0)
 
     @property
@@ -194,7 +196,7 @@ class RingLease:
     def leave(self) -> None:
         """Stop being a user."""
         for file in self._held():
-            _unlock(file)
+            _unlock(file.number)
         self.abandon()
 
     def forked(self) -> None:
@@ -204,14 +206,12 @@ class RingLease:
     def abandon(self) -> None:
         """Close inherited descriptors without releasing the parent's locks."""
         for file in self._held():
-            os.close(file)
-        self._write_end = self._holder_list = self._read_end = -1
-        self._user_lock = self._exclusive_lock = -1
+            file.close()
         self._seen_version = None
 
-    def _held(self) -> list[int]:
+    def _held(self) -> list[HeldDescriptor]:
         locks = self._user_lock, self._holder_list, self._exclusive_lock
-        return [file for file in (*locks, self._write_end, self._read_end) if file >= 0]
+        return [file for file in (*locks, self._write_end, self._read_end) if file]
 
     # --- the current layout
 

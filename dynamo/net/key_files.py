@@ -10,7 +10,9 @@ import json
 import os
 import re
 import shlex
+import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -69,10 +71,13 @@ def read_secret(
             raise SecretFileError(text) from None
         raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}") from None
     if exposed:
+        in_kubernetes = "set defaultMode: 0440 on the volume and fsGroup on the pod instead"
+        if _has_fs_group_mode(path, status):
+            in_kubernetes = "also set fsGroupChangePolicy: OnRootMismatch on the pod"
         raise SecretFileError(
             f"the secret file {path} may be read or written by others "
             f"(mode {status.st_mode & 0o777:o}): run chmod 600 {shlex.quote(str(path))}. "
-            "In Kubernetes, set defaultMode: 0440 on the volume and fsGroup on the pod instead. "
+            f"In Kubernetes, {in_kubernetes}. "
             "Under WSL, chmod has no effect on Windows drives, so use your Linux home"
         )
     try:
@@ -101,6 +106,37 @@ def _is_private(path: Path, status: os.stat_result) -> bool:
     # files are links into a directory named like "..2025_01_31_12_00_00.123".
     in_volume = any(re.match(r"\.\.\d{4}_", part) for part in path.resolve().parts)
     return in_volume and bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+
+
+def undo_fs_group(path: Path) -> None:
+    """Make a private file or directory private again, if a pod's `fsGroup` has changed its mode.
+
+    Any other mode is left for `read_secret` to refuse, as is a file that cannot be changed.
+    """
+    with suppress(OSError):
+        descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        try:
+            if _has_fs_group_mode(path, status := os.fstat(descriptor)):
+                os.fchmod(descriptor, status.st_mode & 0o700)
+        finally:
+            os.close(descriptor)
+
+
+def _has_fs_group_mode(path: Path, status: os.stat_result) -> bool:
+    """Whether a private file or directory looks as Kubernetes leaves it when it mounts a volume.
+
+    It gives one of the pod's groups full access to everything, and makes directories setgid.
+    """
+    try:
+        parent = path.parent.stat()
+    except OSError:
+        return False
+    return (
+        stat.S_IMODE(status.st_mode) == (0o2770 if stat.S_ISDIR(status.st_mode) else 0o660)
+        and parent.st_mode & 0o2770 == 0o2770
+        and status.st_gid == parent.st_gid
+        and status.st_gid in (os.getegid(), *os.getgroups())
+    )
 
 
 @dataclass(frozen=True, slots=True)
