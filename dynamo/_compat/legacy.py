@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from dynamo.embedded.processes import NodeProcess
 
 LINE_BYTES_MAX = 1 << 30
+CLIENTS_BACKLOG_BYTES = 256 << 20
 TOLD_LINES = 500
 RENAMED: dict[str, dict[str, str]] = {}
 CONTENTS: dict[str, dict[str, str]] = {}

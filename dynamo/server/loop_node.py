@@ -9,6 +9,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import (
     Message,
 )
+from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.speed import StepTimes
@@ -17,6 +18,7 @@ from dynamo.core.cluster.speed import StepTimes
 class LoopNode(Protocol):
     """The interface of a node as the event loop uses it."""
 
+    budget: RequestBudget
     cluster: ClusterState
     detector: FailureDetector
     events: list[tuple[Any, ...]]

@@ -524,7 +524,7 @@ def test_client_that_does_not_read_has_a_bounded_backlog_and_blocks_no_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbound, "CLIENT_BACKLOG_BYTES", 1 << 20)
-    rig = Rig(tmp_path)
+    rig = Rig(tmp_path, tuning="pending_bytes_max = 1")
     try:
         deaf = rig.client(RCVHWM=1, RCVBUF=65_536)
         deaf.send(from_client(STATUS))
@@ -536,11 +536,41 @@ def test_client_that_does_not_read_has_a_bounded_backlog_and_blocks_no_one(
             rig.node.outbox.append((token, answer))
             rig.server.turn(0)
         assert rig.server._clients.bytes_held <= 1 << 20
+        assert rig.node.budget.bytes_held > rig.server._clients.bytes_held
         assert rig.answers()
         deaf.close(linger=0)
-        rig.turn_until(lambda: not rig.server._clients.slow)
+        rig.turn_until(lambda: not rig.server._clients.slow and not rig.node.budget.bytes_held)
     finally:
         rig.close()
+
+
+def test_responses_count_toward_the_budget_until_the_client_has_read_them(tmp_path: Path) -> None:
+    rig = Rig(tmp_path, tuning=f"pending_bytes_max = {16 << 20}")
+    try:
+        slow, budget = rig.client(RCVHWM=1, RCVBUF=65_536), rig.node.budget
+        slow.send(from_client(STATUS))
+        rig.receive(slow)
+        token = rig.node.seen[0][0]
+        rig.node.outbox += [(token, m.StatusIs(7, bytes(2 << 20)))] * 12
+        rig.server.turn(0)
+        rig.server.turn(0)
+        assert not rig.server._clients.slow, "ZeroMQ has accepted all frames"
+        assert not budget.has_room(token)
+        assert rig.answers()
+        for _ in range(12):
+            rig.receive(slow)
+        rig.turn_until(lambda: budget.bytes_held == 0)
+    finally:
+        rig.close()
+
+
+def test_requests_that_wait_for_a_step_count_toward_the_budget(rig: Rig) -> None:
+    rig.server._admission = admission.Admission(1, loop.monotonic_ms())
+    put = m.Put(1, 1000, b"\1bk", 1, 0, m.AUTO, b"", bytes(16), 0, 0, 0, 0, 0, bytes(5_000))
+    rig.server._admission._admitted_per_ms = 1.0  # so that it waits instead of being rejected
+    rig.client().send(from_client(put))
+    rig.turn_until(lambda: rig.server._admission)
+    assert rig.node.budget.bytes_held == 5_000
 
 
 def test_response_to_a_disconnected_client_is_dropped(rig: Rig) -> None:

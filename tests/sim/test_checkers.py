@@ -391,7 +391,7 @@ def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
     assert bench.numbers() == []
     node = bench.world.hosts["n1"].node
     assert node is not None
-    node.operations.bytes_held += 1
+    node.budget.bytes_held += 1
     assert not bounds.is_idle()
     bounds.at_rest()
     assert bench.numbers() == ["I15"]

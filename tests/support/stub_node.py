@@ -8,6 +8,7 @@ from typing import Any
 
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.cluster.speed import StepTimes
 from dynamo.server.config import Settings, load
 from tests.support.cluster_state import cluster_state
@@ -23,6 +24,7 @@ class StubNode:
 
     def __init__(self, settings: Settings) -> None:
         self.boot = 3
+        self.budget = RequestBudget(settings.config.pending_bytes_max)
         self.seen: list[tuple[Any, m.Message, int]] = []
         self.steps: list[int] = []
         self.outbox: list[tuple[Any, m.Message]] = []

@@ -48,8 +48,8 @@ class Config:
     # The longest deadline a request may carry. Put ids are remembered for twice this long, so
     # it also bounds the memory a busy node spends on them.
     timeout_ms_max: int = 10_000
-    # Limits on the operations that this node coordinates concurrently, by count and by bytes of
-    # values. Beyond either, requests are rejected immediately with OVERLOADED.
+    # Limits on the operations that this node coordinates concurrently, and on the bytes of all
+    # requests and responses (see `request_budget`). Beyond either, clients get OVERLOADED.
     pending_ops_max: int = 20_000
     pending_bytes_max: int = 256 << 20
     # Maximum put ids remembered, regardless of age; about 200 bytes each. While a peer is down, ids

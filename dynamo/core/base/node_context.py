@@ -18,6 +18,7 @@ from typing import Any, TypeVar, cast
 
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
+from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.base.store import Store
 from dynamo.core.base.trust import DiskTrust
 from dynamo.core.base.turn import Turn
@@ -42,6 +43,7 @@ class NodeContext:
         self.started_ms = started_ms
         self.turn = Turn()
         self.trust = DiskTrust(store, self.turn, config.partitions)
+        self.budget = RequestBudget(config.pending_bytes_max)
         self.outbox: list[tuple[Any, Message]] = []  # (receiver, message), sent after the commit
         self.events: list[tuple[Any, ...]] = []
         self.stats: Counter[str] = Counter()

@@ -32,6 +32,7 @@ from dynamo.core.base.frames import pack, unpack
 from dynamo.core.base.large_messages import LARGE_BYTES, PEER_SIZES, STALL_TIMEOUTS
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.request_budget import STREAMS
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.sync_queue import Outgoing
 from dynamo.core.base.turn import NEVER_MS
@@ -57,6 +58,9 @@ SENT_KEPT = 64
 REPAIR_WAIT_MS, REPAIR_WAIT_MS_MAX = 100, 10_000
 
 _STREAMED: m.Kinds = frozenset(PEER_SIZES)
+# These count toward the budget. A request is counted by its operation, and background work has
+# its own flow control.
+_RESPONSES: m.Kinds = frozenset((m.ReplicateOk, m.Fetched, m.IdIs, m.Forwarded))
 
 
 class _Transfer:
@@ -195,6 +199,7 @@ class Streams:
         self._config = context.config
         self._turn = context.turn
         self._stats = context.stats
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self._releases = context.component(Gossip).releases
@@ -237,6 +242,11 @@ class Streams:
                 return ahead_bytes
             ahead_bytes += transfer.size
         return 0
+
+    def queued_bytes(self, peer: str) -> int:
+        """The size of all messages that are on their way to a peer."""
+        stream = self._streams.get(peer)
+        return 0 if stream is None else sum([x.size for x in stream.transfers])
 
     def partitions_in_transit(self) -> set[int]:
         """The partitions of the pages being sent, which unlike requests may outlast `quiet_ms`."""
@@ -292,7 +302,15 @@ class Streams:
         for peer, stream in list(self._streams.items()):
             outbox += [(peer, chunk) for chunk in self._advance(peer, stream)]
         self._expire_assemblies()
+        self._count_responses()
         return outbox
+
+    def _count_responses(self) -> None:
+        sizes = {
+            peer: sum([x.size for x in stream.transfers if type(x.message) in _RESPONSES])
+            for peer, stream in self._streams.items()
+        }
+        self._budget.set_queued(STREAMS, sizes)
 
     def cancel(self, peer: str, req: int) -> None:
         """Stop sending a request whose response is no longer needed."""
@@ -304,6 +322,7 @@ class Streams:
     def clear(self) -> None:
         """Stop sending all messages."""
         self._streams.clear()
+        self._count_responses()
 
     def queued(self, peer: str, number: int) -> Message:
         """The message to which a chunk of this step belongs."""
@@ -330,7 +349,7 @@ class Streams:
         if peer not in self._streams:
             self._streams[peer] = _Stream(self._detector.links.lowest_ms(peer))
         stream, now_ms = self._streams[peer], self._turn.now_ms
-        if stream.transfers and size + sum([x.size for x in stream.transfers]) > HELD_BYTES_MAX:
+        if stream.transfers and size + self.queued_bytes(peer) > HELD_BYTES_MAX:
             self._stats["frames_dropped_full"] += 1
             return []
         lifetime_ms = LIFETIME_MS_MAX if type(message) is m.KeysAre else self._config.timeout_ms_max

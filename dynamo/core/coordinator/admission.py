@@ -91,6 +91,10 @@ class Admission:
     def __len__(self) -> int:
         return len(self._queue)
 
+    @property
+    def queued_bytes(self) -> int:
+        return self._queued_bytes
+
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
         if messages >= MEASURED_MIN:

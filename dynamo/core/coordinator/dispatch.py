@@ -42,6 +42,7 @@ class Dispatch:
         self._me = context.name
         self._turn = context.turn
         self._stats = context.stats
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._routing = context.component(Routing)
         self._operations = context.component(Operations)
@@ -63,7 +64,11 @@ class Dispatch:
         """Return the response to a direct read, or None if `on_request` must handle it."""
         if waited_ms >= request.timeout_ms or waited_ms >= self._config.timeout_ms_max:
             return None
-        if self._cluster.closed is not None or (self._operations.pending and self._is_overloaded()):
+        if self._cluster.closed is not None:
+            return None
+        if self._budget.bytes_held >= self._budget.bytes_max:
+            return None
+        if len(self._operations.pending) >= self._config.pending_ops_max:
             return None
         try:
             self._check_key(request.key)
@@ -105,7 +110,8 @@ class Dispatch:
                     self._shutdown.reject(client, request.req)
                     return
                 raise Rejected(*self._cluster.closed)
-            self._admit(request.key)
+            sender = client[0] if forwarded else client
+            self._admit(None if isinstance(request, m.Put) else sender, request.key)
             if (
                 isinstance(request, m.Put)
                 and not paced
@@ -126,19 +132,15 @@ class Dispatch:
             self._stats["refused"] += 1
             self._replies.reply(client, refusal.response(request.req))
 
-    def check_load(self) -> None:
-        """Raise `Rejected` if this node has too many operations in flight."""
-        if self._is_overloaded():
+    def check_load(self, reader: bytes | str | None) -> None:
+        """Raise `Rejected` if there is no room for a client's or peer's read, or else for a put."""
+        pending = len(self._operations.pending)
+        if pending >= self._config.pending_ops_max:
             self._stats["overloaded"] += 1
-            pending = len(self._operations.pending)
             raise Rejected(OVERLOADED, f"{self._me} has {pending} operations in flight")
-
-    def _is_overloaded(self) -> bool:
-        config, operations = self._config, self._operations
-        return (
-            len(operations.pending) >= config.pending_ops_max
-            or operations.bytes_held >= config.pending_bytes_max
-        )
+        budget = self._budget
+        if budget.bytes_held >= budget.ample_bytes and not budget.has_room(reader):
+            raise self._replies.over_budget()
 
     def check_groups(self) -> None:
         """Raise `Rejected` unless every member supports groups."""
@@ -153,8 +155,8 @@ class Dispatch:
                 f"not know the version of {', '.join(unknown)}: start or remove any that are down",
             )
 
-    def _admit(self, key: bytes) -> None:
-        self.check_load()
+    def _admit(self, reader: bytes | str | None, key: bytes) -> None:
+        self.check_load(reader)
         self._check_key(key)
 
     def _check_key(self, key: bytes) -> None:

@@ -91,6 +91,7 @@ class Fanout:
         self._me = context.name
         self._turn = context.turn
         self._stats = context.stats
+        self._budget = context.budget
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self._outliers = context.component(Outliers)
@@ -112,7 +113,10 @@ class Fanout:
         op.enter(REPLICATE, self)
         op.step = self._turn.step
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
-        if len(op.replication.obj) > LARGE_BYTES:
+        row_bytes = len(op.replication.obj)
+        if row_bytes > op.size + self._budget.small_bytes:  # it has siblings, or is a CRDT
+            self._operations.resize(op, row_bytes)
+        if row_bytes > LARGE_BYTES:
             self._begin_large(op)
         if op.request.attempt or op.maybe_applied:
             self._mark_resent(op)

@@ -82,7 +82,8 @@ class ForwardOperation(Operation):
         fallback: Callable[[int], None],
     ) -> None:
         super().__init__(client, request.req, request.key, storage_key, ownership, deadline_ms)
-        self.size = len(request.value) if isinstance(request, m.Put) else 0
+        if isinstance(request, m.Put):
+            self.size, self.reader = len(request.value), None
         routing = self._routing = forwarding.routing
         self._config = forwarding.config
         self._detector = routing.detector
@@ -323,8 +324,9 @@ class Forwarding:
                 op.try_next()
             return
         if not isinstance(response, (m.Failed, m.Conflict)):
-            self.replies.succeed(op, response, self.turn.step, op.key)
-            self.operations.close(op)
+            if op.is_put or self.replies.grow_or_fail(op, len(message.answer)):
+                self.replies.succeed(op, response, self.turn.step, op.key)
+                self.operations.close(op)
             return
         if op.waiting and op.is_put:
             # The rejection applies only to its sender. An earlier replica that has not responded

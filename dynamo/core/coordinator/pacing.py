@@ -113,7 +113,7 @@ class CrdtPacer:
             ownership = self._table.ownerships[partition]
             fields = (client, request.req, key, storage_key, ownership, until_ms)
             queued = QueuedWrite(self, start, cost, *fields)
-            queued.size = size
+            queued.size, queued.reader = size, None
             self._enqueue(queued)
 
     def advance(self) -> None:

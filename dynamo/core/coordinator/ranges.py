@@ -75,6 +75,8 @@ class Ranges:
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
         self._me = context.name
+        self._turn = context.turn
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._read_ahead = context.component(ReadAhead)
@@ -98,7 +100,7 @@ class Ranges:
                 raise Rejected(*self._cluster.closed)
             if not _is_valid(request):
                 raise Rejected(m.INVALID, "a range needs a group and a limit of 1 or more")
-            self._dispatch.check_load()
+            self._dispatch.check_load(client)
             self._dispatch.check_groups()
             check_levels(self._routing.local(op.partition), r=request.r)
         except Rejected as refusal:
@@ -143,7 +145,8 @@ class Ranges:
         )
         self._operations.add(op, self._cluster.turn.now_ms + op.retry_interval_ms)
         for name in reachable[: op.r]:
-            self._ask(op, name)
+            if op.open:
+                self._ask(op, name)
 
     def retry(self, op: RangeOperation, names: list[str]) -> None:
         """Ask these replicas again, or start over if the partition's ownership has changed."""
@@ -197,6 +200,7 @@ class Ranges:
             listed = m.RangeListed(
                 req=request.req, keys=keys, upto=upto, synced=page is not None, largest=largest
             )
+            self._budget.charge_response(sender, sum([len(key) for key in keys]), self._turn.step)
             self._replies.outbox.append((sender, listed))
 
     def on_listed(self, sender: str, listed: m.RangeListed, sent_at_ms: int) -> None:
@@ -210,6 +214,8 @@ class Ranges:
         if page is None:
             if op.untried:
                 self._ask(op, op.untried.pop(0))
+            return
+        if not self._replies.grow_or_fail(op, sum([len(key) for key in page.keys])):
             return
         del op.waiting[name]
         op.acked.append(name)

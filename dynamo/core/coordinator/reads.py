@@ -71,6 +71,8 @@ from dynamo.core.values.records import CHECKSUM_BYTES, encode_record
 P99_STEP_MS = 0.5
 # How long a replica is queried last after a response that did not count.
 UNSYNCED_MS = 1_000
+# Read repair is left to anti-entropy once this part of the budget is queued for the replica.
+REPAIR_BACKLOG_SHARE = 4
 
 
 class GetOperation(Operation):
@@ -154,6 +156,7 @@ class Reads:
         self._me = context.name
         self._turn = context.turn
         self._stats = context.stats
+        self._budget = context.budget
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self._routing = context.component(Routing)
@@ -323,6 +326,12 @@ class Reads:
     def _query_replicas(self, op: GetOperation) -> None:
         """Ask enough nodes for R, using fallbacks for missing replicas, or reject the read."""
         op.step = self._turn.step
+        op.size = len(op.local)
+        if op.remote_rows:
+            op.size += sum([len(obj) for obj in op.remote_rows.values()])
+        # A read that has waited for other nodes was admitted before it held a row.
+        if op.size > self._budget.small_bytes and not self._budget.has_room(op.client):
+            raise self.replies.over_budget()
         if op.flags & SLOPPY and len(op.acked) + len(op.untried) < op.r:
             op.untried += [
                 name for name in self._routing.fallbacks(op.partition) if name not in op.untried
@@ -500,6 +509,8 @@ class Reads:
             self._repair(op, [sender])
             self._close_if_idle(op)
             return
+        if message.obj and not self.replies.grow_or_fail(op, len(message.obj)):
+            return
         if message.counts:
             op.acked.append(sender)
         elif sender in op.owners:
@@ -588,7 +599,7 @@ class Reads:
             known = op.responses.get(name)  # None: not asked
             if name == self._me or name not in op.owners or known == merged:
                 continue
-            if op.done and self._routing.streams.is_replicating(name, op.key, merged):
+            if op.done and self._skips_repair(name, op.key, merged):
                 continue
             sent.append(name)
             wait_ms = min(self._config.background_timeout_ms, self._operations.remaining_ms(op))
@@ -608,6 +619,12 @@ class Reads:
             self.replies.outbox.append((name, repair))
             self._stats["read_repairs"] += 1
         return sent
+
+    def _skips_repair(self, name: str, key: bytes, obj: bytes) -> bool:
+        """Whether a row is on its way to a replica, or too many others are."""
+        streams = self._routing.streams
+        is_backlogged = streams.queued_bytes(name) * REPAIR_BACKLOG_SHARE > self._budget.bytes_max
+        return is_backlogged or streams.is_replicating(name, key, obj)
 
     def on_replicate_ok(self, op: GetOperation, sender: str, message: m.ReplicateOk) -> None:
         """Handle a read repair acknowledgement, merging the row if one is returned."""

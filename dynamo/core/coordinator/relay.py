@@ -37,6 +37,7 @@ class Relay:
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._replies = context.component(Replies)
         self._releases = context.component(Gossip).releases
@@ -82,8 +83,20 @@ class Relay:
 
     def on_relayed(self, sender: str, message: m.RelayedScan, sent_at_ms: int) -> None:
         """Pass a node's response on to the client."""
-        if (client := self._pending.pop((sender, message.req), None)) is not None:
-            self.respond(client, unpack(message.answer, _RESPONSES))
+        if (client := self._pending.pop((sender, message.req), None)) is None:
+            return
+        response = unpack(message.answer, _RESPONSES)
+        if type(response) is m.ScanIs and self.reject_if_over_budget(client, response.req):
+            return
+        self._budget.charge_response(client, len(message.answer), self._cluster.turn.step)
+        self.respond(client, response)
+
+    def reject_if_over_budget(self, client: Any, req: int) -> bool:
+        """Reject a scan if there is no room for its page, and return whether it is rejected."""
+        if self._budget.has_room(client[0] if type(client) is tuple else client):
+            return False
+        self.fail(client, req, OVERLOADED, self._replies.over_budget().text)
+        return True
 
     def respond(self, client: Any, response: m.Message) -> None:
         """Respond to a client, or to the (node, request number) that relayed its request."""

@@ -21,7 +21,11 @@ class Replies:
     """The outgoing messages of the current step."""
 
     def __init__(self, context: NodeContext) -> None:
+        self._me = context.name
         self._store = context.store
+        self._turn = context.turn
+        self._stats = context.stats
+        self._budget = context.budget
         self._partitions = context.config.partitions
         self._syncs = context.component(SyncQueue)
         self._operations = context.component(Operations)
@@ -34,8 +38,14 @@ class Replies:
         `step` is the latest step whose writes the response depends on, if known (N1). With `key`,
         it depends only on the writes to that key.
         """
+        size = 0
+        if isinstance(message, m.WithValues):
+            for value in message.values:
+                size += len(value[m.VALUE_PAYLOAD])
         if type(client) is tuple:
             client, message = client[0], m.Forwarded(client[1], pack(message))
+        if size > self._budget.small_bytes:
+            self._budget.charge_response(client, size, self._turn.step)
         if 0 <= step <= self._syncs.synced_step:
             self.ahead.append((client, message))
         elif step >= 0 and self._store.slow_syncs:
@@ -47,6 +57,23 @@ class Replies:
     def reject(self, client: Client, client_req: int, code: int, text: str) -> None:
         """Respond FAILED to a request that has no operation."""
         self.reply(client, Rejected(code, text).response(client_req))
+
+    def over_budget(self) -> Rejected:
+        """Count a request that does not fit in the budget, and return its error."""
+        self._stats["overloaded"] += 1
+        self._stats["over_budget"] += 1
+        text = "has too many bytes of requests and responses in flight (pending_bytes_max)"
+        return Rejected(m.OVERLOADED, f"{self._me} {text}")
+
+    def grow_or_fail(self, op: Operation, size: int) -> bool:
+        """Count data that a read has received, or else fail the read. Return whether it fits."""
+        if size <= self._budget.small_bytes:
+            return True
+        if not self._budget.has_room(op.client, op.size):
+            self.fail(op, self.over_budget().response(op.client_req))
+            return False
+        self._operations.resize(op, op.size + size)
+        return True
 
     def ask_to_wait(self, op: Operation, wait_ms: int) -> None:
         """Send IN_PROGRESS, which may be repeated, but never follows the operation's response."""

@@ -21,6 +21,7 @@ A client that can reach only one node (`via=`) names a replica in each SCAN (see
 
 Up to `QUEUE_MAX` pages are queued; further requests get OVERLOADED. After handling requests, a step
 examines about `STEP_ROWS` rows or `PAGE_BYTES` across all scans, which bounds the delay for gets.
+A page is also rejected if its client has no room in the `request_budget` when its turn comes.
 """
 
 from __future__ import annotations
@@ -139,6 +140,8 @@ class Scanning:
             client, message, deadline_ms = entry = queue.popleft()
             if deadline_ms <= self._turn.now_ms:
                 self._stats["expired"] += 1
+                continue
+            if self._relay.reject_if_over_budget(client, message.req):
                 continue
             if (page := self._page(message)) is None:
                 self._read_ahead.when_loaded(partial(queue.appendleft, entry))

@@ -52,6 +52,7 @@ class Serving:
         self.store = context.store
         self._turn = context.turn
         self._stats = context.stats
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._routing = context.component(Routing)
@@ -112,9 +113,15 @@ class Serving:
             ahead = 1 if returned and not self._replica.forks.include(obj) else 0
             response = m.ReplicateOk(req=req, status=status, seen=seen, obj=returned, ahead=ahead)
             self._replies.outbox.append((sender, response))
+            if returned:
+                self._budget.charge_response(sender, len(returned), self._turn.step)
 
     def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
-        """Return the local object and whether it counts toward R."""
+        """Return the local object and whether it counts toward R.
+
+        A coordinator whose earlier responses fill its share of the budget gets none, and asks
+        again. It always gets the first, so nodes with full budgets never wait for each other.
+        """
         storage_key = ring.storage_key(message.key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
         if self._routing.reject_if_stale(
@@ -124,7 +131,11 @@ class Serving:
         record, counts = self.copy.for_reader(partition, storage_key)
         if record[:CHECKSUM_BYTES] == message.check:
             response = m.Fetched(req=message.req, status=SAME, counts=int(counts), obj=b"")
+        elif len(record) > self._budget.small_bytes and self._budget.is_over_share(sender):
+            self._stats["over_budget"] += 1
+            return
         else:
+            self._budget.charge_response(sender, len(record), self._turn.step)
             response = m.Fetched(
                 req=message.req, status=OBJECT, counts=int(counts), obj=record[CHECKSUM_BYTES:]
             )
@@ -148,6 +159,7 @@ class Serving:
             is_same = encode_record(storage_key, obj)[:CHECKSUM_BYTES] == message.check
             obj = b"" if is_same else obj
         response = m.IdIs(req=message.req, known=int(known), obj=obj, status=status, counts=counts)
+        self._budget.charge_response(sender, len(obj), self._turn.step)
         self._replies.outbox.append((sender, response))
 
     def direct_read(self, request: m.Get) -> m.GetOk | None:

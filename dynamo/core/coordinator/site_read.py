@@ -47,6 +47,7 @@ class SiteRead(Operation):
         request = read.client, read.client_req, read.key, read.storage_key
         super().__init__(*request, read.ownership, read.deadline_ms)
         self.waiting = read.waiting  # which may record a trace
+        self.size = len(record)
         self._level = level
         self._record = record
         self._routing = routing
@@ -99,6 +100,8 @@ class SiteRead(Operation):
         del self.waiting[sender]
         is_same = message.status == m.SAME
         self._rows[sender] = self._record[CHECKSUM_BYTES:] if is_same else message.obj
+        if not self._replies.grow_or_fail(self, len(self._rows[sender])):
+            return
         if self._quorum.is_met(self._rows):
             self._operations.close(self)
             self._proceed(self._rows)

@@ -30,6 +30,7 @@ class Watching:
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
         self._turn = context.turn
+        self._budget = context.budget
         self._cluster = context.component(ClusterState)
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
@@ -45,6 +46,8 @@ class Watching:
         elif self._cluster.closed is not None or not self._replicates(request.key):
             text = f"{self._cluster.name} is not a replica of the key"
             self._replies.reject(client, request.req, m.NOT_A_REPLICA, text)
+        elif self._budget.is_over_share(client):
+            self._replies.reply(client, self._replies.over_budget().response(request.req))
         elif not self.waiters.wait(client, request, self._turn.now_ms):
             self._cluster.stats["watches_refused"] += 1
             text = f"{self._cluster.name} has too many watchers"

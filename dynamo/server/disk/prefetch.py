@@ -85,7 +85,7 @@ class Prefetcher:
         self._speed = store.read_speed
         self._blocked_reads = 0  # as last reported
         self._held: list[Held] = []
-        self._held_bytes = 0
+        self.held_bytes = 0
         self._keys: set[bytes] = set()  # of the held requests
         self._counts: dict[Any, int] = {}  # sender -> its held messages
         self.descriptor = store.readers.descriptor  # signals the end of a read
@@ -131,7 +131,7 @@ class Prefetcher:
             self._read_rows(held)
             if not self._keep_if_waiting(held):
                 ready.append(incoming)
-        if len(self._held) > HELD_MAX or self._held_bytes > HELD_BYTES_MAX:
+        if len(self._held) > HELD_MAX or self.held_bytes > HELD_BYTES_MAX:
             ready += self._release(wait=True)
         return ready
 
@@ -162,7 +162,7 @@ class Prefetcher:
             readers.wait()
             readers.finish()
         waiting, self._held = self._held, []
-        self._held_bytes, self._keys, self._counts = 0, set(), {}
+        self.held_bytes, self._keys, self._counts = 0, set(), {}
         return [held.incoming for held in waiting if not self._keep_if_waiting(held)]
 
     def _keep_if_waiting(self, held: Held) -> bool:
@@ -171,7 +171,7 @@ class Prefetcher:
             return False
         sender = held.incoming[0]
         self._held.append(held)
-        self._held_bytes += held.size
+        self.held_bytes += held.size
         self._counts[sender] = self._counts.get(sender, 0) + 1
         if held.key is not None:
             self._keys.add(held.key)
@@ -191,7 +191,7 @@ class Prefetcher:
 
     def _has_room(self, held: Held, is_behind: bool) -> bool:
         """Whether a client's request may be held, or does not have to be."""
-        is_full = 2 * len(self._held) >= HELD_MAX or 2 * self._held_bytes >= HELD_BYTES_MAX
+        is_full = 2 * len(self._held) >= HELD_MAX or 2 * self.held_bytes >= HELD_BYTES_MAX
         count = self._counts.get(held.incoming[0], 0)
         if not is_full and (not is_behind or count < CLIENT_RESERVE or held.key is None):
             return True

@@ -14,6 +14,7 @@ from dynamo.core.base.large_messages import LARGE_BYTES, announcements
 from dynamo.core.base.messages import (
     Message,
 )
+from dynamo.core.base.request_budget import RECEIVER_SHARE
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.lineage import Lineage
 from dynamo.server.config import Settings
@@ -28,8 +29,9 @@ from dynamo.server.network.sockets import PEER_FRAME_BYTES_MAX
 
 log = logging.getLogger("dynamo.server")
 
+# How far a backlog may exceed its share of the budget, because responses to writes, notifications
+# and rejections are queued without regard to it.
 CLIENT_BACKLOG_BYTES = 16 << 20
-CLIENTS_BACKLOG_BYTES = 256 << 20
 # During a rotation of the secret, how long a broken connection to a peer is not reported to the
 # failure detector.
 RECONNECT_GRACE_MS = 500
@@ -60,11 +62,12 @@ class Outbound:
         self._lineage = lineage
         self._limited_log = RateLimitedLog(log.warning)
         self.locked_out = LockedOut(node.detector)
+        budget_bytes = settings.config.pending_bytes_max
         self.clients = ClientQueues(
             self._router,
             self._stats,
-            bytes_max=CLIENT_BACKLOG_BYTES,
-            total_bytes_max=CLIENTS_BACKLOG_BYTES,
+            bytes_max=budget_bytes // RECEIVER_SHARE + CLIENT_BACKLOG_BYTES,
+            total_bytes_max=budget_bytes + CLIENT_BACKLOG_BYTES,
             hold_ms=settings.config.timeout_ms_max,
         )
         self.replies: list[tuple[Any, Message]] = []  # to be sent with the messages of this turn

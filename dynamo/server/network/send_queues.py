@@ -5,6 +5,7 @@ frames that it has accepted.
 
   SQ1 Sends never block, and each receiver's backlog is bounded in bytes. Beyond the bound, new
       frames are dropped and counted: requests have deadlines, and older frames matter as much.
+      A client's frames count toward the `request_budget`, which normally keeps it below the bound.
   SQ2 Frames expire, so a peer that becomes reachable again does not receive stale messages.
   SQ3 Frames are sent in order.
 
@@ -27,6 +28,8 @@ from dynamo.core.base.messages import Message
 BATCH_BYTES = 1 << 20
 # Rough size of a message without its payload: header, numbers and key.
 OVERHEAD_BYTES = 100
+# A larger frame for a client is not copied, and ZeroMQ reports when it has been written.
+TRACKED_BYTES = 64 << 10
 
 NOW = int(zmq.DONTWAIT)
 MORE_NOW = int(zmq.SNDMORE) | NOW
@@ -77,6 +80,11 @@ def batches(messages: list[Message]) -> list[list[Message]]:
             start, size = index, 0
         size += message_size
     return [*lists, messages[start:] if start else messages]
+
+
+def start_tracking() -> None:
+    """Start pyzmq's thread for tracked frames now, because descriptors may be short later."""
+    zmq.Frame(b"", track=True, copy=False)
 
 
 class Backlog:
@@ -174,6 +182,7 @@ class ClientQueues:
         self._total_bytes_max = total_bytes_max
         self._hold_ms = hold_ms
         self.slow: dict[bytes, Backlog] = {}
+        self.tracked: list[tuple[bytes, int, Any]] = []  # client, frame size, `MessageTracker`
 
     def full(self, client: bytes) -> bool:
         """Whether a frame for this client would be dropped, so that encoding can be skipped."""
@@ -185,6 +194,14 @@ class ClientQueues:
     @property
     def bytes_held(self) -> int:
         return sum(backlog.bytes_held for backlog in self.slow.values())
+
+    def unsent_bytes(self) -> dict[Any, int]:
+        """The bytes that each client has in its backlog and in ZeroMQ's queue."""
+        self.tracked = [x for x in self.tracked if not x[2].done]
+        sizes: dict[Any, int] = {client: x.bytes_held for client, x in self.slow.items()}
+        for client, size, _ in self.tracked:
+            sizes[client] = sizes.get(client, 0) + size
+        return sizes
 
     def send(self, client: bytes, frame: bytes, now_ms: int) -> None:
         if client not in self.slow:
@@ -218,7 +235,11 @@ class ClientQueues:
         """Return True if the frame was sent, False if the client is gone, or None to retry."""
         try:
             self._router.send(client, MORE_NOW)
-            self._router.send(frame, NOW)
+            if len(frame) <= TRACKED_BYTES:
+                self._router.send(frame, NOW)
+            else:
+                tracker = self._router.send(frame, NOW, False, True)  # without a copy, tracked
+                self.tracked.append((client, len(frame), tracker))
         except zmq.Again:
             return None
         except zmq.ZMQError as error:

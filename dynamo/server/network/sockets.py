@@ -17,6 +17,7 @@ from dynamo.server.config import Settings
 from dynamo.server.monitoring.logs import RateLimitedLog
 from dynamo.server.network.connection_limit import CLIENTS_SHARE, PEERS_SHARE, ConnectionLimit
 from dynamo.server.network.lean_socket import LeanSocket
+from dynamo.server.network.send_queues import start_tracking
 from dynamo.server.security.guard import Guard
 from dynamo.server.security.keyring import CLIENT, PEER
 
@@ -41,6 +42,7 @@ class NodeSockets:
         self._settings = settings
         self._stats = stats
         self._limited_log = RateLimitedLog(log.warning)
+        start_tracking()
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, SOCKETS_MAX)
         self.pull = self._socket(zmq.PULL)
@@ -70,7 +72,7 @@ class NodeSockets:
         # Otherwise a client on a dead host holds a connection and several MiB for 15 minutes.
         self.router.setsockopt(zmq.TCP_MAXRT, 5_000)
         # In frames per client, and a frame may be as large as a value.
-        self.router.setsockopt(zmq.RCVHWM, 64)
+        self.router.setsockopt(zmq.RCVHWM, 16)
         self.router.setsockopt(zmq.SNDHWM, 16)
         self.pull.setsockopt(zmq.MAXMSGSIZE, PEER_FRAME_BYTES_MAX)
         self.pull.setsockopt(zmq.RCVHWM, 256)

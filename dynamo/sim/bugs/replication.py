@@ -19,7 +19,8 @@ from dynamo.core.base.trust import DiskTrust
 from dynamo.core.cluster import flow_control
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
-from dynamo.core.coordinator.requests import Operations
+from dynamo.core.coordinator.reads import GetOperation
+from dynamo.core.coordinator.requests import Operation, Operations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
@@ -454,16 +455,28 @@ def no_limit_to_operations(patcher: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
-    def admit(self: Dispatch, key: bytes) -> None:
+    def admit(self: Dispatch, reader: bytes | str | None, key: bytes) -> None:
         operations = self._operations
         pending, operations.pending = operations.pending, {}
-        size, operations.bytes_held = operations.bytes_held, 0
         try:
-            real(self, key)
+            real(self, reader, key)
         finally:
-            operations.pending, operations.bytes_held = pending, size
+            operations.pending = pending
 
     patcher.set(Dispatch, "_admit", admit)
+
+
+@bug("I15", "I15", trigger=scenario_with(lanes=4, pending_bytes_max=1))
+def gets_bypass_the_budget(patcher: Patcher) -> None:
+    """Only the values of puts count toward `pending_bytes_max`."""
+    real = Operations.add
+
+    def add(self: Operations, op: Operation, due_ms: int) -> None:
+        if isinstance(op, GetOperation):
+            op.size = 0
+        real(self, op, due_ms)
+
+    patcher.set(Operations, "add", add)
 
 
 @bug("I15", "I15", trigger=scenario_with(ids_max=8))

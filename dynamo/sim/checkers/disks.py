@@ -27,6 +27,8 @@ from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.coordinator.reads import GetOperation
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
@@ -507,6 +509,17 @@ def _walks(exchange: Exchange) -> int:
     return sum(1 for _ in exchange.schedule.repair_walks())
 
 
+def _bytes_besides_largest(node: Node) -> int:
+    """Measure the values and rows of a node's operations. The largest may exceed the budget."""
+    sizes = [0]
+    for op in node.operations.pending.values():
+        if isinstance(op, GetOperation):  # a merge replaces the row that was admitted
+            sizes.append(0 if op.done or op.repairing else len(op.local))
+        else:
+            sizes.append(len(op.request.value) if isinstance(op, PutOperation) else op.size)
+    return sum(sizes) - max(sizes)
+
+
 class LimitChecker(Checker):
     """Checks that each node's tables are within their limits after a step, and empty at rest."""
 
@@ -520,9 +533,10 @@ class LimitChecker(Checker):
             node.exchange,
             node.replica,
         )
+        held_bytes = _bytes_besides_largest(node)
         if (
             len(operations.pending) > config.pending_ops_max
-            or operations.bytes_held > config.pending_bytes_max + config.value_bytes_max
+            or held_bytes > config.pending_bytes_max
             or len(hint_delivery._in_flight) > config.hint_batch * peers
             or _walks(exchange) > config.exchange_arcs * peers
             or len(exchange.asked) > REQUESTS_KEPT * peers
@@ -533,7 +547,7 @@ class LimitChecker(Checker):
                 "I15",
                 b"",
                 f"{host.name} is over a limit: {len(operations.pending)} operations of "
-                f"{operations.bytes_held} bytes, {len(hint_delivery._in_flight)} hints on the wire,"
+                f"{held_bytes} bytes, {len(hint_delivery._in_flight)} hints on the wire,"
                 f" {_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
@@ -568,7 +582,7 @@ class LimitChecker(Checker):
         index = node.replica.expiry_index
         left = {
             "operations": len(node.operations.pending),
-            "bytes": node.operations.bytes_held,
+            "bytes": node.budget.bytes_held,
             "hints on the wire": len(node.hint_delivery._in_flight),
             "walks": _walks(node.exchange),
             "keys with waiting puts": len(node.reservations.waiting),

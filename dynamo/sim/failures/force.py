@@ -117,11 +117,11 @@ def _whole_object(real: Real, roll: Roll) -> Real:
 def _overloaded(real: Real, roll: Roll) -> Real:
     """A node rejects a request as overloaded although it has capacity."""
 
-    def admit(self: Dispatch, key: bytes) -> None:
+    def admit(self: Dispatch, reader: bytes | str | None, key: bytes) -> None:
         if roll():
             pending = len(self._operations.pending)
             raise Rejected(m.OVERLOADED, f"{self._me} has {pending} operations in flight")
-        real(self, key)
+        real(self, reader, key)
 
     return admit
 
