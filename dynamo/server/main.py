@@ -86,6 +86,7 @@ from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation, with_current_secret
 from dynamo.server.startup import huge_pages, launch_detection, site_seeds
+from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.memory_pid import record_pid
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.storage import (
@@ -409,6 +410,7 @@ def _loop(
 
     peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
     seeds = site_seeds.SiteSeedsRecorder(settings, node)
+    memory_check = MemoryCheck(settings, node)
     check_files_ms = 0
 
     def between_turns(now_ms: int) -> bool:
@@ -417,6 +419,7 @@ def _loop(
             check_files_ms = now_ms + CHECK_FILES_MS
             store.check_files()
             start_check.poll()
+            memory_check.poll(now_ms)
             if isinstance(store, DiskStore):
                 server.connection_limit.tables = store.table_descriptors()
         seeds.poll()
@@ -429,6 +432,7 @@ def _loop(
             table.update(node.cluster, now_ms)
         return lifecycle.is_over(now_ms)
 
+    memory_check.poll(monotonic_ms())
     _tune_gc()
     lifecycle.update_seeds()
     server.turn(0)

@@ -31,6 +31,7 @@ from dynamo.admin.health.findings import (
     per_site,
 )
 from dynamo.admin.health.link_checks import speed
+from dynamo.admin.health.memory_checks import memory
 from dynamo.admin.health.node_checks import (
     authentication,
     availability,
@@ -492,6 +493,7 @@ CHECKS = (
     Check("transfers", "no partition transfer is stalled", transfers, _TRANSFERS),
     Check("directories", "no data directory was unexpectedly empty", directories, _STATUS),
     Check("disks", "all nodes have enough disk space", disks, _METRICS),
+    Check("memory", "all nodes have enough memory", memory, _STATUS),
     Check("descriptors", "file descriptor limits are sufficient", descriptors, _METRICS),
     Check("logs", "all nodes can write their logs", logs, _STATUS),
 )

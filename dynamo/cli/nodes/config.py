@@ -159,9 +159,12 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     has a data directory, its file must also match the values stored there. The setting n stays
     that of the ring's creation, even after `dynamo cluster replicas`.
 
+    Also warns if a node's settings need more memory than this machine or container has.
+
     FILE defaults to dynamo.toml. Exits with 2 if a file is invalid or the files disagree.
     """
     from dynamo.server.config import ConfigError, load
+    from dynamo.server.startup.memory_check import memory_problem
 
     chosen = [*files, *([config] if config else [])] or [Path("dynamo.toml")]
     good: dict[Path, Settings] = {}
@@ -175,18 +178,21 @@ def check(shell: Shell, files: tuple[Path, ...], config: Path | None) -> int:
     differences += [
         f"{_source(path)}: {text}" for path in good for text in _stored_differences(good[path])
     ]
+    warnings = [f"{_source(path)}: {text}" for path in good if (text := memory_problem(good[path]))]
     if shell.json:
         results: list[dict[str, Any]] = [
             {"file": str(path), "ok": path in good}
             | ({"node": good[path].name} if path in good else error_json(bad[path]))
             for path in chosen
         ]
-        shell.emit({"files": results, "differences": differences})
+        shell.emit({"files": results, "differences": differences, "warnings": warnings})
     else:
         for path in chosen:
             _print_checked(shell, path, good.get(path), bad.get(path))
         for difference in differences:
             shell.print(show.text(("differs", "bold red"), f"  {difference}"))
+        for warning in warnings:
+            shell.print(show.text(("warning", "bold yellow"), f"  {warning}"))
     return exits.USAGE if bad or differences else exits.OK
 
 

@@ -80,6 +80,7 @@ COUNTERS = {
     "repair_bytes": ("exchange_bytes", "Bytes of rows sent or received by anti-entropy"),
     "transfer_bytes": ("copied_bytes", "Bytes of rows received during rebalancing"),
     "overloaded": ("overloaded", "Requests rejected because the node was overloaded"),
+    "over_budget": ("over_budget", "Requests refused because of pending_bytes_max"),
     "watches_refused": ("watches_refused", "Long polls rejected at the limit on watchers"),
     "expired": ("expired", "Messages dropped because they arrived after their deadline"),
     "frames_lost": ("frames_lost", "Frames that could not be sent to other nodes"),
@@ -212,6 +213,8 @@ class NodeMetrics:
             [_histogram_sample({}, timing.turns)],
         )
         yield _gauge("requests_pending", "Requests in flight", status["pending"])
+        text = "Bytes of requests and responses in flight, which pending_bytes_max limits"
+        yield _gauge("requests_pending_bytes", text, self._node.budget.bytes_held)
 
     def _replicas(self, status: reports.Status) -> Iterable[Family]:
         exchange = self._node.exchange
