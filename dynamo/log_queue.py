@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 QUEUE_BYTES_MAX = 1 << 20
 WRITE_WAIT_S = 0.005
+RETRY_S = 1.0  # after a failed write, so that a recovery is noticed without a further line
 # An exit waits for queued lines while the reader takes one per `EXIT_STALL_S`, up to `EXIT_WAIT_S`.
 EXIT_STALL_S, EXIT_WAIT_S = 1.0, 5.0
 DROPPED = "dropped log lines, because the log was full or was not being read"
@@ -104,8 +105,9 @@ class LogQueue(io.RawIOBase):
     def _run(self) -> None:
         while True:
             with self._changed:
-                self._changed.wait_for(lambda: self._queue)
-                lines, dropped = self._take(), self.dropped_lines
+                has_failed = self._blocked_since is not None
+                self._changed.wait_for(lambda: self._queue, RETRY_S if has_failed else None)
+                lines, dropped = self._take() if self._queue else b"", self.dropped_lines
                 self._is_writing = True
             is_written = self._report(dropped) and self._send(lines)
             with self._changed:

@@ -72,7 +72,10 @@ def test_full_queue_drops_its_oldest_lines_and_reports_their_number(
 
 
 @pytest.mark.skipif(not os.path.exists("/dev/full"), reason="needs /dev/full")
-def test_lines_that_a_full_disk_rejects_are_reported_once_it_has_room(tmp_path: Path) -> None:
+def test_lines_that_a_full_disk_rejects_are_reported_once_it_has_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_queue, "RETRY_S", 0.01)
     with open("/dev/full", "wb") as log, open(tmp_path / "log", "wb") as with_room:
         queue = LogQueue(log.fileno())
         queue.write(b"one\n")
@@ -80,8 +83,8 @@ def test_lines_that_a_full_disk_rejects_are_reported_once_it_has_room(tmp_path: 
         assert wait_until(lambda: queue.dropped_lines == 3, PATIENCE_S, 0.01)
         assert queue.blocked_s > 0
         os.dup2(with_room.fileno(), log.fileno())
+        assert wait_until(lambda: not queue.blocked_s, PATIENCE_S, 0.01), "without a further line"
         queue.write(b"four\n")
-        assert wait_until(lambda: not queue.blocked_s, PATIENCE_S, 0.01)
         queue.drain()
     assert (tmp_path / "log").read_text() == f"{DROPPED} count=3\nfour\n"
 
