@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 LINE_BYTES_MAX = 1 << 30
 CLIENTS_BACKLOG_BYTES = 256 << 20
 TOLD_LINES = 500
+SMALL_BYTES = 512
 RENAMED: dict[str, dict[str, str]] = {}
 CONTENTS: dict[str, dict[str, str]] = {}
 TEMPORARY = b"300"

@@ -318,6 +318,12 @@ class Survey(NamedTuple):
         return [name for name in unwritable if name not in self.directory_errors]
 
     @property
+    def writes_paused(self) -> list[str]:
+        """The nodes in `disk_full` that have used up their reserve, and reject deletes too."""
+        disks = {name: self.replies[name].get("disk") for name in self.disk_full}
+        return [name for name, disk in disks.items() if disk and disk.get("writes_paused")]
+
+    @property
     def directory_errors(self) -> dict[str, str]:
         """Nodes that reject writes because they cannot use their data directories, with reasons."""
         errors = {name: reply.get("directory_error") for name, reply in self.replies.items()}

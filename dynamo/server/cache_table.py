@@ -181,6 +181,7 @@ class InvalidatingStore:
         # Bound here, because `__getattr__` is too slow for every request.
         self.get, self.write, self.commit = store.get, store.write, store.commit
         self.durability, self.has_free_space = store.durability, store.has_free_space
+        self.can_write = store.can_write
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._store, name)

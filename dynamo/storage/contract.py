@@ -90,7 +90,10 @@ class Store(CoreStore, Protocol):
         ...
 
     def check_files(self) -> None:
-        """Look for changes by other programs. Call it between steps. Raises StoreFailed."""
+        """Look for changes by other programs, and keep the ballast file. Raises StoreFailed.
+
+        Call it between steps.
+        """
         ...
 
 

@@ -27,6 +27,7 @@ from rocksdict import (
 
 from dynamo.storage.contract import CACHE_BYTES
 from dynamo.storage.disk_store import RESERVE_BYTES, default_reserve
+from dynamo.storage.failures import SPARE_BYTES
 from dynamo.storage.repair.bit_flips import repair_log
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
@@ -77,7 +78,11 @@ def open_rocksdb(
 ) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
     total, free = disk_space(path)
-    options, family = (_tune(x, cache_bytes) for x in _base_options(total >= SMALL_DISK_BYTES))
+    can_flush = log is not TOLERATE_TORN_TAIL or free >= log_bytes(path) + SPARE_BYTES
+    base_options = _base_options(total >= SMALL_DISK_BYTES, can_flush)
+    options, family = (_tune(x, cache_bytes) for x in base_options)
+    if not can_flush:  # one memtable must hold all logs
+        family.set_write_buffer_size(8 * MEMTABLE_BYTES)
     options.set_wal_recovery_mode(log)
     table_bytes = _scaled(TABLE_BYTES_MAX, total)
     options.set_max_manifest_file_size(max(MANIFEST_BYTES_MIN, table_bytes))
@@ -246,7 +251,7 @@ def _tune(options: Options, cache_bytes: int | None = None) -> Options:
     return options
 
 
-def _base_options(preallocate: bool) -> tuple[Options, Options]:
+def _base_options(preallocate: bool, can_flush: bool = True) -> tuple[Options, Options]:
     """Return the options of the database and its column family for which rocksdict has no setter.
 
     A compaction must not verify a table's entry count, because a repaired table (`blocks`) still
@@ -255,11 +260,13 @@ def _base_options(preallocate: bool) -> tuple[Options, Options]:
     The partitioner gives each space its own tables. The delete markers of queues, such as hints and
     put ids, are then compacted without the values beside them, and earlier, because that is cheap.
 
-    rocksdict can load options only from a directory. The package includes one for each value of
-    `allow_fallocate`, so that no writable directory is needed.
+    Unless `can_flush` is set, opening keeps the write-ahead logs instead of writing them to tables.
+
+    rocksdict can load options only from a directory. The package includes one for each case, so
+    that no writable directory is needed.
     """
-    folder = _OPTIONS / ("preallocate" if preallocate else "no_preallocate")
-    options, families = Options.load_latest(str(folder))
+    name = ("preallocate" if preallocate else "no_preallocate") if can_flush else "no_space"
+    options, families = Options.load_latest(str(_OPTIONS / name))
     return options, families["default"]
 
 

@@ -19,6 +19,7 @@ import os
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import compress
 from pathlib import Path
@@ -27,6 +28,8 @@ from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.store import Loader
+from dynamo.storage import failures
+from dynamo.storage.ballast import Ballast
 from dynamo.storage.contract import (
     CACHE_BYTES,
     PAGE_BYTES,
@@ -58,11 +61,15 @@ FORMAT = 3  # for a store whose ring uses sites or has changed its replication f
 GROUPS_FORMAT = 2
 PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
 
-# A store that cannot write stops its node, so puts must be rejected before the disk is full. A
-# RocksDB compaction writes more than 64 MiB before it deletes its input.
+# Deletes and purges need space, so puts must be rejected before the disk is full. A RocksDB
+# compaction writes more than 64 MiB before it deletes its input.
 RESERVE_BYTES = 1 << 30
 RESERVE_SHARE = 0.05
 RESERVE_LOW_SHARE = 0.75
+# A failed commit stops the node, so it pauses its writes when only this much is free.
+PAUSE_BYTES, PAUSE_SHARE = 16 << 20, 0.125  # the lower applies; the share is of the reserve
+BALLAST_BYTES, BALLAST_SHARE = 2 << 20, 0.25  # likewise
+SPACE_CHECK_S = 0.02  # how long `can_write` relies on a disk that was above its reserve
 
 # Prefetched rows take this share of the cache size in addition. A larger cache than the default
 # does not raise that, because a range delete examines them all.
@@ -135,6 +142,21 @@ class DiskStore(ABC):
         self._repaired = False  # recovery may have restored deleted rows
         self.loader: Loader | None = None
         self._disk_loader: DiskLoader | None = None
+        self._ballast = Ballast(path)
+        self._ample_until_s = 0.0
+        self._is_exhausted = False  # if so, each write may use the space of the ballast
+        with suppress(OSError):
+            disk = shutil.disk_usage(path)
+            self._is_exhausted = disk.free < self._pause_bytes(disk.total) + BALLAST_BYTES
+        try:
+            if self._is_exhausted:
+                self._ballast.release()
+            self._start(cluster, node)
+        finally:
+            self._ballast.restore()
+
+    def _start(self, cluster: str, node: str) -> None:
+        path = self._path
         self._open_database()
         self.obsolete = ObsoleteBytes(path)
         self._open = True
@@ -438,7 +460,7 @@ class DiskStore(ABC):
         self._check_displacement(thoroughly=False)
         if self.slow_syncs:
             self._record_deferred_keys()
-        self._persist("a write", lambda: self._write(sync=False))
+        self._persist_batch("a write", lambda: self._write(sync=False))
         return True
 
     def commit(self, sync: bool = False) -> None:
@@ -452,14 +474,23 @@ class DiskStore(ABC):
             return  # a step of reads or acknowledgements
         reported, self._losses_reported = self._losses_reported, False
         if self._syncer is None:
-            self._persist("a commit", lambda: self._write(sync or self._is_sync_due()))
+            self._persist_batch("a commit", lambda: self._write(sync or self._is_sync_due()))
         else:
-            self._syncer.run(lambda: self._persist("a commit", lambda: self._write(True)))
+            self._syncer.run(lambda: self._persist_batch("a commit", lambda: self._write(True)))
             self.slow_syncs, self._deferred_keys = self._syncer.is_slow, []
         if reported and not self._losses_reported and not self._has_unsynced:
             self._losses.clear()
         elif reported:
             self._losses_reported = True  # the core's response to some losses is not durable yet
+
+    def _persist_batch(self, what: str, write: Callable[[], None]) -> None:
+        """Like `_persist`, but on an exhausted disk, with the space of the ballast."""
+        if self._is_exhausted:
+            self._ballast.release()
+        try:
+            self._persist(what, write)
+        finally:
+            self._ballast.restore()
 
     def _write(self, sync: bool) -> None:
         if self._is_dirty():
@@ -561,6 +592,41 @@ class DiskStore(ABC):
             self._free = self._has_space()
         return self._free
 
+    def can_write(self) -> bool:
+        if perf_counter() < self._ample_until_s:
+            return True
+        try:
+            disk = shutil.disk_usage(self._path)
+        except OSError:
+            return True  # see `directory_error`
+        self._is_exhausted = self._must_pause(disk.free - self._pause_bytes(disk.total))
+        if not self._is_exhausted and disk.free >= self._reserve(disk.total):
+            self._ample_until_s = perf_counter() + SPACE_CHECK_S
+        return not self._is_exhausted
+
+    def _pause_bytes(self, disk_size: int) -> int:
+        return min(PAUSE_BYTES, int(default_reserve(disk_size) * PAUSE_SHARE))
+
+    def _must_pause(self, room: int) -> bool:
+        """Whether `room` bytes are too few for further writes."""
+        return room < 0
+
+    def _make_room(self, log_bytes: int) -> bool:
+        """After a write has found the disk full, return whether a second attempt may fit."""
+        self._ample_until_s = 0
+        if failures.wait_for_space(self._path, log_bytes):
+            return True
+        self._is_exhausted = True
+        return self._ballast.release()
+
+    def _keep_ballast(self) -> None:
+        """Create or refill the ballast, but not from the reserve."""
+        with suppress(OSError):
+            disk = shutil.disk_usage(self._path)
+            size = min(BALLAST_BYTES, int(default_reserve(disk.total) * BALLAST_SHARE))
+            if disk.free >= self._reserve(disk.total) + size:
+                self._ballast.grow(size)
+
     def is_reserve_low(self) -> bool:
         """Whether the writes that a full disk accepts have used up much of the reserve."""
         try:
@@ -605,7 +671,10 @@ class DiskStore(ABC):
             self._directory_error = f"its data directory is {state} ({error.strerror or error})"
             return False
         self._directory_error = ""
-        return self._has_room(disk.free, self._reserve(disk.total))
+        if self._has_room(disk.free, self._reserve(disk.total)):
+            return True
+        self._ample_until_s = 0
+        return False
 
     def _reserve(self, disk_size: int) -> int:
         return default_reserve(disk_size) if self._reserve_bytes is None else self._reserve_bytes
@@ -615,6 +684,7 @@ class DiskStore(ABC):
     def check_files(self) -> None:
         if self._open:
             self._check_displacement(thoroughly=True)
+            self._keep_ballast()
 
     def _check_displacement(self, thoroughly: bool) -> None:
         if self._displacement.is_displaced(thoroughly):
@@ -673,7 +743,7 @@ class DiskStore(ABC):
             changes[_RUN] = self._run.row(clean=True, pending=pending)
             self._apply(deleted, changes, sync=True)
 
-        self._persist("the last commit", write)
+        self._persist_batch("the last commit", write)
 
     def _release(self) -> None:
         self._open = False

@@ -7,8 +7,8 @@ scan (a sorted insert costs 4 us, listing it 0.05 us).
 Cost: put 0.3 us, get 0.2 us, scan 0.7 us per row.
 
 The simulator injects faults through `crash`, `snapshot` and `restore` (disk rollback),
-`corrupt_range` (an unreadable range), `disk_fails` (the next commit raises), `disk_full` and
-`unclean`.
+`corrupt_range` (an unreadable range), `disk_fails` (the next commit raises), `disk_full`,
+`disk_exhausted` (the reserve is used up too) and `unclean`.
 """
 
 from __future__ import annotations
@@ -62,6 +62,7 @@ class MemoryStore:
         self.undeleted = False
         self.fresh = True
         self.disk_full = False
+        self.disk_exhausted = False
         self.disk_fails = False
         self._open = True
         self._failed = False
@@ -214,7 +215,10 @@ class MemoryStore:
         raise StoreError("this node keeps nothing on disk, so there is nothing to copy")
 
     def has_free_space(self) -> bool:
-        return not self.disk_full
+        return not (self.disk_full or self.disk_exhausted)
+
+    def can_write(self) -> bool:
+        return not self.disk_exhausted
 
     def check_files(self) -> None:
         """Do nothing: this store has no files."""

@@ -118,6 +118,15 @@ def test_full_disk_is_reported_with_its_contents() -> None:
     assert not health.warnings
 
 
+def test_disk_without_a_reserve_is_reported_without_the_advice_to_delete_keys() -> None:
+    replies = with_disk(used=disk_use(data_bytes=MIB), room_bytes=0, writes_paused=True)
+    replies["status"]["n1"]["writable"] = False
+    health = verdict(basic_input(replies))
+    assert "including deletes" in health.sentence
+    assert "enlarge the disk" in health.fix
+    assert "delete keys" not in health.fix
+
+
 def test_full_disk_is_attributed_to_a_purge_that_hints_for_another_node_block() -> None:
     replies = with_disk(used=disk_use(data_bytes=MIB, keys=9))
     replies["status"]["n1"].update(writable=False, hints={"n3": 9})
@@ -133,6 +142,7 @@ def hints_for_full_n2(replies: Replies) -> None:
     fill_n2(replies)
     replies["status"]["n1"]["hints"] = {"n2": 7}
     replies["hints"]["n1"] = hint("n2", 1_000)
+    delete(replies, 9, kept_by={"n1": "n1 has pending hints"})
 
 
 @pytest.mark.parametrize(

@@ -124,7 +124,9 @@ def monitored(monkeypatch: pytest.MonkeyPatch) -> tuple[FakeDisk, DiskMonitor]:
     disk = FakeDisk()
     monkeypatch.setattr(disk_monitor.shutil, "disk_usage", disk.usage)
     node: Any = SimpleNamespace(
-        replica=SimpleNamespace(net_bytes=0, keys=0), hints=SimpleNamespace(sizes=dict)
+        replica=SimpleNamespace(net_bytes=0, keys=0),
+        hints=SimpleNamespace(sizes=dict),
+        turn=SimpleNamespace(is_paused=False),
     )
     return disk, DiskMonitor(Path(), disk, node, lambda: disk.error if disk.files else "")
 

@@ -24,7 +24,6 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED
 from dynamo.core.hints.hint_delivery import HintDelivery
-from dynamo.core.rows import replica
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.operators import Step, StepRunner
 from dynamo.sim.checkers.oracle import Oracle
@@ -38,7 +37,7 @@ from dynamo.sim.hardware.machine import Disk, Host
 from dynamo.sim.hardware.network import Frame, Network, NetworkConditions
 from dynamo.sim.runs.environment import EXTREMES
 from dynamo.sim.runs.liveness import LivenessPhase
-from dynamo.sim.runs.profiles import PROFILES, short
+from dynamo.sim.runs.profiles import PROFILES, deletes, short
 from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.timeline_text import fault_in_words
 from dynamo.storage.contract import StoreFailed
@@ -634,7 +633,7 @@ def run_forcing(name: str, seed: int) -> dict[str, int]:
 
 
 @pytest.mark.parametrize("runs_min", slow_after(1, [1, 3]))
-@pytest.mark.parametrize("name", [name for name in force.POINTS if name != "nothing small"])
+@pytest.mark.parametrize("name", [name for name in force.POINTS if name != "purge beside hints"])
 def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: int) -> None:
     taken = 0
     for seed in range(1, 20):
@@ -644,22 +643,15 @@ def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: i
     assert taken > 0
 
 
-def test_forcing_full_disks_to_reject_small_objects_violates_no_invariant(monkeypatch) -> None:
-    """This point replaces a constant, so it leaves no mark."""
-    accepts, small_bytes, rejected = replica.Replica.has_room, replica.SMALL_BYTES, []
-
-    def watched(self: replica.Replica, obj: bytes, storage_key: bytes = b"") -> bool:
-        is_accepted = accepts(self, obj, storage_key)
-        if not is_accepted and len(obj) <= small_bytes:
-            rejected.append(obj)
-        return is_accepted
-
-    monkeypatch.setattr(replica.Replica, "has_room", watched)
+def test_forcing_purges_beside_hints_violates_no_invariant() -> None:
+    """This point needs deadlines that are short enough for a purge."""
     for seed in range(1, 20):
-        run_forcing("nothing small", seed)
-        if rejected and seed >= 3:
-            break
-    assert rejected
+        scenario = replace(deletes(seed), forced=(("purge beside hints", 1.0),))
+        report = run(scenario, tracing=False, brief=True)
+        assert not report.violations
+        if report.marks.get("forced purge beside hints"):
+            return
+    pytest.fail("no sweep met a hint")
 
 
 def test_sites_are_added_without_forced_branches() -> None:

@@ -16,6 +16,7 @@ DISK_FREE_MIN = 0.1
 DISK_ROOM_MIN = 0.05  # beyond the reserve, which can exceed DISK_FREE_MIN on a small disk
 CAUSE_SHARE_MIN = 0.2  # of the use or growth of a disk
 TOMBSTONE_BYTES = 200  # on disk, with a typical key and its index entries
+OTHER_FILES_FIX = "move or delete the other files on the disk, such as backups and logs"
 
 
 class Cause(NamedTuple):
@@ -42,6 +43,8 @@ class DiskDiagnosis:
 
     def fix(self, names: list[str]) -> str:
         """Return how to free space on these nodes."""
+        if set(names) & set(self._survey.writes_paused):  # deleting keys is not possible
+            return f"free disk space on {join_words(names)}: {OTHER_FILES_FIX}, or enlarge the disk"
         causes = [cause for name in names for cause in self.contents(name)]
         return f"free disk space on {join_words(names)}: {_fixes(causes or [_live_data(0)])}"
 
@@ -55,11 +58,7 @@ class DiskDiagnosis:
             "obsolete data that it has no room to compact",
             f"enlarge the disk or delete keys, then run {suggest.command('node compact')}",
         )
-        other = Cause(
-            use["other_bytes"],
-            "files outside its store",
-            "move or delete the other files on the disk, such as backups and logs",
-        )
+        other = Cause(use["other_bytes"], "files outside its store", OTHER_FILES_FIX)
         causes = [live, unpurged, self._hints(name, use["hint_bytes"]), obsolete, other]
         causes.sort(key=lambda cause: -cause.size)
         size_min = CAUSE_SHARE_MIN * sum(cause.size for cause in causes)
@@ -126,8 +125,9 @@ def disks(inputs: CheckInput) -> Iterator[Finding]:
         )
     for name in survey.disk_full:
         contents = diagnosis.contents(name)
+        writes = "writes, including deletes" if name in survey.writes_paused else "writes"
         yield Finding(
-            f"{name} is rejecting writes: its disk is full"
+            f"{name} is rejecting {writes}: its disk is full"
             + (f", with {_describe(contents)}" if contents else ""),
             diagnosis.fix([name]),
             level=DEGRADED,

@@ -31,10 +31,13 @@ class PurgeState:
         # Nodes report only the result of their last sweep, and not why hints are pending.
         self.away = [x for x in survey.unavailable if membership.transition(x) not in GONE]
         self._has_hints = bool(hint_targets := survey.hints_for())
-        self._full = [name for name in survey.disk_full if name in hint_targets]
+        # Refused hints block a purge only if their node says so, as during an upgrade.
+        self._full = [name for name in survey.disk_full if name in hint_targets and reported]
+        self._paused = survey.writes_paused
         self.failures = {x: reported.get(x, f"{x} is not responding") for x in self.away}
         for name in self._full:
             self.failures[name] = f"there is no room for hints on {join_words(self._full)}"
+        self.failures |= {name: f"{name} has no disk space left" for name in self._paused}
         self.blockers = self.failures or (reported if self.keys else {})
         # A node whose join was aborted is not in the survey, but may still hold data.
         down = [x for x, about in membership.members.items() if about.get("state") == "down"]
@@ -57,6 +60,8 @@ class PurgeState:
     def fix(self) -> str:
         if self._absent:
             return bring_back(self._absent)
+        if self._paused:
+            return f"free disk space on {join_words(self._paused)}"
         if self._full:
             return f"make room for the hints on {join_words(self._full)}"
         if self.blockers and self._has_hints:

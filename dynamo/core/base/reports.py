@@ -201,6 +201,7 @@ class Disk(TypedDict):
     growth: DiskUse | None  # in the last `growth_ms`
     growth_ms: int | None
     compaction_error: str  # "" unless there is still too little space to compact
+    writes_paused: NotRequired[bool]  # the reserve is used up too; missing before 0.8.0
 
 
 class ProcessStatus(TypedDict):

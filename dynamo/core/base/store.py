@@ -131,6 +131,10 @@ class Store(Protocol):
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
+    def can_write(self) -> bool:
+        """Return False if even the reserve is used up, so that only a few small commits fit."""
+        ...
+
     def directory_error(self) -> str:
         """Return why `has_free_space` was last False, unless space was short, or else ""."""
         ...

@@ -20,6 +20,7 @@ class Turn:
         self.awake = True
         # A backup is waiting for this node's snapshot until then (see `admin/backup`).
         self.backup_until_ms = -NEVER_MS
+        self.is_paused = False  # the disk has no space at all (see `write_pause`)
         self.wrote = False  # a row was written in this step
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
         self.has_sites = (

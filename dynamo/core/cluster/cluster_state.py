@@ -614,7 +614,7 @@ class ClusterState:
             self._toggle_hash(key, _encode(held))
         value = _encode(_fields(item))
         self._toggle_hash(key, value)
-        if not stored:
+        if not stored and not (self.turn.is_paused and self._is_heartbeat(key, item)):
             self.store.put(RING, key.encode(), value)
         self.changed_keys[key] = None
         kind, rest = key[0], key[2:]
@@ -634,6 +634,18 @@ class ClusterState:
             self.keys_version += kind == "k"
             if kind == "f" or (kind == "w" and item.site):
                 self.use_sites()
+
+    def _is_heartbeat(self, key: str, item: Any) -> bool:
+        """Whether an item only raises the boot number of a peer's known run (see `rollback`)."""
+        held = self.boots.get(key[2:]) if key[0] == "l" and key[2:] != self.name else None
+        return held is not None and held.ident == item.ident
+
+    def save_heartbeats(self) -> None:
+        """Store the heartbeats that arrived while writes were paused."""
+        for name in self.boots:
+            key, value = f"l/{name}".encode(), _encode(self.item(f"l/{name}"))
+            if self.store.get(RING, key) != value:
+                self.store.put(RING, key, value)
 
     def _toggle_hash(self, key: str, value: bytes) -> None:
         digest = int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
@@ -726,6 +738,7 @@ class ClusterState:
         ]:
             for key in self.keys_in(bucket):
                 value = _encode(self.item(key))
-                assert rows[key.encode()] == value, "the state in memory must match the disk"
+                may_lag = self.turn.is_paused and key[0] == "l"  # see `save_heartbeats`
+                assert may_lag or rows[key.encode()] == value, "the state must match the disk"
                 total ^= int.from_bytes(_digest(key.encode() + b"=" + value)[:8], "big") >> 1
         assert total == self.hash, "G1: the hash must cover every item"

@@ -45,6 +45,7 @@ REMOVED_QUARANTINE = 6  # a member accepts no handover from a removed node
 CONTEXT_KEY = 6  # contexts keep their sealing key when the secret is rotated
 CHUNKS = 6  # a node reassembles large messages, and knows IN_PROGRESS and ASK_ID_UNLESS_SAME
 RENEWED_STATES = 7  # a merge prefers the later expiry of a CRDT state
+PURGE_BESIDE_HINTS = 7  # a member with refused hints confirms each key of a purge
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

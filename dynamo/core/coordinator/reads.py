@@ -577,13 +577,12 @@ class Reads:
         clock = dvv.decode(op.local)
         for name in differing:
             clock = dvv.merge(clock, dvv.decode(op.responses[name]))
-        if op.is_owner:
-            op.local = self._replica.merge(op.partition, op.storage_key, dvv.encode(clock))
+        op.local = dvv.encode(clock)
+        if op.is_owner and self._replica.has_room(op.local, op.storage_key):
+            op.local = self._replica.merge(op.partition, op.storage_key, op.local)
             op.responses[self._me] = op.local
             clock = dvv.decode(op.local)
             self._stats["read_repairs_own"] += 1
-        else:
-            op.local = dvv.encode(clock)
         op.result = clock
 
     def _close_if_idle(self, op: GetOperation) -> None:

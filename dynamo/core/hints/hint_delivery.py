@@ -96,6 +96,7 @@ class Progress:
         self.periods_growing = 0
         self.bytes_per_s = 0
         self.is_failing = False  # a delivery has timed out since the last one succeeded
+        self.was_refused = False  # the target has had no room for one of its current hints
 
     def update_trend(self, now_ms: int, count: int) -> None:
         """Every `TREND_MS`, note whether the backlog has grown although hints were delivered."""
@@ -396,6 +397,7 @@ class HintDelivery:
         if message.status != STORED:
             # Leave it in flight until it times out. Otherwise a target with a full disk would be
             # sent the same hint in a tight loop.
+            self._progress[sender].was_refused = True
             self.stats["hints_put_off"] += 1
             return
         unchanged = self._end(message.req)
@@ -433,6 +435,14 @@ class HintDelivery:
             self._end(req)
             self._requeue(sent)
             self._sender.cancel(name, HINTS, req)
+
+    def is_refused(self, partition: int) -> bool:
+        """Return whether some of a partition's hints are for a target that has refused hints."""
+        pending = self._hints.pending
+        return any(
+            progress.was_refused and name in pending and partition in pending[name].partitions
+            for name, progress in self._progress.items()
+        )
 
     def growing(self) -> dict[str, int]:
         """The targets whose backlog keeps growing during delivery, with the bytes per second."""

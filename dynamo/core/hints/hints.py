@@ -38,6 +38,7 @@ from dynamo.core.base.storage_keys import (
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.hints.hint_index import HintIndex
+from dynamo.core.hints.hint_removals import HintRemovals
 from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.core.rows.quarantine import EntryTest, quarantine_row, split_outdated
 from dynamo.core.rows.replica import HINT_PARTITION, Replica, StoredPut
@@ -81,6 +82,7 @@ class Hints:
         # The partitions whose hints are not all in `pending` yet, and the next key to count (H4).
         self.uncounted = range(0)
         self._count_at = b""
+        self._removals: HintRemovals | None = None  # see `track_removals`
         self._unconfirmed = 0  # hints that were counted before a recount, and not found again yet
         self._recount(range(context.config.partitions))
 
@@ -235,6 +237,8 @@ class Hints:
 
     def _delete(self, storage_key: bytes, before: HintRow | None) -> None:
         self._store.delete(HINTS, storage_key)
+        if self._removals is not None:
+            self._removals.record(storage_key, self._replica.turn.now_ms)
         self._replica.expiry_index.update_hint(storage_key, before.obj if before else b"", b"")
         self._count_created(storage_key, before.hint_targets if before else [], [])
 
@@ -258,6 +262,8 @@ class Hints:
 
     def handle_lost_range(self, start: bytes, end: bytes | None) -> None:
         """Schedule anti-entropy for the targets of hints lost from a key range."""
+        if self._removals is not None:
+            self._removals.record_all(self._replica.turn.now_ms)
         partitions = partitions_between(start, end, self._config.partitions)
         if hinted := [partition for partition in partitions if self.has_pending(partition)]:
             self._recount(range(hinted[0], hinted[-1] + 1))
@@ -346,6 +352,16 @@ class Hints:
             partition in index.partitions for index in self.pending.values()
         )
 
+    def track_removals(self) -> None:
+        """Make `had_hint` cover the hints that are removed from now on."""
+        self._removals = self._removals or HintRemovals()
+
+    def had_hint(self, storage_key: bytes, since_ms: int) -> bool:
+        """Return whether a key has a hint, or may have had one at any time from `since_ms`."""
+        if self.has_pending(partition_of_storage_key(storage_key)) and self.row(storage_key):
+            return True
+        return self._removals is not None and self._removals.latest_ms(storage_key) >= since_ms
+
     def buckets(self, partition: int) -> BucketSummary | None:
         """The bucket summary of a partition's hints, or None until they have been counted."""
         return None if partition in self.uncounted else self._buckets.get(partition)
@@ -377,6 +393,8 @@ class Hints:
     def discard(self) -> None:
         """Delete all hints."""
         self._store.delete_range(HINTS, b"", None)
+        if self._removals is not None:
+            self._removals.record_all(self._replica.turn.now_ms)
         self.stats["hints_discarded"] += sum(self.counts().values())
         self.pending.clear()
         self._buckets.clear()

@@ -429,8 +429,7 @@ class RowHandover:
         if not self._read_ahead.has_rows("offer", OBJECTS, keys, timeout_ms=message.timeout_ms):
             self._read_ahead.postpone(sender, message, sent_at_ms)
             return
-        is_full = bool(objs) and not self._store.has_free_space()
-        if is_full and any(self._replica.adds_value(obj, storage_key) for storage_key, obj in objs):
+        if not all(self._replica.has_room(obj, storage_key) for storage_key, obj in objs):
             self._outbox.append((sender, m.Offered(req=req, store=0, want=[])))
             return
         for storage_key, obj in objs:

@@ -41,8 +41,6 @@ from dynamo.core.values.records import (
     tree_hash,
 )
 
-# Objects up to this size, notably tombstones, are accepted even when the disk is nearly full.
-SMALL_BYTES = 512
 HINT_PARTITION = 1 << PARTITION_BITS  # a pseudo-partition for the hint space
 
 # The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
@@ -163,17 +161,16 @@ class Replica:
     def has_room(self, obj: bytes, storage_key: bytes = b"") -> bool:
         """Whether there is space for an object, which is to be merged into the row `storage_key`.
 
-        A nearly full disk accepts only objects that are small or add no value. Refusing those would
-        keep their hints pending, and hints block the purge that frees the disk.
+        The reserve of the disk takes only objects that add no value, which a purge depends on.
         """
-        if len(obj) <= SMALL_BYTES or self._store.has_free_space():
-            return True
-        if not self.adds_value(obj, storage_key):
+        if not self.turn.is_paused and (
+            self._store.has_free_space() or not self._adds_value(obj, storage_key)
+        ):
             return True
         self.refused_ms = self.turn.now_ms
         return False
 
-    def adds_value(self, obj: bytes, storage_key: bytes) -> bool:
+    def _adds_value(self, obj: bytes, storage_key: bytes) -> bool:
         """Whether merging an object would add anything but tombstones to a row, or to none."""
         mine = dvv.decode(self.obj(storage_key)) if storage_key else []
         stored = dvv.values_of(mine)

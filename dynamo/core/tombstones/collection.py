@@ -27,6 +27,11 @@ No version older than the tombstone T can then remain:
                    Estimating a frame's age requires contact with its sender, hence Y4.
                    A page of large rows may take longer, so its sender blocks the sweeps.
 
+A full replica refuses hints with new values until a purge has made room, so those hints must not
+block their partition. A member that has them says so in SWEPT, and also receives the first BURY.
+It confirms only the keys for which it has had no hint since the first sweep. The argument above
+then holds for each of those keys.
+
 Replicas do not purge simultaneously. Anti-entropy, a lost frame or a crash may restore the
 tombstone, which is then purged in the next round. No intermediate state is needed, so the request
 path is unaware of garbage collection. A later write gets a new dot (D3), which no old context
@@ -69,9 +74,12 @@ from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import PURGE, BackgroundSender
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.releases import PURGE_BESIDE_HINTS
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rows.expiry_index import PURGED_KINDS, ExpiryEntry, entry_of_row, row_of_entry
 from dynamo.core.rows.expiry_rebuild import COUNT_ROWS
@@ -101,6 +109,7 @@ WHY = {
     OTHER_MEMBERSHIP: "{} sees a different membership",
     MARKED: "{} has responded to a later sweep",
 }
+HINTS_REFUSED = 8  # also reported in SWEPT, but it blocks only the keys that have hints
 
 SILENT = "is not responding"
 
@@ -187,6 +196,8 @@ class TombstoneGC:
         self._read_ahead = context.component(ReadAhead)
         self._detector = context.component(FailureDetector)
         self._hints = context.component(Hints)
+        self._hint_delivery = context.component(HintDelivery)
+        self._releases = context.component(Gossip).releases
         self._sender = context.component(BackgroundSender)
         self._release = context.component(ValueRelease)
         self._pace = Pace(context)
@@ -201,6 +212,8 @@ class TombstoneGC:
         self._swept_members_hash = 0  # hash of the last sweep's members (see `_members_hash`)
         self._at = b""  # cursor within the first partition of `_ready`
         self._pages: dict[int, _Page] = {}  # in flight, by request
+        # partition -> member -> the latest sweep in which it reported HINTS_REFUSED
+        self._hint_holders: dict[int, dict[str, int]] = {}
         # leader -> sweep -> time of this node's first response, on its own clock (Y2)
         self._answered: dict[str, dict[int, int]] = {}
         self.blocked: dict[int, tuple[str, int]] = {}  # blocked partitions in the last sweep
@@ -275,7 +288,8 @@ class TombstoneGC:
         self._cluster.turn.sync = True  # same reason as in `on_sweep`
         me = self._cluster.name
         for partition, why, _ in self._check_partitions(me, self._seq, self._sweep.asked):
-            self._sweep.blocked[partition] = me, why
+            if why != HINTS_REFUSED:
+                self._sweep.blocked[partition] = me, why
         self._ask(self._sweep, now_ms)
 
     def _partitions_to_sweep(self, number: int) -> dict[int, Proof]:
@@ -344,7 +358,10 @@ class TombstoneGC:
                 raise Malformed("SWEPT is a list of [arc, why, mark]")
         del sweep.waiting[sender]
         for partition, why, mark in message.kept:
-            sweep.blocked.setdefault(partition, (sender, why))
+            if why != HINTS_REFUSED:
+                sweep.blocked.setdefault(partition, (sender, why))
+            elif partition in sweep.partition_ids:
+                self._hint_holders.setdefault(partition, {})[sender] = sweep.number
             if why == MARKED and partition in sweep.partition_ids and mark < MARK_MAX:
                 self._marks.raise_floor(partition, mark)
         self._due_ms = 0
@@ -388,6 +405,9 @@ class TombstoneGC:
                 why = MARKED
             elif asked < mark:
                 self._marks.record_sweep(partition, mark)
+            if not why and self._hints.has_pending(partition):
+                why = HINTS_REFUSED
+                self._hints.track_removals()
             if why:
                 blocked.append([partition, why, asked])
         if not again:
@@ -403,7 +423,7 @@ class TombstoneGC:
         ownership = self._cluster.table.ownerships[partition]
         if ownership.epoch != (ver, phase) or ownership.next:
             return MOVING
-        if self._hints.has_pending(partition):
+        if self._awaits_hints(partition):
             return HINTED
         if self._turn.awaits_snapshot:  # earlier snapshots of the run would miss the collection
             return BUSY
@@ -412,6 +432,13 @@ class TombstoneGC:
         if not self._replica.trees.known(partition) or self._replica.trees.tree(partition).rows:
             return LEFT_BEHIND
         return BUSY if busy else 0
+
+    def _awaits_hints(self, partition: int) -> bool:
+        """Return whether this node's hints block the whole partition until they are delivered."""
+        if not self._hints.has_pending(partition):
+            return False
+        is_refused = self._hint_delivery.is_refused(partition)
+        return not is_refused or bool(self._releases.behind(PURGE_BESIDE_HINTS))
 
     # --- rows ---------------------------------------------------------------------------------
 
@@ -435,6 +462,8 @@ class TombstoneGC:
                 return now_ms
             if rows := self._next_rows(partition, proof[1], loaded):
                 self._seq += 1
+                holders = self._hint_holders.get(partition, {})
+                others += [name for name, number in holders.items() if number >= proof[1]]
                 page = self._pages[self._seq] = _Page(self._seq, partition, proof, rows, others)
                 self._advance_page(page, now_ms, is_paced)
         return NEVER_MS
@@ -465,6 +494,8 @@ class TombstoneGC:
             assert limits is not None
             self._at = entry.key + b"\0"
             if entry.changed_ms > limits.changed_ms:
+                continue
+            if self._hints.had_hint(entry.storage_key, limits.changed_ms):
                 continue
             record = replica.record(entry.storage_key)
             clock = dvv.decode(record[CHECKSUM_BYTES:])
@@ -554,9 +585,8 @@ class TombstoneGC:
             if partition_of_storage_key(row[0]) != partition:
                 raise Malformed("BURY with a key from another partition")
         gone: dict[bytes, bytes] = {}
-        if 0 <= partition < self._config.partitions and self._may_collect(
-            partition, message.ver, message.phase
-        ):
+        is_known = 0 <= partition < self._config.partitions
+        if is_known and self._may_collect(partition, message.ver, message.phase):
             keys = [storage_key for storage_key, _ in message.rows]
             if not self._read_ahead.has_rows(
                 "bury", OBJECTS, keys, entry_of_row, timeout_ms=message.timeout_ms
@@ -564,9 +594,21 @@ class TombstoneGC:
                 self._read_ahead.postpone(sender, message, sent_at_ms)
                 return
             gone = self._purgeable(sender, message.sweep, message.rows)
+        elif is_known and not message.mark:
+            gone = self._without_hints(sender, message)
         if message.mark and gone:
             self._purge(partition, gone, message.mark)
         self._outbox.append((sender, m.Buried(req=message.req, mark=message.mark, gone=list(gone))))
+
+    def _without_hints(self, leader: str, message: m.Bury) -> dict[bytes, bytes]:
+        """On a node that is not a replica, return the proposed rows that have had no hint."""
+        ownership = self._cluster.table.ownerships[message.arc]
+        limits = self._purge_limits(leader, message.sweep)
+        is_fallback = self._cluster.name not in ownership.current
+        if limits is None or not is_fallback or ownership.epoch != (message.ver, message.phase):
+            return {}
+        had_hint = self._hints.had_hint
+        return {key: check for key, check in message.rows if not had_hint(key, limits.changed_ms)}
 
     def _may_collect(self, partition: int, ver: int, phase: int) -> bool:
         """Return whether this node is a synced replica at this epoch and all members are up."""
@@ -576,7 +618,7 @@ class TombstoneGC:
             and not ownership.next
             and self._cluster.name in ownership.current
             and self._replica.trust.counts_toward_r(partition)
-            and not self._hints.has_pending(partition)
+            and not self._awaits_hints(partition)
             and all(self._detector.state(name) is UP for name in self._members())  # Y4
         )
 
@@ -602,6 +644,8 @@ class TombstoneGC:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
             entry = self._expiry_index.entry(storage_key, clock)
             if entry is None or entry.changed_ms > limits.changed_ms:
+                continue
+            if self._hints.had_hint(storage_key, limits.changed_ms):
                 continue
             if not dvv.live(clock, limits.wall_ms, self._replica.superseded_ids):
                 records[storage_key] = record

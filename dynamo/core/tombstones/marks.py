@@ -95,6 +95,7 @@ class SweepMarks:
             if self._cluster.collected[str(partition)].number <= self._base:
                 del self._cluster.newly_collected[partition]
         self.has_work = False  # rows were quarantined
+        self.awaits_space = False  # rows must be quarantined, but the node cannot write
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
         trust = self._replica.trust
@@ -155,6 +156,7 @@ class SweepMarks:
         """Withdraw partitions that missed a collection."""
         cluster = self._cluster
         self._gate.begin()
+        self.awaits_space &= cluster.turn.is_paused
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
@@ -170,13 +172,27 @@ class SweepMarks:
         is_alone = not self._gate.has_heard and len(cluster.member_names) > 1
         if not cluster.newly_collected or (is_alone and self.is_comparing):
             return
+        missed = {
+            partition: mark
+            for partition in cluster.newly_collected
+            if (mark := collected(cluster, partition)) > self._swept.get(partition, 0)
+            and mark >= self._lowest
+        }
+        if missed and cluster.turn.is_paused:
+            self._await_space()
+            return
         has_missed = False
-        for partition in cluster.newly_collected:
-            mark = cluster.collected[str(partition)].number
-            if mark > self._swept.get(partition, 0) and mark >= self._lowest:
-                has_missed |= self._on_missed_collection(partition, mark)
+        for partition, mark in missed.items():
+            has_missed |= self._on_missed_collection(partition, mark)
         cluster.newly_collected.clear()
         if has_missed:
+            self._gate.close()
+
+    def _await_space(self) -> None:
+        """Stop serving rows until they can be quarantined (see `write_pause`)."""
+        if not self.awaits_space:
+            self.awaits_space = True
+            self._operations.expire(lambda op: True)
             self._gate.close()
 
     def _on_missed_collection(self, partition: int, mark: int) -> bool:

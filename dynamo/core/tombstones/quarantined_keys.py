@@ -266,6 +266,8 @@ class QuarantinedKeys:
             )
         if what not in ("forget", "offer"):
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
+        if self._cluster.turn.is_paused:
+            raise Refusal(f"{me} has no disk space left: free some space", code="not_ready")
         self._cluster.turn.sync = True
         if self._returning.is_active:
             return self._change_after_removal(what == "offer", bool(body.get("all")))

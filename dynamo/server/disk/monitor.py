@@ -111,6 +111,7 @@ class DiskMonitor:
             "growth": _by_kind(forecast.growth) if forecast else None,
             "growth_ms": forecast.growth.ms if forecast else None,
             "compaction_error": self._error,
+            "writes_paused": self._node.turn.is_paused,
         }
 
 

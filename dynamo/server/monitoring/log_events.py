@@ -23,6 +23,12 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "down": (WARNING, "peer is down: its writes are kept as hints", "peer"),
     "slow": (WARNING, "clients avoid a node because it is slow", "node"),
     "ready": (INFO, "all partitions of this node are synced", ""),
+    "writes paused": (
+        logging.ERROR,
+        "the disk has no space left: serving only reads until some space is freed",
+        "",
+    ),
+    "writes resumed": (INFO, "the disk has space again: resumed deletes and background work", ""),
     "listed and no member": (
         WARNING,
         "a node in [[members]] is not in the ring, because that list is used only to create the "

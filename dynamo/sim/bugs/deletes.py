@@ -134,6 +134,9 @@ class _NoHints:
     def has_pending(self, partition: int) -> bool:
         return False
 
+    def had_hint(self, storage_key: bytes, since_ms: int) -> bool:
+        return False
+
 
 class _AlwaysUp:
     """A failure detector that reports every node as up."""

@@ -80,9 +80,7 @@ def hint_erased_though_it_grew(patcher: Patcher) -> None:
 @bug(
     "H1: a rejection is not an acknowledgement",
     "I9",
-    trigger=scenario_with(
-        "full", "kill", every_ms=50, longest_ms=500, forced=(("nothing small", 1.0),)
-    ),
+    trigger=scenario_with("full", "kill", every_ms=50, longest_ms=500),
 )
 def hint_erased_by_a_refusal(patcher: Patcher) -> None:
     """A full replica's rejection of a hint is treated as an acknowledgement."""

@@ -6,6 +6,7 @@ from dynamo.core.hints.hints import EMPTY_OBJECT
 from dynamo.core.rows.replica import Replica
 from dynamo.core.tombstones.release import ValueRelease
 from dynamo.core.values import dvv
+from dynamo.core.write_pause import WritePause
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import scenario_with
 
@@ -33,6 +34,7 @@ FILLING = scenario_with(
     load_ms=700,
     core_ms=400,
 )
+FULL_DISKS = scenario_with("full", every_ms=50, longest_ms=500)
 
 
 @bug("I34: an outage must not fill the disks", "I34", "I32", trigger=OUTAGE)
@@ -82,3 +84,20 @@ def release_drops_the_clock_of_a_hint(patcher: Patcher) -> None:
 def full_disk_refuses_tombstones(patcher: Patcher) -> None:
     """A full disk refuses all hints and replicated rows, also those without a payload."""
     patcher.set(Replica, "has_room", lambda self, *args: self._store.has_free_space())
+
+
+@bug("I38: 0.7.0 used up its reserve", "I38", trigger=FULL_DISKS)
+def full_disk_accepts_small_values(patcher: Patcher) -> None:
+    """A full disk stores objects of up to 512 bytes."""
+    real = Replica.has_room
+
+    def has_room(self: Replica, obj: bytes, storage_key: bytes = b"") -> bool:
+        return (len(obj) <= 512 and not self.turn.is_paused) or real(self, obj, storage_key)
+
+    patcher.set(Replica, "has_room", has_room)
+
+
+@bug("N3", "I38", trigger=FULL_DISKS)
+def writes_never_paused(patcher: Patcher) -> None:
+    """A node continues to write although its disk has no space at all."""
+    patcher.set(WritePause, "toggle", lambda self: None)

@@ -16,6 +16,7 @@ in `oracle`.
     DegradedChecker      I22        see `degraded`
     EditChecker          I24        see `edits`
     ReleaseChecker       I33        see `released_values`
+    FullDiskChecker      I38        see `full_disks`
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
 from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.full_disks import FullDiskChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker
@@ -604,4 +606,5 @@ CHECKERS: tuple[type[Checker], ...] = (
     DegradedChecker,
     EditChecker,
     ReleaseChecker,
+    FullDiskChecker,
 )

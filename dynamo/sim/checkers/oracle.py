@@ -80,6 +80,8 @@ Violations are reported under these ids, each checked in whole or in part:
                 then, I1, I6, I18 and I19 apply to it (`expiry`)
   I37  end      restoring several nodes hides no key of their backups, and revives none beside a
                 current replica (`restore_drill`)
+  I38  whole    a full disk stores no new value from a peer; without any space, it stores no row,
+                vote or sweep mark (`full_disks`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected

@@ -442,6 +442,7 @@ class World:
         self.oracle.expiry.note_step(host, node, inbox, clock_ms)
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
+        disk.operations = list(node.operations.pending.values()) if disk.disk_full else []
         outbox: list[tuple[Any, Message]] = []
         syncs_begun = disk.syncs_begun
         try:

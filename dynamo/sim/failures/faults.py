@@ -118,7 +118,8 @@ class Fault(NamedTuple):
     host: str
     for_ms: int
     groups: tuple[tuple[str, ...], ...] = ()
-    hold: bool = False  # links: frames are held, not lost; fsync: the batch is kept, not lost
+    # links: frames are held, not lost; fsync: the batch is kept; full: the reserve is used up too
+    hold: bool = False
     amount_ms: int = 0
 
 
@@ -148,6 +149,8 @@ def schedule(
             hold = rng.random() < (0.8 if kind == "swizzle" else 0.3)
         elif kind in ("fsync", "site"):
             hold = rng.random() < 0.5
+        elif kind == "full":
+            hold = for_ms % 2 == 1
         elif kind == "rack":
             inside = dict.fromkeys((host, rng.choice((host, rng.choice(hosts)))))
             groups = (*inside, *clients), tuple(name for name in hosts if name not in inside)

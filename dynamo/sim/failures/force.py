@@ -42,7 +42,7 @@ from dynamo.core.hints import hints
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows import replica, retired_actors, tree_rebuild
+from dynamo.core.rows import retired_actors, tree_rebuild
 from dynamo.core.rows.replica import Replica
 from dynamo.core.safety.paxos import Acceptor
 from dynamo.sim.hardware.slow_pages import WAIT_US, SlowLoader
@@ -269,9 +269,9 @@ def _news_lost(real: Real, roll: Roll) -> Real:
     return on_items
 
 
-def _nothing_small(real: int, roll: Roll) -> int:
-    """A full disk accepts no objects, however small."""
-    return 0
+def _purge_beside_hints(real: Real, roll: Roll) -> Real:
+    """Pending hints block only the purge of their own keys, as if a full disk had refused them."""
+    return lambda self, partition: roll() or real(self, partition)
 
 
 def _tree_forgotten(real: Real, roll: Roll) -> Real:
@@ -336,7 +336,7 @@ POINTS: dict[str, Point] = {
     "comparison lost": Point(ExchangeReplies, "on_roots", _dropped, 0.3),
     "page lost": Point(ExchangeReplies, "on_keys", _dropped, 0.3),
     "page answer lost": Point(WalkSchedule, "on_keys_are", _dropped, 0.2),
-    "nothing small": Point(replica, "SMALL_BYTES", _nothing_small, 1.0),
+    "purge beside hints": Point(HintDelivery, "is_refused", _purge_beside_hints, 1.0),
 }
 # These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {

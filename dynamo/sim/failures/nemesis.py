@@ -401,12 +401,13 @@ class Nemesis:
         return True
 
     def _full(self, fault: Fault) -> bool:
-        self._set_full(fault.host, True)
-        self._later(fault.for_ms, self._set_full, fault.host, False)
+        self._set_full(fault.host, True, fault.hold)
+        self._later(fault.for_ms, self._set_full, fault.host, False, False)
         return True
 
-    def _set_full(self, name: str, full: bool) -> None:
-        self._world.hosts[name].disk.disk_full = full
+    def _set_full(self, name: str, is_full: bool, is_exhausted: bool) -> None:
+        disk = self._world.hosts[name].disk
+        disk.disk_full, disk.disk_exhausted = is_full, is_exhausted
 
     # --- names ------------------------------------------------------------------------------------
 

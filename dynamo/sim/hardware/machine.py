@@ -15,6 +15,7 @@ still stores what its node writes, as a real one does in its reserve.
 The disk survives a crash. These disk faults can be injected:
 
     full         free space is below the reserve, and `has_free_space` is false
+    exhausted    the reserve of a full disk is used up too, and `can_write` is false
     unreadable   the next row read fails, and the store becomes unusable (S3)
     fsync        the next commit fails, and the store becomes unusable; the batch may or may not
                  have persisted
@@ -35,6 +36,7 @@ from collections.abc import Callable
 
 from dynamo.core.base import frames
 from dynamo.core.base.spaces import ALL, DEFERRABLE, HINTS, OBJECTS
+from dynamo.core.coordinator.requests import Operation
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.capacity import Capacity
@@ -77,6 +79,7 @@ class Disk(MemoryStore):
         self.watch: Callable[[list[Change], bool], None] | None = None
         self.now_ms = 0  # set by the world before each step
         self.stepping = False  # a step is running, so reads come from the node
+        self.operations: list[Operation] = []  # if it is full, those in flight before that step
         self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as stored
         self.forgotten: dict[tuple[int, bytes], bytes | None] = {}  # records that `forget` removed
         # When a compaction finds all corruption: in the next "write" or "commit".
@@ -209,14 +212,14 @@ class Disk(MemoryStore):
     def calm(self) -> None:
         """Cancel all pending faults."""
         self.doomed, self.fsync_fails, self.disk_full = False, "", False
-        self.stepping = False
+        self.disk_exhausted = self.stepping = False
         self.__dict__.pop("get", None)
 
     def crash(self) -> None:
         """Simulate a process crash, which loses only the open batch."""
-        full = self.disk_full
+        space = self.disk_full, self.disk_exhausted
         self.calm()
-        self.disk_full = full
+        self.disk_full, self.disk_exhausted = space
         super().crash()
         if self.durability != "fsync":
             self.unclean = True  # the store cannot know that the power stayed on

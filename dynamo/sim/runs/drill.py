@@ -38,7 +38,6 @@ from dynamo.core.base import reports
 from dynamo.core.base.spaces import OBJECTS, RING
 from dynamo.core.cluster.ring import full_key, partition_of, storage_key
 from dynamo.core.quorum.levels import quorum
-from dynamo.core.rows import replica
 from dynamo.sim.checkers.availability import has_tiny_tables, settle_ms
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.cluster.world import World
@@ -283,8 +282,7 @@ class Drill:
         if call.kind == GET:
             return Op(m.Get, key, deadline_ms, GetParams(flags=m.SLOPPY))
         flags = m.SLOPPY if call.kind == PUT else 0
-        value = bytes(replica.SMALL_BYTES)  # too large for a full disk; a seed can lower that limit
-        return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=value))
+        return Op(m.Put, key, deadline_ms, PutParams(flags=flags, payload=b"drill"))
 
 
 def submit(world: World, rng: random.Random, ops: list[tuple[str, Op]]) -> None:

@@ -14,6 +14,7 @@ StoreDamaged. The server can then `quarantine` the files and start with an empty
 
 from __future__ import annotations
 
+import errno
 import logging
 import os
 import shutil
@@ -24,7 +25,6 @@ from functools import partial
 from pathlib import Path
 
 from dynamo.fsync import sync, sync_data
-from dynamo.storage import failures
 from dynamo.storage.contract import (
     Page,
     StoreCorrupt,
@@ -32,7 +32,7 @@ from dynamo.storage.contract import (
     StoreFailed,
     check_range,
 )
-from dynamo.storage.disk_store import _PREFIX, Changes, DiskStore, KeyRange, _bound
+from dynamo.storage.disk_store import _PREFIX, BALLAST_BYTES, Changes, DiskStore, KeyRange, _bound
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.loader import Cursor
 from dynamo.storage.locking import locked, prepare_directory
@@ -91,9 +91,9 @@ class SqliteStore(DiskStore):
         # After a failed sync, parts of the log may exist only in the kernel's cache (S3). Copying
         # the log into the database writes them again.
         self._log_bytes_max = min(LOG_BYTES, int(shutil.disk_usage(self._path).total * LOG_SHARE))
+        self._checkpoint("TRUNCATE")
         self._db.executescript(
             f"""
-            PRAGMA wal_checkpoint(TRUNCATE);
             PRAGMA wal_autocheckpoint = 0;
             PRAGMA journal_size_limit = {self._log_bytes_max};
             PRAGMA busy_timeout = 0;
@@ -177,7 +177,7 @@ class SqliteStore(DiskStore):
         self._commits += 1
         if sync:
             self._sync_log()
-        if self._is_log_full():
+        if self._is_log_full() or self._is_exhausted:  # the log's space can then be reused
             self._copy_log()
         self._db.execute("BEGIN")
 
@@ -185,15 +185,31 @@ class SqliteStore(DiskStore):
         """Copy the log into the database. SQLite's automatic checkpoints would hide a failure."""
         self.readers.wait()  # with overlapping reads, SQLite could never reuse the log
         try:
-            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
+            self._checkpoint("PASSIVE")
+        except sqlite3.Error as error:
+            raise self._stop("a checkpoint", error) from error
+
+    def _checkpoint(self, mode: str) -> None:
+        """Run a checkpoint. If the disk is too full for it, `check_files` tries again."""
+        if self._is_exhausted and not self._fits_checkpoint():
+            self._checkpoint_error = os.strerror(errno.ENOSPC)
+            return
+        try:
+            self._db.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
         except sqlite3.Error as error:
             if not database.is_disk_full(error):
-                raise self._stop("a checkpoint", error) from error
+                raise
             if not self._checkpoint_error:
                 log.error("a checkpoint failed because the disk is full: rejecting new values")
             self._checkpoint_error = database.describe(error)
         else:
             self._checkpoint_error = ""
+
+    def _fits_checkpoint(self) -> bool:
+        """Whether the database can take the log's pages without the space of the ballast."""
+        pages: int = self._db.execute("PRAGMA page_count").fetchall()[0][0]
+        growth = pages * database.PAGE_BYTES - (self._path / SQLITE_FILE).stat().st_size
+        return growth <= max(0, shutil.disk_usage(self._path).free - BALLAST_BYTES)
 
     def _log_sync(self) -> Callable[[], None]:
         return partial(self._flush_log, self._commits)
@@ -210,7 +226,7 @@ class SqliteStore(DiskStore):
                 if database.is_busy(error):
                     self._await_other_writer()
                 # A failed append does not endanger acknowledged writes, unlike a failed sync.
-                elif database.is_disk_full(error) and failures.wait_for_space(self._path, 0):
+                elif database.is_disk_full(error) and self._make_room(0):
                     self._restart_transaction()
                 else:
                     raise

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.rows.replica import SMALL_BYTES
 from tests.support.manual_ring import ManualRing
 
 
@@ -18,7 +17,7 @@ def test_replica_is_behind_after_its_full_disk_has_refused_a_write() -> None:
     hand.settle(100)
     assert behind(hand, "n3") == 0
     hand.stores["n3"].disk_full = True
-    assert isinstance(hand.put("n1", "v" * SMALL_BYTES, put_id="large"), m.PutOk)
+    assert isinstance(hand.put("n1", "v"), m.PutOk)
     hand.stores["n3"].disk_full = False
     assert (hand.values("n3"), behind(hand, "n3")) == ([], 1)
     hand.settle(300)  # repairs the row

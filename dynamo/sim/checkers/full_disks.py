@@ -1,0 +1,67 @@
+"""Checks what a node stores while another program has filled its disk.
+
+I38  A disk that is below its reserve gains no value, except through a put that its own node has
+     accepted. A disk without any space gains no row, vote or sweep mark, and only the hints of
+     those puts (N3).
+"""
+
+from __future__ import annotations
+
+from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, RING
+from dynamo.core.base.storage_keys import full_key_of
+from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.tombstones import marks
+from dynamo.core.values import dvv
+from dynamo.core.values.records import intact
+from dynamo.sim.checkers.checker import Changes, Checker
+from dynamo.sim.checkers.released_values import clock_of_record
+from dynamo.sim.hardware.machine import Host
+
+# The key prefixes, by space, that a disk without any space must not gain.
+_PAUSED = {OBJECTS: b"", HINTS: b"", ASIDE: b"", RING: b"b/", META: marks.KEY}
+
+
+class FullDiskChecker(Checker):
+    """Checks each commit to a full disk."""
+
+    numbers = ("I38",)
+    spaces = tuple(_PAUSED)
+
+    def committed(self, host: Host, first: Changes) -> None:
+        disk = host.disk
+        if not disk.disk_full or not disk.stepping:
+            return
+        for (space, key), before in first.items():
+            record = disk.peek(space, key)
+            if record in (None, before) or space not in _PAUSED:
+                continue
+            if space == HINTS and self._is_being_put(host, key):
+                continue  # a put that ends leaves hints for the replicas that have not responded
+            if disk.disk_exhausted and key.startswith(_PAUSED[space]):
+                text = f"{host.name} has no disk space, but writes {key!r} in space {space}"
+                self.oracle.accuse("I38", b"", text)
+            elif space in (OBJECTS, HINTS) and not self._is_being_put(host, key):
+                self._check_values(host, first, space, key)
+
+    def _is_being_put(self, host: Host, storage_key: bytes) -> bool:
+        operations = host.disk.operations
+        return any(isinstance(x, PutOperation) and x.storage_key == storage_key for x in operations)
+
+    def _check_values(self, host: Host, first: Changes, space: int, storage_key: bytes) -> None:
+        """A value may move between a key's row, its hint and the quarantine."""
+        added = _value_ids(space, storage_key, host.disk.peek(space, storage_key))
+        for other in (OBJECTS, HINTS, ASIDE):
+            before = first.get((other, storage_key), host.disk.peek(other, storage_key))
+            added -= _value_ids(other, storage_key, before)
+        for put_id in sorted(added):
+            uid = self.world.uids.get(put_id, "a value")
+            text = f"{host.name} stores {uid} in the reserve of its disk"
+            self.oracle.accuse("I38", full_key_of(storage_key), text)
+
+
+def _value_ids(space: int, storage_key: bytes, record: bytes | None) -> set[bytes]:
+    """Return the put ids of a record's values, without its tombstones."""
+    if record is None or not intact(storage_key, record):
+        return set()
+    values = dvv.values_of(clock_of_record(HINTS if space == HINTS else OBJECTS, record))
+    return {value[dvv.PUT_ID] for value in values if not value[dvv.FLAGS] & dvv.TOMBSTONE}
