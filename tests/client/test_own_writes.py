@@ -60,9 +60,12 @@ def test_a_put_keeps_a_touched_value_that_another_client_wrote(has_dots, monkeyp
 
 def test_a_touch_reads_the_replicas_directly(monkeypatch):
     flags, real = [], Serving.direct_read
-    monkeypatch.setattr(
-        Serving, "direct_read", lambda self, get: flags.append(get.flags) or real(self, get)
-    )
+
+    def direct_read(self, get, *args):
+        flags.append(get.flags)
+        return real(self, get, *args)
+
+    monkeypatch.setattr(Serving, "direct_read", direct_read)
     with Ring(nodes=3, seed=1) as ring:
         kv = ring.client()
         kv.put("k", 1, w="all")

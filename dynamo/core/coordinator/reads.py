@@ -174,7 +174,8 @@ class Reads:
         """Coordinate a GET or forward it to a replica."""
         key, r, pr, flags = request.key, request.r, request.pr, request.flags
         if flags & DIRECT:
-            if not forwarded and (response := self._serving.direct_read(request)) is not None:
+            response = None if forwarded else self._serving.direct_read(request, client)
+            if response is not None:
                 self.replies.reply(client, response, self._turn.step, key)
                 return
             flags &= ~(DIRECT | BRIEF)

@@ -162,11 +162,11 @@ class Serving:
         self._budget.charge_response(sender, len(obj), self._turn.step)
         self._replies.outbox.append((sender, response))
 
-    def direct_read(self, request: m.Get) -> m.GetOk | None:
+    def direct_read(self, request: m.Get, client: bytes = b"") -> m.GetOk | None:
         """Return the local replica's response to a direct read, or None if it cannot count.
 
         The client queries the other replicas itself. No merge is needed if their checksums and
-        epochs match.
+        epochs match. `client` is given during a step.
         """
         storage_key = ring.storage_key(request.key, self._table.partitions)
         partition = partition_of_storage_key(storage_key)
@@ -193,6 +193,9 @@ class Serving:
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
             if request.flags & m.WITH_DOTS:
                 dots = dvv.dots_of(clock, visible)
+        elif client and len(record) > self._budget.small_bytes:
+            # Count the row, so that this replica admits as many reads as the one that sends it.
+            self._budget.charge_response(client, len(record), self._turn.step)
         checksum = record[:CHECKSUM_BYTES]
         return m.GetOk(
             req=request.req,

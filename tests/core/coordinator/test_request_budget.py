@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count
 
 import pytest
@@ -10,6 +11,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.base.request_budget import SERVER, RequestBudget
+from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
 
 SIZE = 10_000
@@ -28,10 +30,10 @@ class BudgetRing(ManualRing):
     def store(self, **options) -> None:
         assert type(self.put(self.first, self.value, put_id="p", ms=30, **options)) is m.PutOk
 
-    def send_gets(self, via: str, gets: int, flags: int = 0, r: int = 0) -> None:
+    def send_gets(self, via: str, gets: int, flags: int = 0) -> None:
         self.replies.clear()
         for _ in range(gets):
-            request = m.Get(next(self.numbers), 1_000, self.full(), 1, 0, r, 0, flags)
+            request = m.Get(next(self.numbers), 1_000, self.full(), 1, 0, 0, 0, flags)
             self.flying.append(("client", via, request))
 
     def outcomes(self) -> tuple[int, int]:
@@ -48,7 +50,7 @@ class BudgetRing(ManualRing):
         return sum(node.budget.bytes_held for node in self.nodes.values())
 
 
-@pytest.mark.parametrize("flags", [0, m.DIRECT, m.NO_HINTS])
+@pytest.mark.parametrize("flags", [0, m.DIRECT, m.DIRECT | m.BRIEF, m.NO_HINTS])
 def test_a_burst_of_gets_is_served_up_to_the_clients_share(flags: int) -> None:
     hand = BudgetRing()
     hand.store()
@@ -57,6 +59,22 @@ def test_a_burst_of_gets_is_served_up_to_the_clients_share(flags: int) -> None:
         hand.run()
         assert hand.outcomes() == (4, 16)
         assert hand.held_bytes() == 0
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_client_completes_a_burst_of_gets_by_waiting(is_batch: bool) -> None:
+    keys, value = [f"k{number}" for number in range(60)], bytes(SIZE)
+
+    async def read_all(kv) -> None:
+        if is_batch:
+            (await kv.get_many(keys)).check()
+        else:
+            assert await asyncio.gather(*map(kv.get, keys)) == [value] * len(keys)
+
+    with Ring(nodes=3, partitions=8, pending_bytes_max=64 * SIZE) as ring:
+        ring.client().put_many(dict.fromkeys(keys, value)).check()
+        ring.run_async(read_all, timeout=5)
+        assert sum(host.node.stats["over_budget"] for host in ring.world.hosts.values()) > 0
 
 
 def test_responses_that_arrive_for_forwarded_gets_are_counted() -> None:
