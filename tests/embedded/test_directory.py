@@ -182,9 +182,9 @@ with dynamo.local(int(nodes), path, engine=engine) as ring, ring.client(timeout=
 
 
 def size_of(path: Path) -> int:
-    """The size without SQLite's write-ahead log, whose size after a kill varies."""
+    """The size without the ballast and SQLite's write-ahead log, which vary after a kill."""
     files = [file for file in path.rglob("*") if file.is_file()]
-    return sum(file.stat().st_size for file in files if not file.name.endswith("-wal"))
+    return sum(file.stat().st_size for file in files if not file.name.endswith(("-wal", "ballast")))
 
 
 def run_briefly(path: Path, engine: str, nodes: int, runs: range) -> list[int]:

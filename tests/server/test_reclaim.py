@@ -287,7 +287,8 @@ def test_closing_during_a_compaction_loses_nothing(tmp_path, delay):
 
 
 def size_of(path):
-    return int(subprocess.run(["du", "-sb", path], capture_output=True).stdout.split()[0])
+    command = ["du", "-sb", "--exclude=ballast", path]
+    return int(subprocess.run(command, capture_output=True).stdout.split()[0])
 
 
 @pytest.mark.net

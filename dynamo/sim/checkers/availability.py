@@ -208,7 +208,7 @@ class AvailabilityChecker(Checker):
         w = self._level(asked, config.w, len(owners))
         pw = self._level(strictly, 0, len(owners)) if strictly else 0
         disks = [host.disk for host in world.hosts.values()]
-        if any(x.disk_full or x.full_ms >= op.started_ms for x in disks) or len(there) < pw:
+        if any(x.disk_full or x.short_ms >= op.started_ms for x in disks) or len(there) < pw:
             return False
         holders = len(there)
         if op.flags & m.SLOPPY:

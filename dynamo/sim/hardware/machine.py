@@ -67,6 +67,7 @@ class Disk(MemoryStore):
         super().__init__()
         self.size_bytes = size_bytes  # 0 for no limit
         self.full_ms = -1  # when its node last found that size used up
+        self.short_ms = -1  # when it last found no free space, for any reason
         self.durability = durability
         self.sync_ms = sync_ms
         self.slow_syncs = bool(sync_ms) and durability == "fsync"
@@ -105,8 +106,15 @@ class Disk(MemoryStore):
     def has_free_space(self) -> bool:
         if self.is_filled:
             self.full_ms = self.now_ms
-            return False
-        return super().has_free_space()
+        elif super().has_free_space():
+            return True
+        self.short_ms = self.now_ms
+        return False
+
+    def can_write(self) -> bool:
+        if self.disk_exhausted:
+            self.short_ms = self.now_ms
+        return super().can_write()
 
     def write(self) -> bool:
         if self.compacts == "write":
