@@ -228,3 +228,8 @@ def superseded_part(clock: dvv.Clock, wall_ms: int = 0) -> dvv.Clock:
 
 def put_options(mode: int, flags: int, w: int, pw: int, sites: int) -> PutOptions:
     return PutOptions(mode=mode, flags=flags, w=w, pw=pw, sites=0 if sites == 1 else sites)
+
+
+def size_of(folder: Path) -> int:
+    """The total size in bytes of the files in a directory."""
+    return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())

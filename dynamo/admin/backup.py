@@ -17,8 +17,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median_low
 from time import monotonic, sleep
 from typing import Any, NamedTuple
 
@@ -27,6 +28,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.admin.transport import REQ, Denied
+from dynamo.client.errors import DynamoError
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
@@ -35,6 +37,7 @@ from dynamo.net.addresses import Address
 BACKUP_S = 600.0
 PREPARE_S = 10.0  # half of the time for which a node stays prepared
 BUSY_S, BUSY_POLL_S = 25.0, 0.5  # outlasts what an interrupted command leaves on the nodes
+REPORT_TRIES = 2
 NO_RESPONSE = "no response"
 
 
@@ -100,12 +103,12 @@ def take_snapshots(
     errors = {x: connection.explained(x, NO_RESPONSE) for x in names if x not in survey.replies}
     run = os.urandom(8).hex() if node is None else ""
     if run:
-        silent, conflicts = _prepare(connection, [*survey.replies], addresses, run, into, timeout)
+        unable, conflicts = _prepare(connection, [*survey.replies], addresses, run, into, timeout)
         if conflicts:
             name, why = next(iter(conflicts.items()))
             skipped = dict.fromkeys(names, f"skipped because of {name} ({why})")
             return BackupRun(run, {}, skipped | conflicts)
-        errors |= silent
+        errors |= unable
     request = {"path": into} if into else {"action": reports.TAKE}
     request |= {"id": run, "file": " ".join(names)}
     requests = {name: request for name in names if name not in errors}
@@ -123,20 +126,42 @@ def _prepare(
     into: str,
     timeout: float,
 ) -> tuple[dict[str, str], dict[str, str]]:
-    """Prepare the nodes. Return those that did not respond, and those with another backup."""
+    """Prepare the nodes. Return those that are silent or lack space, and those with a backup."""
     prepare = {name: {"action": reports.PREPARE, "id": run, "file": into} for name in names}
     cancel = {name: {"action": reports.CANCEL, "id": run} for name in names}
     deadline = monotonic() + min(BUSY_S, timeout)
     while True:
-        _, errors = ask_nodes(connection, prepare, addresses, min(PREPARE_S, timeout))
+        bodies, errors = ask_nodes(connection, prepare, addresses, min(PREPARE_S, timeout))
         existing = {name: why for name, why in errors.items() if reports.BACKUP_EXISTS in why}
         busy = {name: why for name, why in errors.items() if why.startswith(reports.BACKUP_BUSY)}
         if not existing and not busy:  # any other error is that of an earlier release
-            return {name: why for name, why in errors.items() if why.startswith(NO_RESPONSE)}, {}
+            full = _find_shared_shortages(bodies, into)
+            ask_nodes(connection, {x: cancel[x] for x in full}, addresses, connection.query_timeout)
+            return {x: why for x, why in errors.items() if why.startswith(NO_RESPONSE)} | full, {}
         ask_nodes(connection, cancel, addresses, connection.query_timeout)
         if existing or monotonic() >= deadline:
             return {}, existing or busy
         sleep(BUSY_POLL_S * (1 + int(run[:2], 16) / 256))  # two callers retry at different times
+
+
+def _find_shared_shortages(bodies: Mapping[str, bytes], into: str) -> dict[str, str]:
+    """Explain, by node, why the copies of nodes that share a disk would not fit on it together.
+
+    Some of them would otherwise succeed, and fill the disk with parts of an incomplete backup.
+    """
+    by_disk: dict[str, dict[str, reports.PreparedBackup]] = {}
+    for name, body in bodies.items():
+        if (prepared := json.loads(body)) and prepared["copy_bytes"]:
+            by_disk.setdefault(prepared["disk"]["id"], {})[name] = prepared
+    errors: dict[str, str] = {}
+    for nodes in by_disk.values():
+        needed = sum(x["copy_bytes"] for x in nodes.values())
+        free = min(x["disk"]["free_bytes"] for x in nodes.values())
+        keep = max(x["disk"]["keep_bytes"] for x in nodes.values())
+        if len(nodes) > 1 and free < needed + keep:
+            why = reports.no_space_text(into or "the nodes' data directories", needed, free, keep)
+            errors |= dict.fromkeys(nodes, why)
+    return errors
 
 
 def _find_disturbances(notes: Mapping[str, reports.Backup], names: list[str]) -> dict[str, str]:
@@ -153,12 +178,27 @@ def _find_disturbances(notes: Mapping[str, reports.Backup], names: list[str]) ->
     return errors
 
 
+def report_success(
+    connection: AdminConnection, survey: Survey, backups: Sequence[reports.Backup]
+) -> None:
+    """Tell the nodes of a finished backup its time, for their metrics. Earlier releases refuse."""
+    taken_ms = median_low(x["wall_ms"] - x["took_ms"] for x in backups)
+    requests = {x["node"]: {"action": reports.SUCCEEDED, "offset": taken_ms} for x in backups}
+    for _ in range(REPORT_TRIES):
+        try:
+            errors = ask_nodes(connection, requests, survey.ring.nodes, connection.query_timeout)[1]
+        except DynamoError:  # the ring was recreated meanwhile, which does not affect the backup
+            return
+        requests = {x: requests[x] for x, why in errors.items() if why.startswith(NO_RESPONSE)}
+
+
 def describe_backup(note: reports.BackupNote, folder: Path | str) -> reports.Backup:
     """Describe a node's backup for the caller, without the lists in its note."""
     backup: reports.Backup = {**note, "path": str(folder)}
     backup.pop("files", None)
     backup.pop("checksums", None)
     backup.pop("members", None)
+    backup.pop("incarnations", None)
     return backup
 
 
@@ -175,4 +215,7 @@ def back_up_nodes(
     run = take_snapshots(connection, survey, node, str(directory), timeout)
     for done in range(1, len(names) + 1):
         progress(ProgressReport("nodes", done, len(names)))
-    return [describe_backup(note, note["path"]) for note in run.notes.values()], run.errors
+    backups = [describe_backup(note, note["path"]) for note in run.notes.values()]
+    if not run.errors:
+        report_success(connection, survey, backups)
+    return backups, run.errors

@@ -7,20 +7,24 @@ every row in the node's own process would slow its requests.
 from __future__ import annotations
 
 import os
+import stat
 import sys
+from collections.abc import Collection
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import OfflineView
-from dynamo.backups.stores import open_stores
+from dynamo.backups.stores import open_stores, time_of_part
 from dynamo.client.formatting import plural
 from dynamo.core.base import reports, spaces
 from dynamo.core.values.records import intact
-from dynamo.server.backups.checksums import describe_file
-from dynamo.server.backups.manifest import DATA, checksums_of, read_manifest
-from dynamo.storage import StoreError
+from dynamo.server.backups.checksums import TableChecksums, describe_file
+from dynamo.server.backups.manifest import DATA, CannotCheck, checksums_of, read_manifest
+from dynamo.server.backups.writing import CORRUPT_EXIT_CODE
+from dynamo.storage.contract import StoreError, StoreUnusable, is_machine_fault
 from dynamo.storage.offline import is_store
 
 if TYPE_CHECKING:
@@ -30,47 +34,107 @@ _CHECKSUMMED_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.ASIDE)
 
 
 class NodeCheck(NamedTuple):
-    """What one node's backup contains, and what is wrong with it."""
+    """What one node's backup contains, what is wrong with it, and what could not be checked."""
 
     note: reports.BackupNote
-    keys: int  # that had a value when the backup was taken
+    keys: int  # that had a value when the backup was taken, if all rows were read
     problems: list[str]
+    unchecked: list[str]
 
 
-def check_node(folder: Path, progress: ProgressCallback) -> NodeCheck:
-    """Read all of a node's backup, without modifying it. Raises BackupError if it has no note."""
-    note = read_manifest(folder)
-    keys, problems = 0, check_files(folder, note, progress)
-    if not is_store(folder / DATA):
-        return NodeCheck(note, keys, [*problems, f"{folder / DATA} has no database"])
+def check_node(
+    folder: Path,
+    progress: ProgressCallback,
+    note: reports.BackupNote | None = None,
+    checksums: TableChecksums | None = None,
+    decoded: Collection[str] = (),
+) -> NodeCheck:
+    """Read a node's backup, without modifying it. Raises BackupError if it has no note.
+
+    `decoded` names the tables whose rows an earlier check has found intact.
+    """
+    note = note or read_manifest(folder)
+    keys, problems = 0, []
     try:
+        problems += check_files(folder, note, progress, checksums)
+        if not is_store(folder / DATA):
+            return NodeCheck(note, keys, [*problems, f"{folder / DATA} has no database"], [])
         with open_stores({DATA: folder / DATA}, None, False) as readers:
-            store = readers[DATA]
+            store, damage = readers[DATA], list[str]()
             advance = start_step(progress, f"rows of {note['node']}", store.count)
-            keys, damage = check_rows(store, note["wall_ms"], advance)
+            if not _has_intact_new_rows(store, note, decoded, advance):
+                keys, damage = check_rows(store, time_of_part(folder, note), advance)
             problems += damage
             if not damage and store.identity.get("node") != note["node"]:
                 problems.append(f"{store.path} is not the data of {note['node']}")
-    except (StoreError, Refused) as error:
+    except (StoreError, Refused, CannotCheck, OSError, MemoryError) as error:
+        if why := why_unchecked(error):
+            return NodeCheck(note, keys, problems, [why])
         problems.append(str(error))
-    return NodeCheck(note, keys, problems)
+    return NodeCheck(note, keys, problems, [])
 
 
-def check_files(folder: Path, note: reports.BackupNote, progress: ProgressCallback) -> list[str]:
-    """Compare each file with its checksum, if it has one, and describe those that differ."""
+def why_unchecked(error: BaseException) -> str:
+    """Describe an error that says nothing about a backup, or return "" for any other."""
+    if isinstance(error, StoreUnusable) and "rocksdict is not installed" in str(error):
+        return "this machine cannot decode RocksDB's tables, because rocksdict is not installed"
+    if isinstance(error, CannotCheck | Refused) or is_machine_fault(error):
+        return str(error) or "out of memory"
+    return ""
+
+
+def check_files(
+    folder: Path,
+    note: reports.BackupNote,
+    progress: ProgressCallback,
+    checksums: TableChecksums | None = None,
+) -> list[str]:
+    """Compare each file with its checksum, if it has one, and describe those that differ.
+
+    Raises CannotCheck.
+    """
     files, problems = checksums_of(note), []
+    describe = checksums.describe if checksums else describe_file
     advance = start_step(progress, f"files of {note['node']}", len(files))
     for name, expected in files.items():
         path = folder / name
         try:
-            if not path.is_file():
+            if not stat.S_ISREG(path.stat().st_mode):
                 problems.append(f"{path} is missing")
-            elif describe_file(path) != expected:
+            elif describe(path) != expected:
                 problems.append(f"{path} has a wrong checksum")
+        except (FileNotFoundError, NotADirectoryError):
+            problems.append(f"{path} is missing")
         except OSError as error:
-            problems.append(f"cannot read {path}: {error.strerror}")
+            why = f"cannot read {path}: {error.strerror}"
+            if is_machine_fault(error):
+                raise CannotCheck(why) from None
+            problems.append(why)
         advance(1)
     return problems
+
+
+def _has_intact_new_rows(
+    store: SalvageReader, note: reports.BackupNote, decoded: Collection[str], advance: Advance
+) -> bool:
+    """Check the rows outside the `decoded` tables. False means that all rows must be read.
+
+    A row of an old table was either checked then, or was hidden by a later version. It stays hidden
+    until a compaction has replaced its table, unless a repair has dropped that version.
+    """
+    is_suspect = store.gaps or store.is_partial or store.is_repaired or note.get("repairing")
+    if not decoded or is_suspect:
+        return False
+    try:
+        rows = store.rows_outside({Path(name).name for name in decoded}, spaces.ALL)
+        with closing(rows):
+            for space, key, record in rows:
+                advance(1)
+                if space in _CHECKSUMMED_SPACES and not intact(key, record):
+                    return False  # an old table may have a later version
+    except StoreError:
+        return False
+    return True
 
 
 def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int, list[str]]:
@@ -99,9 +163,10 @@ def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int,
 def main(folder: str) -> int:
     """Print the problems of a node's backup, and return the exit code."""
     os.nice(10)
-    problems = check_node(Path(folder), lambda _: None).problems
-    print("; ".join(problems))
-    return int(bool(problems))
+    check = check_node(Path(folder), lambda _: None)
+    print("; ".join(check.problems))
+    print("; ".join(check.unchecked), file=sys.stderr)
+    return CORRUPT_EXIT_CODE if check.problems else int(bool(check.unchecked))
 
 
 if __name__ == "__main__":

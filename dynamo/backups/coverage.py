@@ -20,7 +20,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.cluster.items import KINDS, DesiredStatus
 from dynamo.core.cluster.ring import Ownership
 from dynamo.core.rows.identity import BEGAN_EMPTY, Incarnation
-from dynamo.server.backups.manifest import period_of
+from dynamo.server.backups.manifest import is_one_run, period_of
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader
@@ -77,11 +77,6 @@ def absent_members(notes: Sequence[reports.BackupNote]) -> list[str]:
     """The nodes that were members when some part was taken, and that have no part."""
     members = dict.fromkeys(name for note in notes for name in note.get("members", ()))
     return [name for name in members if all(note["node"] != name for note in notes)]
-
-
-def is_one_run(notes: Sequence[reports.BackupNote]) -> bool:
-    """Whether one command is known to have taken all the parts."""
-    return len({note.get("run") for note in notes}) == 1 and "run" in notes[0]
 
 
 def is_prepared_run(notes: Sequence[reports.BackupNote]) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import shutil
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -18,8 +19,9 @@ import msgspec
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.manifest import DATA, PART, BackupError, read_manifest
+from dynamo.server.backups.manifest import DATA, PART, BackupError, CannotCheck, read_manifest
 
+FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")  # of a file in a part
 ID_FILE = "id"
 INCOMPLETE = "incomplete.before-"  # every release skips this name when it looks for nodes
 
@@ -45,13 +47,19 @@ def draft_of(part: Path) -> Path:
     return part.with_name(part.name + PART)
 
 
-def read_parts(directory: Path) -> dict[str, reports.BackupNote]:
-    """Return the note of each node's backup that has a readable one."""
+def read_parts(directory: Path, strict: bool = False) -> dict[str, reports.BackupNote]:
+    """Return the note of each node's backup that has a readable one.
+
+    With `strict`, raise CannotCheck if this machine cannot read one of them.
+    """
     notes = {}
     for path in sorted(directory.iterdir()):
         if not path.name.endswith(PART):
-            with suppress(BackupError):
+            try:
                 notes[path.name] = read_manifest(path)
+            except BackupError as error:
+                if strict and isinstance(error, CannotCheck):
+                    raise
     return notes
 
 
@@ -74,8 +82,14 @@ def begin_draft(part: Path, held: reports.HeldBackup) -> None:
             shutil.rmtree(path)
         else:
             path.unlink()
-    make_directory(draft / DATA)
-    write_synced(draft / ID_FILE, msgspec.json.encode(held))
+    try:
+        make_directory(draft / DATA)
+        write_synced(draft / ID_FILE, msgspec.json.encode(held))
+    except OSError:  # nothing would recognise it without its id
+        for folder in (draft / DATA, draft):
+            with suppress(OSError):
+                folder.rmdir()
+        raise
 
 
 def publish(part: Path) -> None:

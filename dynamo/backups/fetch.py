@@ -1,157 +1,146 @@
 """Takes a backup of each node, copies it to this machine and verifies the copy.
 
-A repeated command continues each file where it ends, if the nodes still hold the snapshots of that
-run. Otherwise it takes a new run, which displaces the earlier one once all of it has been verified.
-See `backup_directory` for the files, and `server/backups/download` for the requests.
+A repeated command continues the drafts, if the nodes still hold the snapshots of that run.
+Otherwise it takes a new run, which displaces the earlier one once all of it has been verified. See
+`directory` for the files, and `server/backups/download` for the requests.
 """
 
 from __future__ import annotations
 
-import json
+import errno
 import os
-import re
-from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from time import monotonic, sleep
-from typing import Any, NamedTuple
+from time import monotonic
+from typing import NamedTuple
 
 from dynamo.admin.backup import (
     NO_RESPONSE,
     ask_nodes,
     choose_nodes,
     describe_backup,
+    report_success,
     take_snapshots,
 )
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport, start_step
-from dynamo.admin.survey import Survey
+from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.transport import Denied
 from dynamo.backups import directory as parts
-from dynamo.backups.check import check_files, check_node
-from dynamo.backups.coverage import absent_members, find_gaps, is_one_run, is_prepared_run
+from dynamo.backups.check import check_files
+from dynamo.backups.coverage import absent_members, find_gaps, is_prepared_run
+from dynamo.backups.failed_runs import FailedRuns
+from dynamo.backups.node_fetch import DamagedBackup, FetchContext, NodeFetch
+from dynamo.backups.parallel import RateLimit, run_jobs
+from dynamo.backups.retention import apply_retention
+from dynamo.backups.reuse import EarlierTables, directories_next_to
 from dynamo.backups.sets import read_states
+from dynamo.backups.stored import Retention
 from dynamo.core.base import reports
-from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.net.addresses import Address
+from dynamo.fsync import make_directory
 from dynamo.ownership import acting_as, check_links, owner_of
-from dynamo.server.backups.checksums import describe_file
-from dynamo.server.backups.download import READ_BYTES_MAX
+from dynamo.server.backups.checksums import TableChecksums
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
-    DATA,
-    MANIFEST,
     BackupError,
+    is_one_run,
     read_manifest,
     snapshot_ms,
 )
-from dynamo.server.backups.writing import DAMAGED
+from dynamo.server.backups.space import NoSpace, disk_id
 from dynamo.storage import StoreError
 
-FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")
-READ_BYTES_MIN, READ_TRIES = 16 << 10, 3
-READ_S, READ_TIMEOUT_S = 0.5, 20.0  # the size of a read is adjusted so that it takes about READ_S
 RUNS_MAX = 5  # attempts while restarts or ring changes disturb the snapshots
 RENEW_S, RENEW_TIMEOUT_S = 4.0, 1.0  # tells the waiting nodes that their snapshots are still wanted
 
 
-class DamagedBackup(BackupError):
-    """The copy is exact, but the backup that the node holds is unusable."""
+class FetchOptions(NamedTuple):
+    """The options of `dynamo backup --fetch`."""
+
+    keep: int = 0  # 0 deletes nothing
+    is_full: bool = False  # use nothing from earlier backups
+    bytes_per_s: int = 0  # of all nodes together; 0 leaves only the limit of each
 
 
-class NodeFetch:
-    """The fetch of one node's backup into the draft of `target`. Its methods raise BackupError."""
-
-    def __init__(self, connection: AdminConnection, address: Address, target: Path) -> None:
-        self._connection, self._address, self._target = connection, address, target
-        self._draft = parts.draft_of(target)
-        self._size = 4 * READ_BYTES_MIN
-
-    def run(self, held: reports.HeldBackup, progress: ProgressCallback) -> None:
-        """Fetch the rest of the backup and verify it. Raises OSError if it cannot be written."""
-        if not all(map(FILE_NAME.fullmatch, held["files"])):
-            raise BackupError("the node lists a file outside its backup")
-        total = sum(file["bytes"] for file in held["files"].values())
-        advance = start_step(progress, f"bytes of {self._target.name}", total)
-        for name in held["files"]:
-            self._fetch_file(held, name, advance)
-        note = {key: x for key, x in held.items() if key not in ("path", "id", "bytes_per_s")}
-        write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n")
-        sync(self._draft / DATA)
-        if problems := check_node(self._draft, progress).problems:
-            raise DamagedBackup(f"the backup failed verification: {'; '.join(problems)}. {DAMAGED}")
-
-    def _fetch_file(self, held: reports.HeldBackup, name: str, advance: Advance) -> None:
-        path, expected = self._draft / name, held["files"][name]
-        path.touch(0o600)
-        with path.open("ab") as file:
-            advance(file.tell())
-            while file.tell() < expected["bytes"]:
-                began = monotonic()
-                if not (data := self._read(held, name, file.tell())):
-                    break
-                advance(file.write(data))
-                took_s = monotonic() - began
-                size = min(len(data) * READ_S / (took_s + 1e-3), 2 * self._size, READ_BYTES_MAX)
-                if limit := held["bytes_per_s"]:
-                    size = min(size, limit * READ_S)
-                    sleep(max(0.0, len(data) / limit - took_s))
-                self._size = max(int(size), READ_BYTES_MIN)
-        if describe_file(path) != expected:
-            path.unlink()
-            raise BackupError(f"the copy of {name} had a wrong checksum, and was discarded")
-        sync(path)
-
-    def _read(self, held: reports.HeldBackup, name: str, offset: int) -> bytes:
-        fields = {"id": held["id"], "file": name, "offset": offset}
-        for _ in range(READ_TRIES - 1):
-            with suppress(BackupError):
-                return self._ask(READ_TIMEOUT_S, reports.READ, **fields, size=self._size)
-            self._size = READ_BYTES_MIN
-        return self._ask(READ_TIMEOUT_S, reports.READ, **fields, size=self._size)
-
-    def _ask(self, timeout: float, action: str, **fields: Any) -> bytes:
-        request = {"": {"action": action, **fields}}
-        bodies, errors = ask_nodes(self._connection, request, {"": self._address}, timeout)
-        if errors:
-            raise BackupError(errors[""])
-        return bodies[""]
+DEFAULT_OPTIONS = FetchOptions()
 
 
-class FetchResult(NamedTuple):
-    """What a command has fetched."""
+@dataclass
+class FetchResult:
+    """What a command has fetched and deleted."""
 
-    backups: list[reports.Backup]
-    errors: dict[str, str]  # by node
+    backups: list[reports.Backup] = field(default_factory=list)
+    errors: dict[str, str] = field(default_factory=dict)  # by node
     is_resumed: bool = False
     displaced: Path | None = None  # where the parts of an incomplete earlier run are now
+    transferred_bytes: int = 0
+    reused_bytes: int = 0
+    damaged: list[Path] = field(default_factory=list)  # tables of earlier backups
+    unchecked: dict[str, str] = field(default_factory=dict)  # why its rows were not read, by node
+    retention: Retention = field(default_factory=lambda: Retention([], {}))
 
 
 class RunFetch:
-    """The fetch of one run, of one node or of all, into a locked directory."""
+    """The fetch of one run, of one node or of all, into a directory."""
 
     def __init__(
         self,
         connection: AdminConnection,
-        survey: Survey,
         directory: Path,
         node: str | None,
         progress: ProgressCallback,
+        options: FetchOptions,
     ) -> None:
-        self._connection, self._survey = connection, survey
+        self._connection, self._options = connection, options
+        self._survey, _ = choose_nodes(connection, node)
         self._directory, self._node, self._on_progress = directory, node, progress
         self._held: dict[str, reports.HeldBackup] = {}  # the backups that are not published yet
         self._renewed_s = monotonic()
-        self._backups: list[reports.Backup] = []
-        self._errors: dict[str, str] = {}
+        self._checksums = TableChecksums()
+        self._snapshots: dict[str, reports.BackupNote] = {}  # the latest that nodes have taken
+        self.result = FetchResult()
 
     @property
     def _names(self) -> list[str]:
         return [self._node] if self._node else list(self._survey.ring.nodes)
 
-    def run(self, timeout: float) -> FetchResult:
+    def run(self, timeout: float) -> None:
+        """Fetch the run, and apply `--keep`. Raises Denied, and records other errors."""
+        directory, result = self._directory, self.result
+        check_links(*(parts.draft_of(directory / name) for name in self._names))
+        with acting_as(owner_of(directory)):
+            try:
+                with ExitStack() as locks:
+                    self._lock(locks, timeout)
+                    self._fetch_run(timeout)
+            except Denied:  # an OSError, which every node would raise
+                raise
+            except (BackupError, StoreError, OSError) as error:
+                result.errors = dict.fromkeys(self._names, _error_text(error, directory))
+            if not result.errors:
+                report_success(self._connection, self._survey, result.backups)
+            if self._options.keep and self._snapshots:
+                self._prune()
+
+    def _lock(self, locks: ExitStack, timeout: float) -> None:
+        directory, node = self._directory, self._node
+        if not directory.exists():
+            self._with_room(partial(make_directory, directory), timeout)
+            if node is None:
+                locks.callback(_remove_if_empty, directory)
+        # Commands for different nodes may share the directory.
+        locks.enter_context(parts.locked(directory, shared=node is not None))
+        if node is not None and not os.path.lexists(directory / node):
+            draft = parts.draft_of(directory / node)
+            self._with_room(partial(make_directory, draft), timeout)
+            locks.enter_context(parts.locked(draft))
+            locks.callback(_remove_if_empty, draft)
+
+    def _fetch_run(self, timeout: float) -> None:
         """Resume or take the run, and fetch it."""
-        directory, displaced = self._directory, None
+        directory, result = self._directory, self.result
         existing = parts.read_parts(directory)
         is_finished = bool(existing) and not absent_members([*existing.values()])
         if self._node:  # it may be added to other single nodes, but would spoil a finished run
@@ -162,24 +151,25 @@ class RunFetch:
             raise BackupError(f"{found} {reports.BACKUP_EXISTS}: choose another directory")
         own = self._resume(existing)
         if own is None:
-            if existing and self._survey.silent:  # this run would be incomplete too
-                errors = {
-                    x: self._connection.explained(x, NO_RESPONSE) for x in self._survey.silent
-                }
-                return FetchResult([], errors)
+            if existing and (silent := self._survey.silent):  # this run would be incomplete too
+                result.errors = {x: self._connection.explained(x, NO_RESPONSE) for x in silent}
+                return
             self._take(timeout)
-        self._backups += [fetched(directory / name) for name in own or ()]
+        result.is_resumed = own is not None
+        result.backups += [fetched(directory / name) for name in own or ()]
+        result.unchecked = {
+            name: "an earlier command could not check them"
+            for name in own or ()
+            if not existing[name].get("rows_checked", True)
+        }
         earlier = [name for name in existing if name not in (own or ())]
-        for name in [*self._held]:
-            if self._fetch(name) and not earlier:
-                self._publish(name)
-        if earlier and not self._errors:
-            displaced = parts.move_incomplete(directory, earlier)
+        self._fetch_nodes(may_publish=not earlier)
+        if earlier and not result.errors:
+            result.displaced = parts.move_incomplete(directory, earlier)
             for name in [*self._held]:
                 self._publish(name)
-        if not self._errors and not self._node:
+        if not result.errors and not self._node:
             self._check_coverage()
-        return FetchResult(self._backups, self._errors, own is not None, displaced)
 
     def _resume(self, existing: Mapping[str, reports.BackupNote]) -> list[str] | None:
         """Continue the drafts' run if it can be completed, and return its finished parts."""
@@ -195,7 +185,7 @@ class RunFetch:
             and self._renew(drafts, self._connection.query_timeout)
             and not any(check_files(self._directory / x, existing[x], self._progress) for x in own)
         ):
-            self._held = drafts
+            self._held, self._snapshots = drafts, {x: existing[x] for x in own} | drafts
             return own
         self._release(drafts)
         return None
@@ -204,7 +194,7 @@ class RunFetch:
         for _ in range(RUNS_MAX):
             self._on_progress(ProgressReport("snapshots", 0, len(self._names)))
             run = take_snapshots(self._connection, self._survey, self._node, "", timeout)
-            self._errors = run.errors
+            self.result.errors = run.errors
             if not run.is_disturbed:
                 break
             self._release(run.notes)
@@ -218,38 +208,121 @@ class RunFetch:
                 held["members"] = [*self._survey.ring.nodes]
                 if run.id:
                     held["run"] = run.id
-            parts.begin_draft(self._directory / name, held)
-            self._held[name] = held
-
-    def _fetch(self, name: str) -> bool:
-        target, held = self._directory / name, self._held[name]
+            self._held[name] = self._snapshots[name] = held
         try:
-            fetch = NodeFetch(self._connection, self._survey.ring.nodes[name], target)
-            fetch.run(held, self._progress)
-        except Denied:  # an OSError, which every node would raise
+            for name, held in self._held.items():
+                self._with_room(partial(parts.begin_draft, self._directory / name, held), timeout)
+        except OSError:
+            self._release(self._held)
             raise
-        except BackupError as error:
-            self._errors[name] = str(error)
-            if isinstance(error, DamagedBackup):  # so that the next command takes a new one
-                self._release({name: self._held.pop(name)})
-        except OSError as error:
-            self._errors[name] = _cannot_write(error, target)
-        return name not in self._errors
+
+    def _fetch_nodes(self, may_publish: bool) -> None:
+        """Fetch and verify the backups that the nodes hold."""
+        directory, options, result = self._directory, self._options, self.result
+        sources = [] if options.is_full else directories_next_to(directory)
+        earlier, limit = EarlierTables(sources, self._checksums), RateLimit(options.bytes_per_s)
+        context = FetchContext(self._connection, self._checksums, earlier, limit)
+        fetches = {
+            name: NodeFetch(context, self._survey.ring.nodes[name], directory / name, held)
+            for name, held in self._held.items()
+        }
+        disks, own = [x["disk"] for x in self._held.values() if "disk" in x], disk_id(directory)
+        keep_bytes = max((disk["keep_bytes"] for disk in disks if disk["id"] == own), default=0)
+        for fetch in fetches.values():
+            fetch.keep_free_bytes = keep_bytes
+        total = sum(fetch.total_bytes for fetch in fetches.values())
+
+        def report() -> None:
+            done = sum(fetch.done_bytes for fetch in fetches.values())
+            self._progress(ProgressReport("bytes", done, total))
+
+        left = fetches
+        while left := self._fetch_round(left, report, may_publish):
+            missing_bytes = sum(fetch.total_bytes - fetch.done_bytes for fetch in left.values())
+            if not self._make_room(missing_bytes + keep_bytes):
+                break
+        result.transferred_bytes = sum(fetch.transferred_bytes for fetch in fetches.values())
+        result.reused_bytes = sum(fetch.reused_bytes for fetch in fetches.values())
+        result.damaged = sorted(earlier.damaged)
+
+    def _fetch_round(
+        self, fetches: Mapping[str, NodeFetch], report: Callable[[], None], may_publish: bool
+    ) -> dict[str, NodeFetch]:
+        """Copy from the nodes at once, and verify each in turn. Return those that lack space."""
+        result, short = self.result, {}
+        with closing(run_jobs({name: x.copy for name, x in fetches.items()}, report)) as jobs:
+            for name, finish_copy in jobs:
+                result.errors.pop(name, None)
+                try:
+                    finish_copy()
+                    for why in fetches[name].verify(self._progress):
+                        result.unchecked[name] = why
+                    if may_publish:
+                        self._publish(name)
+                except Denied:
+                    raise
+                except (BackupError, OSError) as error:
+                    result.errors[name] = _error_text(error, self._directory / name)
+                    if isinstance(error, DamagedBackup):  # so that the next command takes a new one
+                        self._release({name: self._held.pop(name)}, file=error.file)
+                    elif _lacks_space(error):
+                        short[name] = fetches[name]
+        return short
+
+    def _with_room(self, write: Callable[[], None], timeout: float) -> None:
+        """Call a function that writes little, and make room for it if necessary."""
+        while True:
+            try:
+                return write()
+            except OSError as error:
+                if not _lacks_space(error) or not self._options.keep:
+                    raise
+                if not self._snapshots:  # only they show which runs the ring has replaced
+                    run = take_snapshots(self._connection, self._survey, self._node, "", timeout)
+                    self._release(run.notes)
+                    self._snapshots = run.notes
+                if not self._make_room(0):
+                    raise
+
+    def _make_room(self, needed_bytes: int) -> bool:
+        """Delete a failed run if `--keep` allows that, and return whether there was one."""
+        if self._options.keep and self._snapshots:
+            with suppress(OSError):
+                return self._failed_runs().make_room(needed_bytes)
+        return False
+
+    def _failed_runs(self) -> FailedRuns:
+        return FailedRuns(self._directory.resolve(), self._snapshots, self.result.retention)
+
+    def _prune(self) -> None:
+        """Apply `--keep`. Whatever goes wrong here, the new backup is as good as it was."""
+        directory, keep, result = self._directory.resolve(), self._options.keep, self.result
+        deleted, kept = result.retention
+        try:
+            if not result.unchecked:
+                self._failed_runs().limit(keep)
+            if not result.errors:
+                retention = apply_retention(directory, keep, self._on_progress, self._checksums)
+                deleted += retention.deleted
+                kept.clear()
+                kept.update(retention.kept)
+        except (BackupError, OSError) as error:
+            kept[directory.parent] = f"its backups could not be listed ({error})"
 
     def _publish(self, name: str) -> None:
         parts.publish(self._directory / name)
-        self._backups.append(fetched(self._directory / name))
+        self.result.backups.append(fetched(self._directory / name))
         self._release({name: self._held.pop(name)})
 
     def _check_coverage(self) -> None:
         """Check the directory as `verify` does, apart from what was checked for each part."""
-        notes = [*parts.read_parts(self._directory).values()]
+        notes, result = [*parts.read_parts(self._directory).values()], self.result
         if is_prepared_run(notes):
             return
         if absent := absent_members(notes):
-            self._errors = dict.fromkeys(absent, "its backup is missing")
-        elif gaps := find_gaps(notes, read_states(self._directory)):
-            self._errors = dict.fromkeys(self._names, gaps[0])
+            result.errors = dict.fromkeys(absent, "its backup is missing")
+        elif not result.unchecked and (gaps := find_gaps(notes, read_states(self._directory))):
+            result.errors = dict.fromkeys(self._names, gaps[0])
 
     def _progress(self, report: ProgressReport) -> None:
         self._on_progress(report)
@@ -262,9 +335,11 @@ class RunFetch:
         self._renewed_s = monotonic()
         return not errors
 
-    def _release(self, backups: Mapping[str, reports.HeldBackup]) -> None:
+    def _release(self, backups: Mapping[str, reports.HeldBackup], file: str = "") -> None:
         """Delete backups on their nodes. A node that misses this does so by itself later."""
-        self._ask_holders(backups, self._connection.query_timeout, action=reports.RELEASE)
+        self._ask_holders(
+            backups, self._connection.query_timeout, action=reports.RELEASE, file=file
+        )
 
     def _ask_holders(
         self, backups: Mapping[str, reports.HeldBackup], timeout: float, **fields: str
@@ -274,8 +349,14 @@ class RunFetch:
         return ask_nodes(self._connection, requests, self._survey.ring.nodes, timeout)[1]
 
 
-def _cannot_write(error: OSError, path: Path) -> str:
-    return f"cannot write {error.filename or path}: {error.strerror}"
+def _lacks_space(error: Exception) -> bool:
+    return isinstance(error, NoSpace) or getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT)
+
+
+def _error_text(error: Exception, path: Path) -> str:
+    if isinstance(error, OSError):
+        return f"cannot write {error.filename or path}: {error.strerror}"
+    return str(error)
 
 
 def _remove_if_empty(folder: Path) -> None:
@@ -294,23 +375,9 @@ def fetch_backups(
     node: str | None,
     timeout: float,
     progress: ProgressCallback,
+    options: FetchOptions = DEFAULT_OPTIONS,
 ) -> FetchResult:
     """Back up one node or all into a directory on this machine."""
-    survey, names = choose_nodes(connection, node)
-    try:
-        check_links(*(parts.draft_of(directory / name) for name in names))
-        with acting_as(owner_of(directory)), ExitStack() as locks:
-            make_directory(directory)
-            # Commands for different nodes may share the directory.
-            locks.enter_context(parts.locked(directory, shared=node is not None))
-            if node is not None and not os.path.lexists(directory / node):
-                make_directory(draft := parts.draft_of(directory / node))
-                locks.enter_context(parts.locked(draft))
-                locks.callback(_remove_if_empty, draft)
-            return RunFetch(connection, survey, directory, node, progress).run(timeout)
-    except Denied:
-        raise
-    except (BackupError, StoreError) as error:
-        return FetchResult([], dict.fromkeys(names, str(error)))
-    except OSError as error:
-        return FetchResult([], dict.fromkeys(names, _cannot_write(error, directory)))
+    fetch = RunFetch(connection, directory, node, progress, options)
+    fetch.run(timeout)
+    return fetch.result

@@ -1,4 +1,4 @@
-"""Restores a data directory from a backup (see `backup`).
+"""Restores a data directory from a backup (see `server/backups/writing`).
 
 A node detects that its directory was restored. It uses new actors, does not count toward read
 quorums until it has synced, and merges its data with the other replicas (see `replica`, `rollback`,
@@ -19,7 +19,7 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.checksums import describe_file
+from dynamo.server.backups.checksums import describe_file, drop_from_page_cache
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
     DATA,
@@ -160,6 +160,11 @@ def _remove(file: Path) -> None:
         file.unlink()
 
 
+def store_files(backup: Path) -> list[Path]:
+    """The files of a backup's store. Some file servers add folders, which no store has."""
+    return [path for path in (backup / DATA).iterdir() if path.is_file()]
+
+
 def _copy_data(
     backup: Path, note: reports.BackupNote, draft: Path, on_copied: Callable[[int], None]
 ) -> None:
@@ -167,7 +172,7 @@ def _copy_data(
     checksums = {backup / name: expected for name, expected in checksums_of(note).items()}
     listed = [file for file in checksums if file.parent == backup / DATA]
     draft.mkdir(mode=0o700)
-    for file in sorted({*listed, *(backup / DATA).iterdir()}):
+    for file in sorted({*listed, *store_files(backup)}):
         copy, expected = draft / file.name, checksums.get(file) or describe_file(file)
         # Copy rather than link, because the store continues to write to some files.
         try:
@@ -175,19 +180,12 @@ def _copy_data(
         except OSError as error:
             raise BackupError(f"cannot copy {file} to {draft}: {error.strerror}") from None
         sync(copy)
-        _drop_from_cache(copy)
+        drop_from_page_cache(copy)
         if describe_file(copy) != expected:
             raise BackupError(
                 f"the copy of {file} in {draft} has a wrong checksum: check the disks"
             )
         on_copied(expected["bytes"])
-
-
-def _drop_from_cache(path: Path) -> None:
-    """Make the next read of a synced file come from the disk, where the system allows that."""
-    if hasattr(os, "posix_fadvise"):
-        with suppress(OSError), path.open("rb") as file:
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def _replace(data_dir: Path, draft: Path) -> Path | None:

@@ -21,10 +21,10 @@ from dynamo.server.backups.manifest import (
     DATA,
     SECRET,
     BackupError,
+    CannotCheck,
     checksums_of,
     read_manifest,
 )
-from dynamo.server.backups.writing import size_of
 from dynamo.server.config import Settings
 from dynamo.storage import StoreError
 from dynamo.storage.losses import Gap, Losses
@@ -56,7 +56,8 @@ class RestoreJob:
         try:
             self.note = read_manifest(backup)
         except BackupError as error:
-            hint = _salvage_hint(backup) if is_store(backup / DATA) else None
+            is_corrupt = is_store(backup / DATA) and not isinstance(error, CannotCheck)
+            hint = _salvage_hint(backup) if is_corrupt else None
             raise Refused(str(error), hint=hint) from None
         restore.check(backup, self.note, settings)
         self.keys = 0
@@ -79,7 +80,9 @@ class RestoreJob:
         `force` accepts a corrupt backup, and `allow_duplicate` a node that is running elsewhere.
         """
         backup, settings = self.backup, self.settings
-        _, self.keys, self.problems = check_node(backup, progress)
+        _, self.keys, self.problems, unchecked = check_node(backup, progress)
+        if unchecked:  # not even `force` may treat it as corrupt
+            raise Refused(f"{backup} could not be checked, and was not restored: {unchecked[0]}")
         if self.problems:
             self._accept_problems(force)
         self._convert = restore.separate_ring_converter(backup, settings, self._file)
@@ -150,7 +153,8 @@ class RestoreJob:
     def run(self, progress: ProgressCallback) -> Path | None:
         """Replace the data directory, and return where the old one was moved."""
         backup, settings = self.backup, self.settings
-        advance = start_step(progress, "bytes copied", size_of(backup / DATA))
+        total = sum(file.stat().st_size for file in restore.store_files(backup))
+        advance = start_step(progress, "bytes copied", total)
         salvage = partial(self._salvage, progress) if self.is_store_corrupt else None
         with acting_as(self._owner):
             return restore.restore(

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import KEY_SPACES, OfflineView, SalvageTotals
-from dynamo.backups.stores import find_stores, open_stores
+from dynamo.backups.stores import find_stores, open_stores, time_of_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.storage_keys import full_key_of
@@ -55,6 +55,7 @@ def _changed_files(store: Path, progress: ProgressCallback) -> Iterator[Path]:
     """Yield the files of a store that do not match the checksums of its backup, if it has any."""
     from dynamo.server.backups.checksums import describe_file
     from dynamo.server.backups.manifest import BackupError, checksums_of, read_manifest
+    from dynamo.storage.contract import is_machine_fault
 
     folder = store.absolute().parent
     try:
@@ -67,7 +68,9 @@ def _changed_files(store: Path, progress: ProgressCallback) -> Iterator[Path]:
         try:
             if path.parent == store.absolute() and describe_file(path) != expected:
                 yield path
-        except OSError:
+        except OSError as error:
+            if is_machine_fault(error):
+                raise
             yield path
         advance(1)
 
@@ -112,11 +115,11 @@ def salvage_store(
 
 def _count_keys(store: SalvageReader, totals: SalvageTotals, advance: Advance) -> None:
     """Count the keys with a value that a node could serve from a store, and its corrupt rows."""
-    now_ms, view = int(time.time() * 1000), OfflineView([store])
+    at_ms, view = time_of_stores([store.path]) or int(time.time() * 1000), OfflineView([store])
     for space in (spaces.OBJECTS, spaces.HINTS):
         for storage_key, record in store.rows(space):
             advance(1)
             if not intact(storage_key, record):
                 totals.corrupt_keys.append(full_key_of(storage_key))
             elif space == spaces.OBJECTS:
-                totals.keys += view.has_value(storage_key, record, now_ms)
+                totals.keys += view.has_value(storage_key, record, at_ms)

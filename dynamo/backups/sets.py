@@ -10,14 +10,14 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
-from dynamo.backups.check import check_files, check_rows
+from dynamo.backups.check import check_files, check_rows, why_unchecked
 from dynamo.backups.coverage import NodeState, absent_members, find_gaps
 from dynamo.backups.keys import SalvageTotals, merged_keys
-from dynamo.backups.stores import find_stores, open_stores
+from dynamo.backups.stores import find_stores, open_stores, time_of_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
 from dynamo.core.values import dvv
-from dynamo.server.backups.manifest import BackupError, read_manifest
+from dynamo.server.backups.manifest import BackupError, CannotCheck, read_manifest
 from dynamo.storage import StoreError
 
 if TYPE_CHECKING:
@@ -31,6 +31,7 @@ class Coverage(NamedTuple):
     keys: Counter[bytes]  # live keys by bucket
     problems: list[str]
     is_readable: bool  # no part is damaged, although some may be missing
+    unchecked: list[str]  # what this machine could not check
 
 
 class BackupReader:
@@ -40,23 +41,32 @@ class BackupReader:
         self._directory = directory
         self.stores = find_stores(directory)
         self.gaps: list[str] = []
+        self.unchecked: list[str] = []  # what this machine could not check
         self.is_damaged = False
         self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
         for path in self.stores.values():
             with suppress(BackupError):  # a stopped node's directory has no note
                 self.notes[path.parent] = read_manifest(path.parent)
-        self.taken_ms: int | None = None
-        if len(self.notes) == len(self.stores):
-            self.taken_ms = max(note["wall_ms"] for note in self.notes.values())
+        self.taken_ms = time_of_stores(self.stores.values())
 
     def add_damage(self, problems: list[str]) -> None:
         self.gaps += problems
         self.is_damaged |= bool(problems)
 
+    def add_error(self, error: BaseException) -> None:
+        """Record an error as damage, unless it is this machine's fault."""
+        if not (why := why_unchecked(error)):
+            self.add_damage([str(error)])
+        elif why not in self.unchecked:
+            self.unchecked.append(why)
+
     def check_files(self, progress: ProgressCallback) -> None:
         """Compare the files with their checksums."""
         for folder, note in self.notes.items():
-            self.add_damage(check_files(folder, note, progress))
+            try:
+                self.add_damage(check_files(folder, note, progress))
+            except CannotCheck as error:
+                self.add_error(error)
 
     def read(self, advance: Advance) -> Iterator[tuple[bytes, list[dvv.Value]]]:
         """Yield each key with the values that were live when the backup was taken."""
@@ -91,17 +101,20 @@ def verify_backup(directory: Path, progress: ProgressCallback) -> Coverage:
         try:
             read_manifest(store.parent)
         except BackupError as error:
-            backup.add_damage([str(error)])
+            backup.add_error(error)
+    is_identified = not backup.unchecked  # otherwise, a part may only seem to be absent
     backup.check_files(progress)
     notes = [*backup.notes.values()]
     # Unless it was fetched, the backup of one node is judged by its partitions alone.
     is_one_node = len(notes) == 1 and (directory in backup.notes or "run" not in notes[0])
-    if (absent := absent_members(notes)) and not (is_one_node and "files" not in notes[0]):
+    absent = absent_members(notes) if is_identified else []
+    if absent and not (is_one_node and "files" not in notes[0]):
         backup.gaps.append(f"there is no backup of {join_words(absent)}")
     counts: Counter[bytes] = Counter()
     try:
-        for full, _ in backup.read(start_step(progress, "rows read", None)):
-            counts[groups.split(full).bucket] += 1
-    except StoreError as error:
-        backup.add_damage([str(error)])
-    return Coverage(notes, counts, backup.gaps, not backup.is_damaged)
+        if not backup.unchecked:
+            for full, _ in backup.read(start_step(progress, "rows read", None)):
+                counts[groups.split(full).bucket] += 1
+    except (StoreError, MemoryError) as error:
+        backup.add_error(error)
+    return Coverage(notes, counts, backup.gaps, not backup.is_damaged, backup.unchecked)

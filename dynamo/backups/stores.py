@@ -7,13 +7,14 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dynamo.admin.errors import Refused
 from dynamo.client.errors import ConfigurationError
+from dynamo.core.base import reports
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader
@@ -59,17 +60,47 @@ def _belongs_to_node(folder: Path) -> bool:
     return not os.access(folder, os.R_OK | os.X_OK) or any(map(os.path.exists, signs))
 
 
+def time_of_part(folder: Path, note: reports.BackupNote) -> int:
+    """When a node's backup was taken, by the clocks of all parts of its run that are next to it."""
+    from dynamo.server.backups.manifest import MANIFEST, BackupError, read_manifest, taken_ms
+
+    notes = {note["node"]: note}
+    for file in folder.absolute().parent.glob(f"*/{MANIFEST}") if "run" in note else ():
+        with suppress(BackupError):
+            if (other := read_manifest(file.parent)).get("run") == note["run"]:
+                notes[other["node"]] = other
+    return taken_ms([*notes.values()])
+
+
+def time_of_stores(stores: Collection[Path]) -> int | None:
+    """When some stores were backed up, or None unless each is that of a backup."""
+    from dynamo.server.backups.manifest import BackupError, read_manifest, taken_ms
+
+    folders = [store.absolute().parent for store in stores]
+    try:
+        notes = [*map(read_manifest, folders)]
+    except BackupError:
+        return None
+    return taken_ms(notes) if len(notes) > 1 else time_of_part(folders[0], notes[0])
+
+
 @contextmanager
 def open_stores(
     stores: Mapping[str, Path], near: Path | None, older: bool
 ) -> Iterator[dict[str, SalvageReader]]:
     """Open the stores, keeping temporary files under `near`."""
-    from dynamo.storage import StoreLocked
+    from dynamo.net.descriptors import raise_descriptor_limit
+    from dynamo.storage import StoreLocked, StoreUnusable
     from dynamo.storage.offline import open_salvage_reader
 
     # Silence the store's repair logs; the final summary covers them.
     logging.getLogger("dynamo.storage").addHandler(logging.NullHandler())
-    scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", suffix=".part", dir=near))
+    raise_descriptor_limit()
+    try:
+        scratch = Path(tempfile.mkdtemp(prefix="dynamo-salvage-", suffix=".part", dir=near))
+    except OSError as error:
+        advice = "" if near else ": set TMPDIR to another directory"
+        raise StoreUnusable(f"cannot create temporary files ({error}){advice}") from None
     try:
         with ExitStack() as stack:
             yield {

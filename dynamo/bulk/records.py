@@ -142,10 +142,7 @@ def _sibling(payload: bytes) -> bytes:
     try:
         # Test the round trip, because a codec can write any bytes.
         value = _unpack(payload[1:])
-        if type(value) is bytes:
-            text = _wrapped(b"b64", value)
-        else:
-            text = _to_json(value)
+        text = _wrapped(b"b64", value) if type(value) is bytes else _to_json(value)
         if _payload(_of_json(text)) == payload:
             return text
     except (ValueError, TypeError, OverflowError, RecursionError, msgspec.MsgspecError):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance
-from dynamo.backups.coverage import absent_members, is_one_run
+from dynamo.backups.coverage import absent_members
 from dynamo.backups.sets import BackupReader
 from dynamo.bulk import records
 from dynamo.bulk.crdt_states import content
@@ -19,7 +19,7 @@ from dynamo.core.base import groups
 from dynamo.core.base.messages import Malformed
 from dynamo.core.values import dvv
 from dynamo.datafiles import ReadOptions, open_records
-from dynamo.server.backups.manifest import period_of
+from dynamo.server.backups.manifest import is_one_run, period_of
 
 BUCKETS_LISTED = 1_000
 
@@ -91,6 +91,8 @@ class RollbackSource:
         backup = BackupReader(Path(self._name))
         self.taken_ms, self.gaps = backup.taken_ms, backup.gaps
         backup.check_files(lambda _: advance(0))
+        if backup.unchecked:
+            raise Refused(f"{backup.unchecked[0]}; nothing was changed")
         for full, values in backup.read(advance):
             if self._selects(full):
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import SalvageTotals, merged_keys
 from dynamo.backups.salvage import UnreadableData
-from dynamo.backups.stores import find_stores, open_stores
+from dynamo.backups.stores import find_stores, open_stores, time_of_stores
 from dynamo.bulk.export_markers import MarkedOutput
 from dynamo.bulk.records import format_line
 from dynamo.core.values import dvv
@@ -41,8 +41,12 @@ def salvage_keys(
 def export_lines(
     readers: Mapping[str, SalvageReader], totals: SalvageTotals, aside: bool, advance: Advance
 ) -> Iterator[bytes]:
-    """Yield a line for every key with a value, reporting rows read to `advance`."""
-    for full, values, context in merged_keys(readers, totals, aside, advance):
+    """Yield a line for every key with a value, reporting rows read to `advance`.
+
+    Those of a backup are the keys that had a value when it was taken.
+    """
+    at_ms = time_of_stores([store.path for store in readers.values()])
+    for full, values, context in merged_keys(readers, totals, aside, advance, at_ms):
         payloads, ends = [x[dvv.PAYLOAD] for x in values], [x[dvv.EXPIRES_MS] for x in values]
         line = format_line(full, payloads, context, ends, dvv.are_identical(values))
         totals.keys += 1

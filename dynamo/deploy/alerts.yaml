@@ -236,6 +236,23 @@ groups:
           summary: "at least {{ $value }} keys have unresolved siblings, so their reads can raise ConflictError"
           action: "list them with dynamo top --by conflicts, then run dynamo resolve or give the application a merge function"
           runbook: "dynamo docs monitoring#unresolved-siblings"
+      - alert: DynamoKeysQuarantined
+        expr: dynamo_quarantined_keys > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has quarantined {{ $value }} keys, and does not serve them"
+          action: "run dynamo health for the reason, and export them with dynamo quarantine before you restore or purge them"
+          runbook: "dynamo docs backup-and-repair#quarantined-keys"
+      # A node has this metric only after its first backup. The limit suits a daily job.
+      - alert: DynamoBackupOverdue
+        expr: time() - min(dynamo_last_backup_timestamp_seconds) > 36 * 3600
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the last successful backup was taken {{ $value | humanizeDuration }} ago"
+          action: "read the output of the backup job, or run its command by hand"
+          runbook: "dynamo docs backup-and-repair#a-nightly-job"
       - alert: DynamoSecretRotationUnfinished
         expr: max(dynamo_secret_rotating) > 0
         for: 1h

@@ -378,8 +378,10 @@ def _begin_backup(
         "members": [name for name in node.table.members if node.cluster.is_member(name)],
         "lost_ms": node.latest_loss_ms,
         "repairing": bool(node.loss_outcomes.view()["healing"]["arcs"]),
+        "incarnations": [x.hex() for x in node.replica.identity.incarnations],
     }
-    return backup.begin(store, settings, path, order, contents, secret)
+    ring_ms = node.detector.clocks.at(monotonic_ms(), time.time_ns() // 1_000_000)
+    return backup.begin(store, settings, path, order, contents, secret, ring_ms)
 
 
 def _loop(
@@ -467,6 +469,7 @@ def _open_store(settings: Settings, resources: ExitStack) -> Store:
     resources.callback(store.close, clean=False)
     for left in (backup.STAGING_DIR, backup.STAGING_DIR + UNFINISHED, backup_download.DIRECTORY):
         shutil.rmtree(settings.data_dir / left, ignore_errors=True)  # they hold old tables
+    backup.remove_abandoned_draft(settings)
     return store
 
 

@@ -26,6 +26,8 @@ that rereads the disk can know its contents.
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol
@@ -48,6 +50,27 @@ CACHE_BYTES = 32 << 20
 QUARANTINE_DIR = "damaged"  # in a data directory: corrupt files, kept for inspection
 
 Page = tuple[list[Row], bytes | None]
+
+
+# System errors that say nothing about the stored data.
+_MACHINE_ERRORS = (
+    *(errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM),
+    *(errno.EMFILE, errno.ENFILE, errno.ENOMEM),
+)
+_MACHINE_TEXTS = (
+    *map(os.strerror, _MACHINE_ERRORS),
+    *("disk is full", "out of memory", "unable to open database file"),
+)
+
+
+def is_machine_fault(error: BaseException) -> bool:
+    """Whether an error is due to this machine's limits or permissions, and not to the data."""
+    if isinstance(error, OSError) and error.errno:
+        return error.errno in _MACHINE_ERRORS
+    if isinstance(error, StoreUnusable | MemoryError):
+        return True
+    # The engines report system errors only as text.
+    return any(text in str(error) for text in _MACHINE_TEXTS)
 
 
 class StoreError(Exception):

@@ -75,6 +75,7 @@ def open_rocksdb(
     log: DBRecoveryMode,
     access: AccessType | None = None,
     cache_bytes: int | None = None,
+    open_files_max: int | None = None,
 ) -> Rdict:
     """Open or create the database in `path`. Exceptions from rocksdict propagate."""
     total, free = disk_space(path)
@@ -84,6 +85,7 @@ def open_rocksdb(
     if not can_flush:  # one memtable must hold all logs
         family.set_write_buffer_size(8 * MEMTABLE_BYTES)
     options.set_wal_recovery_mode(log)
+    options.set_max_open_files(open_files_max or open_tables_max())
     table_bytes = _scaled(TABLE_BYTES_MAX, total)
     options.set_max_manifest_file_size(max(MANIFEST_BYTES_MIN, table_bytes))
     options.set_max_log_file_size(min(INFO_LOG_BYTES_MAX, table_bytes))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from rocksdict import AccessType, Rdict
@@ -13,6 +13,7 @@ from dynamo.storage.contract import QUARANTINE_DIR, Row, StoreError
 from dynamo.storage.database import (
     TOLERATE_TORN_TAIL,
     database_options,
+    log_bytes,
     open_read_only,
     open_rocksdb,
 )
@@ -29,9 +30,11 @@ from dynamo.storage.repair.blocks import (
 from dynamo.storage.repair.copying import copy_readable
 from dynamo.storage.repair.manifest import request_repair
 from dynamo.storage.rocks import rows_between, write_batch
-from dynamo.storage.salvage import SalvageReader
+from dynamo.storage.salvage import SalvageReader, SpaceRows
 
 _REPAIRS_MAX = 3
+# A command reads the stores of all nodes at once, each from start to end.
+_OPEN_FILES_MAX = 32
 _LEFT_OUT = (".part", ".bad")  # incomplete files and replaced tables
 
 
@@ -81,7 +84,7 @@ class RocksSalvageReader(SalvageReader):
 
     def _attach(self) -> None:
         # Read-only, so that compactions do not replace the tables meanwhile.
-        self._database = open_rocksdb(self.draft, TOLERATE_TORN_TAIL, AccessType.read_only())
+        self._database = _open_for_scan(self.draft)
 
     def _recover(self) -> None:
         opened = open_database(self.draft, log_may_be_torn=False)
@@ -95,6 +98,37 @@ class RocksSalvageReader(SalvageReader):
 
     def _rows_from(self, space: int, start: bytes) -> Iterator[Row]:
         return rows_between(self._database, space, start, None)
+
+    def rows_outside(self, tables: Collection[str], spaces: Iterable[int]) -> SpaceRows:
+        if log_bytes(self.draft):  # opening had no space to move these rows into a table
+            yield from super().rows_outside(tables, spaces)
+            return
+        try:
+            if not (others := self._tables(self._database) - {*tables}):
+                return
+            with self._open_only(others) as database:
+                if self._tables(database) != others:
+                    raise StoreError("a table is unreadable")
+                for space in spaces:
+                    yield from ((space, *row) for row in rows_between(database, space, b"", None))
+        except Exception as error:
+            raise self._error(error) from None
+
+    @staticmethod
+    def _tables(database: Rdict) -> set[str]:
+        return {Path(table["name"]).name for table in database.live_files()}
+
+    @contextmanager
+    def _open_only(self, tables: Iterable[str]) -> Iterator[Rdict]:
+        """Open some tables as a database of their own. An unreadable table is left out."""
+        with tempfile.TemporaryDirectory(prefix="alone-", dir=self.draft.parent) as folder:
+            for table in tables:
+                Path(folder, table).symlink_to((self.draft / table).resolve())
+            options = database_options()
+            options.set_max_open_files(_OPEN_FILES_MAX)
+            Rdict.repair(folder, options)
+            with closing(_open_for_scan(Path(folder))) as database:
+                yield database
 
     def _key_before(self, key: bytes) -> bytes | None:
         rows = self._database.iter()
@@ -141,12 +175,9 @@ class RocksSalvageReader(SalvageReader):
         """Count the rows of one table in isolation."""
         if not (self.draft / table).exists():
             return 0
-        with tempfile.TemporaryDirectory(prefix="alone-", dir=self.draft.parent) as folder:
-            Path(folder, table).symlink_to((self.draft / table).resolve())
-            Rdict.repair(folder, database_options())
-            database = open_rocksdb(Path(folder), TOLERATE_TORN_TAIL, AccessType.read_only())
+        with self._open_only([table]) as database:
+            rows, count = database.iter(), 0
             try:
-                rows, count = database.iter(), 0
                 rows.seek_to_first()
                 while rows.valid():
                     count += 1
@@ -154,7 +185,11 @@ class RocksSalvageReader(SalvageReader):
                 return count
             finally:
                 del rows
-                database.close()
+
+
+def _open_for_scan(path: Path) -> Rdict:
+    access = AccessType.read_only()
+    return open_rocksdb(path, TOLERATE_TORN_TAIL, access, open_files_max=_OPEN_FILES_MAX)
 
 
 def _link_copy(path: Path, draft: Path) -> None:

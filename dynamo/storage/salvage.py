@@ -5,17 +5,28 @@ from __future__ import annotations
 import errno
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection, Generator, Iterable, Iterator
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
 from dynamo.core.base import spaces
-from dynamo.storage.contract import PAGE_BYTES, Page, Row, StoreError, StoreLocked, pages
+from dynamo.storage.contract import (
+    PAGE_BYTES,
+    Page,
+    Row,
+    StoreError,
+    StoreLocked,
+    StoreUnusable,
+    is_machine_fault,
+    pages,
+)
 from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, _bound
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import Gap, Losses, ranges
+
+SpaceRows = Generator[tuple[int, bytes, bytes], None, None]  # each has a space, a key and a value
 
 
 class MissingRange(NamedTuple):
@@ -30,7 +41,8 @@ class SalvageReader(ABC):
     """Reads the recoverable rows of a possibly corrupt store without modifying it.
 
     Recovery runs in `draft`, a new directory that the caller removes. The store stays locked
-    meanwhile. Raises StoreError, or StoreLocked if a node has it open.
+    meanwhile. Raises StoreError. That is StoreLocked if a node has the store open, and
+    StoreUnusable if the fault is this machine's.
     """
 
     engine: str
@@ -82,11 +94,12 @@ class SalvageReader(ABC):
             or "No space left" in why
             or "disk is full" in why
         ):
-            return StoreError(
+            return StoreUnusable(
                 f"not enough space in {self.draft.parent} for the temporary files needed to read "
                 f"{self.path}: set TMPDIR to another directory"
             )
-        return StoreError(f"cannot read {self.path}: {why}")
+        kind = StoreUnusable if is_machine_fault(error) else StoreError
+        return kind(f"cannot read {self.path}: {why or type(error).__name__}")
 
     # --- the engine -------------------------------------------------------------------------------
 
@@ -119,6 +132,13 @@ class SalvageReader(ABC):
     def count_lost(self) -> int:
         """The number of unreadable rows, as far as it is known."""
 
+    def rows_outside(self, tables: Collection[str], spaces: Iterable[int]) -> SpaceRows:
+        """Yield the rows of some spaces. Those that are only in the given tables may be omitted.
+
+        Earlier versions of a row may be included. Corruption may raise StoreError.
+        """
+        return ((space, *row) for space in spaces for row in self.rows(space))
+
     # --- rows -------------------------------------------------------------------------------------
 
     @property
@@ -150,6 +170,8 @@ class SalvageReader(ABC):
             try:
                 return self._read(space, start, rows_max)
             except Exception as error:
+                if is_machine_fault(error):
+                    raise self._error(error) from None
                 why = str(error)
             try:
                 self._repair(why, _PREFIX[space] + start)

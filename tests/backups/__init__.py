@@ -4,6 +4,8 @@
     events      ring changes, absent nodes and lost data
     ledger      the test's own record of the writes, and what a ring must therefore contain
     catalog     the test's own record of the backups, and the checks of each command's claims
+    neighbours  the checks of linked tables and of failed runs
+    volume      limits the space for fetched backups
     workload    the writes
     drill       restores a backup into an empty ring
     layout      writes configuration files
@@ -13,4 +15,5 @@
     seams       the replacements of clocks and sockets that this needs
 
 `test_processes` uses the same ledger and catalog with real processes.
+`nightly` provides the virtual ring to tests that build one situation by hand.
 """

@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 from zlib import crc32
 
+from dynamo.backups.sets import BackupReader
 from dynamo.cli.main import main
+from dynamo.core.values import dvv
 from tests.backups.damage import damage_part, files_in
-from tests.backups.ledger import Contents, Ledger, Promise, Write
+from tests.backups.ledger import Contents, Ledger, Promise, Write, number_of
 
 # The invariants, as a `Violation` names them.
 COMPLETE = "a good backup has every earlier write, and no deleted value"
@@ -26,6 +28,11 @@ PRUNED = "retention deletes what it need not keep"
 DAMAGE_FOUND = "a damaged backup is neither called intact nor restored"
 USABLE = "a good backup passes verification, and can be restored"
 LOSS_REPORTED = "health reports the keys that are gone"
+LINKED = "a fetch links the tables that an earlier backup has, unless it is full"
+UNCHANGED = "a fetch changes no other backup"
+DAMAGE_NAMED = "a fetch names the backups whose damaged tables it cannot reuse"
+BOUNDED = "failed runs are bounded"
+UNEXPIRED = "a backup yields the keys that had not expired when it was taken"
 AVAILABLE = "a backup of an undisturbed ring succeeds"
 
 
@@ -96,6 +103,12 @@ def parts_of(directory: Path) -> list[Path]:
     return sorted(note.parent for note in notes if "." not in note.parent.name)
 
 
+def saved_contents(directory: Path) -> Contents:
+    """Return what a rollback would restore."""
+    keys = BackupReader(directory).read(lambda _: None)
+    return {key: [number_of(x[dvv.PAYLOAD]) for x in values] for key, values in keys}
+
+
 @dataclass
 class GoodBackup:
     """A backup that `backup` or `verify` has reported as good."""
@@ -113,12 +126,18 @@ class GoodBackup:
 class Catalog:
     """The backups of a ring and of its recreations. `restore` reads one through an empty ring."""
 
-    def __init__(self, restore: Callable[[Path, Ledger], tuple[Contents, int]]) -> None:
+    def __init__(
+        self,
+        restore: Callable[[Path, Ledger], tuple[Contents, int]],
+        read_saved: Callable[[Path], Contents] = saved_contents,
+    ) -> None:
+        self._read_saved = read_saved
         self.counts: Counter[str] = Counter()
         self.good: list[GoodBackup] = []  # oldest first
         self.unfinished: dict[Path, list[Attempt]] = defaultdict(list)
         self.risks = 0  # events for each of which retention may keep another backup
         self.unsteady: set[Path] = set()  # so may each backup of a ring that was not at rest
+        self.clock_errors_ms: Counter[tuple[str, str]] = Counter()  # in notes, by node and run
         self._restore = restore
         self._pruned: list[GoodBackup] = []  # deleted by retention while they were intact
         self._losses_ms: list[int] = []  # the times of reported losses and recreations
@@ -134,7 +153,7 @@ class Catalog:
         """Call `run` for a backup of the whole ring, and check everything that it did."""
         neighbours = [x for x in self.good if x.directory.parent == directory.parent]
         intact = [x for x in neighbours if x.is_intact]
-        existing = {*directory.parent.glob("*")}
+        existing = {*directory.parent.glob("*")} - {directory}
         began_ms, promise = ring.wall_ms, ledger.promise
         result = run()
         self.unfinished[directory].append(Attempt(began_ms, ring.wall_ms, ledger, promise))
@@ -146,8 +165,11 @@ class Catalog:
             del self.unfinished[directory]
         is_verified = not is_repeated and not ring.command("verify", directory).code
         if deleted := sorted(path.name for path in existing if not path.exists()):
-            require(keep and is_verified, RETAINED, f"{deleted} went without a newer good backup")
+            is_allowed = keep and (is_verified or all(x.directory.exists() for x in intact))
+            require(is_allowed, RETAINED, f"{deleted} went without a newer good backup")
             self.counts["deleted by retention"] += len(deleted)
+        for backup in intact:
+            require(backup.is_intact or not backup.directory.exists(), UNCHANGED, backup.directory)
         if is_verified or not result.code:
             self._check_claim(directory)
             require(is_verified, USABLE, f"verify rejects {directory.name}")
@@ -177,6 +199,8 @@ class Catalog:
         promise = attempt.promise & ledger.promise  # without writes that were excused since
         differences = ledger.compare(promise, contents, wall_ms)
         require(not any(differences), COMPLETE, differences)
+        saved = ledger.compare(promise, self._read_saved(directory), attempt.ended_ms)
+        require(not saved.missing, UNEXPIRED, saved.missing)
         require(backup.is_intact, USABLE, "restoring has changed the backup")
         self.counts["restored"] += 1
         self.counts["writes compared"] += len(promise.stored)
@@ -185,7 +209,8 @@ class Catalog:
     def _run_of(self, directory: Path) -> Attempt:
         """Return the attempt during which all parts were taken."""
         notes = [json.loads((part / "backup.json").read_text()) for part in parts_of(directory)]
-        taken_ms = {note["node"]: note["wall_ms"] for note in notes}
+        errors = self.clock_errors_ms
+        taken_ms = {x["node"]: x["wall_ms"] - errors[x["node"], x.get("run")] for x in notes}
         for attempt in reversed(self.unfinished[directory]):
             if all(attempt.began_ms <= x <= attempt.ended_ms for x in taken_ms.values()):
                 return attempt

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import shutil
 from pathlib import Path
@@ -26,7 +27,19 @@ def damage_store(data: Path, rng: random.Random) -> None:
     """Zero a sector of a table in place, so that a running node and its hard links are affected."""
     share, size = rng.uniform(0.1, 0.9), rng.choice((512, SECTOR_BYTES))
     if (table := largest_table(data)) is not None:
-        overwrite(table, int(table.stat().st_size * share) // size * size, size)
+        status = table.stat()
+        overwrite(table, int(status.st_size * share) // size * size, size)
+        if share < 0.5:  # a bad sector, which the node's stored checksums do not reflect
+            os.utime(table, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def damage_in_place(table: Path, rng: random.Random) -> None:
+    """Change a byte as a bad sector does: for all links, and without a new modification time."""
+    status = table.stat()
+    with table.open("r+b") as file:
+        at = rng.randrange(status.st_size)
+        os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, at)[0] ^ 0xFF]), at)
+    os.utime(table, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
 def damage_part(part: Path, rng: random.Random) -> str:

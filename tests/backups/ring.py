@@ -6,7 +6,7 @@ import heapq
 import json
 import random
 import shutil
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import count
 from pathlib import Path
@@ -25,6 +25,7 @@ from tests.backups.ledger import Contents, number_of
 from tests.backups.machine import Envelope, Machine
 
 EPOCH_MS = 1_800_000_000_000
+WORKSTATION = "workstation"
 TICK_MS = 5  # the network's latency, and the resolution of timers
 POLL_MS = 100
 TIMEOUT_MS = 300  # of requests. It also determines how soon tombstones are purged
@@ -41,6 +42,8 @@ class VirtualRing:
         self.isolated: set[str] = set()  # these nodes reach only each other, and clients
         self.late: set[str] = set()  # these receive a command's parallel requests last
         self.before_request: Callable[[str, m.Message], None] = lambda name, request: None
+        self.clock_errors_ms: Counter[str] = Counter()  # by node, and for WORKSTATION
+        self._running = WORKSTATION  # whose code is running
         self._by_address: dict[str, Machine] = {}
         self._frames: list[tuple[int, int, str, Machine, bytes]] = []
         self._responses: dict[bytes, m.Message] = {}
@@ -106,6 +109,11 @@ class VirtualRing:
     def wall_ms(self) -> int:
         return EPOCH_MS + self.now_ms
 
+    @property
+    def local_wall_ms(self) -> int:
+        """The clock of the machine whose code is running."""
+        return self.wall_ms + self.clock_errors_ms[self._running]
+
     def run(self, ms: int) -> None:
         with seams.using(self):
             for _ in range(-(-ms // TICK_MS)):
@@ -130,7 +138,9 @@ class VirtualRing:
         for machine in self.machines.values():
             node = machine.node
             if node is not None and (machine.inbox or node.next_due_ms() <= self.now_ms):
-                self._send(node, machine.step(self.now_ms, self.wall_ms))
+                self._running = machine.name
+                self._send(node, machine.step(self.now_ms, self.local_wall_ms))
+                self._running = WORKSTATION
 
     def _send(self, node: Node, outbox: list[Envelope]) -> None:
         batches = defaultdict(list)

@@ -5,21 +5,38 @@ from __future__ import annotations
 import random
 import shutil
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from pathlib import Path
 
+import pytest
+
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
-from tests.backups import drill
-from tests.backups.catalog import AVAILABLE, USABLE, Catalog, Result, require
+from dynamo.server.backups import writing
+from tests.backups import drill, seams
+from tests.backups.catalog import (
+    AVAILABLE,
+    ONE_RUN,
+    USABLE,
+    Catalog,
+    Result,
+    require,
+    saved_contents,
+)
+from tests.backups.damage import damage_in_place
 from tests.backups.events import RingEvents
 from tests.backups.ledger import Contents, Ledger
+from tests.backups.neighbours import Neighbours, tables_of
+from tests.backups.ring import WORKSTATION
+from tests.backups.volume import Volume
 
 ROUNDS = 4  # of a few events and a backup
 # How likely something happens before a request of `dynamo backup`, and how often at most.
 BEFORE_SNAPSHOT, BEFORE_OTHER, DISTURBANCES_MAX = 0.35, 0.03, 3
 # The shares of backups that follow damage, are interrupted, or race with data that moves.
 DAMAGE_SHARE, INTERRUPTED_SHARE, RACE_SHARE = 0.3, 0.25, 0.3
+CLOCK_ERRORS_MS = (-7_200_000, 7_200_000, 7_200_000)  # more than the longest TTL
 RACE_MS = 2_000  # enough to move partitions, or to deliver hints and purge tombstones
 
 Event = Callable[[], object]
@@ -28,9 +45,13 @@ Event = Callable[[], object]
 class Scenario(RingEvents):
     """One seed. It adds the events that run commands and check their claims."""
 
-    def __init__(self, seed: int, engine: str, folder: Path) -> None:
+    def __init__(
+        self, seed: int, engine: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         rng = random.Random(f"backups/{seed}")
-        super().__init__(rng, engine, folder, Catalog(self._restore_and_read))
+        super().__init__(rng, engine, folder, Catalog(self._restore_and_read, self._read_saved))
+        self._volume = Volume(folder / "fetched", monkeypatch)
+        self._attempted_ms: dict[Path, int] = {}
         self._numbers = count(1)
 
     def run(self) -> None:
@@ -62,6 +83,7 @@ class Scenario(RingEvents):
                     self._recover()
             self._recover()
             self.back_up(is_calm=True)
+            self._draw({self.damage_shared_table: 2, self.wrong_clock: 2, self.outage: 3}, 2)
             self._draw({self.damage_backup: 1}, 1)
         finally:
             self.ring.close()
@@ -140,7 +162,27 @@ class Scenario(RingEvents):
 
         if self._has_damaged_store():
             self._excuse_lost_writes()
-        return self.catalog.back_up(ring, self._ledger, directory, run, keep)
+        checked = partial(self._check_neighbours, run, directory, options, keep)
+        return self.catalog.back_up(ring, self._ledger, directory, checked, keep)
+
+    def _check_neighbours(
+        self, run: Callable[[], Result], directory: Path, options: list[object], keep: int
+    ) -> Result:
+        if "--fetch" not in options:
+            return run()
+        neighbours, refusals = Neighbours(directory, self.catalog.counts), self._volume.refusals
+        self._attempted_ms[directory] = self.ring.now_ms
+        result = run()
+        lacked_space = self._volume.refusals > refusals
+        self.catalog.counts["full destination"] += lacked_space
+        neighbours.check_reuse(result, "--full" in options)
+        neighbours.check_failed_runs(result, keep, lacked_space, self._attempted_ms.__getitem__)
+        return result
+
+    def _nightly(self, keep: int, *more: str) -> Result:
+        """Fetch a backup into a new directory, without any disturbance."""
+        directory = self._volume.folder / f"b{next(self._numbers)}"
+        return self._attempt(directory, ["--fetch", "--keep", keep, *more], keep, is_calm=True)
 
     def _prepare_race(self) -> Event | None:
         """Return an event that moves data from the late nodes to those with earlier snapshots."""
@@ -171,10 +213,81 @@ class Scenario(RingEvents):
         self._note(f"restore {directory.name} {way}")
         return drill.restore_and_read(self.ring, self._layout, directory, ledger.keys, way)
 
+    def _read_saved(self, directory: Path) -> Contents:
+        with seams.using(self.ring):
+            return saved_contents(directory)
+
     # --- events with checks -----------------------------------------------------------------------
 
     def damage_backup(self) -> object:
         return self.catalog.damage(self.ring, self._rng, self._folder / "spare")
+
+    def damage_shared_table(self) -> object:
+        """Damage a table that two backups share, and take another backup."""
+        if self._layout.engine != "rocksdb" or not self._recover():
+            return None
+        self._nightly(3, *self._rng.choice(((), (), ("--full",))))
+        if not (tables := [x for x in self.catalog.good[-1:] for x in tables_of(x.directory)]):
+            return None
+        shared = [x for x in tables if x.path.stat().st_nlink > 1]
+        damage_in_place(path := self._rng.choice(shared or tables).path, self._rng)
+        result = self._nightly(self._rng.choice((1, 3)))
+        require(not result.code, AVAILABLE, result)
+        return path.relative_to(self._volume.folder)
+
+    def wrong_clock(self) -> object:
+        """Take backups while the clocks of one node and of the workstation are wrong."""
+        ring, rng = self.ring, self._rng
+        if not self._recover() or len(ring.serving) < 3 or len(self._sites()) != 1:
+            return None
+        name = rng.choice(ring.serving)
+        ring.clock_errors_ms.update({x: rng.choice(CLOCK_ERRORS_MS) for x in (name, WORKSTATION)})
+        self.wait()
+        self.write()
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            if rng.random() < 0.7:
+                self._record_own_clocks(monkeypatch)
+            result = self._nightly(rng.choice((1, 2)))
+        require(not result.code, AVAILABLE, result)
+        errors = dict(ring.clock_errors_ms)
+        ring.clock_errors_ms.clear()
+        self.wait()
+        result = self._nightly(1)
+        require(not result.code and "it is newer" not in result.out, AVAILABLE, result)
+        return errors
+
+    def _record_own_clocks(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Make the nodes write their own time into a backup, as releases before 0.8.0 do."""
+        begin = writing.begin
+
+        def with_own_clock(store, settings, file, order, contents, secret, ring_ms):
+            error_ms = self.ring.clock_errors_ms[settings.name]
+            self.catalog.clock_errors_ms[settings.name, order.run] = error_ms
+            return begin(store, settings, file, order, contents, secret)
+
+        monkeypatch.setattr(writing, "begin", with_own_clock)
+
+    def outage(self) -> object:
+        """Run the nightly job while a node is down, and afterwards, usually on a small volume."""
+        rng, volume, keep = self._rng, self._volume, self._rng.choice((1, 2))
+        if not self._recover() or (first := self._nightly(keep, "--full")).code:
+            return None
+        size = sum(note["bytes"] for note in first.json["nodes"])
+        if not (name := self.stop_node()):
+            return None
+        room = round(size * rng.choice((0.5, 1.5, 1.5, 100)))
+        volume.capacity = volume.used + room
+        for _ in range(nights := rng.randint(2, 4)):
+            self.write()
+            require(self._nightly(keep, "--full").code, ONE_RUN, f"{name} is down")
+        if self._recover():
+            result = self._nightly(keep)
+            if result.code:  # only if the backup would not fit even without the failed runs
+                volume.capacity = None
+                needed = self._nightly(keep, "--full").json["transferred_bytes"]
+                require(needed > room * 0.9, AVAILABLE, result)
+        volume.capacity = None
+        return f"{name} for {nights} nights"
 
     def restore_node(self) -> object:
         """Back up one node, and use that backup after the node has lost its disk."""

@@ -20,10 +20,12 @@ import pytest
 from dynamo.admin.progress import ignore_progress
 from dynamo.admin.transport import AdminTransport, _Response
 from dynamo.backups import check as backup_check
+from dynamo.backups import parallel
 from dynamo.net import tcp_probe
 from dynamo.server import clock, main
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
+from dynamo.server.backups.manifest import BackupError
 
 if TYPE_CHECKING:
     from tests.backups.ring import VirtualRing
@@ -58,6 +60,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     run_ids = SimpleNamespace(urandom=lambda size: _rings[-1].rng.randbytes(size))
     monkeypatch.setattr("dynamo.admin.backup.os", run_ids)
     monkeypatch.setattr(backup, "verify_draft", _verify_draft)
+    monkeypatch.setattr(parallel, "THREADS_MAX", 1)  # a request advances the ring in its thread
     # Short enough to run out while a command stalls, and for a seed to wait for them.
     monkeypatch.setattr(backup_download, "PREPARED_MS", 3_000)
     monkeypatch.setattr(backup_download, "BUSY_MS", 1_000)
@@ -70,8 +73,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _install_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     functions = {
-        "time": lambda: _rings[-1].wall_ms / 1000,
-        "time_ns": lambda: _rings[-1].wall_ms * 1_000_000,
+        "time": lambda: _rings[-1].local_wall_ms / 1000,
+        "time_ns": lambda: _rings[-1].local_wall_ms * 1_000_000,
         "monotonic": lambda: _rings[-1].now_ms / 1000,
         "sleep": _sleep,
     }
@@ -91,8 +94,9 @@ def _sleep(seconds: float) -> None:
         time.sleep(seconds)
 
 
-def _verify_draft(draft: Path) -> str:
-    return "; ".join(backup_check.check_node(draft, ignore_progress).problems)
+def _verify_draft(draft: Path) -> None:
+    if problems := backup_check.check_node(draft, ignore_progress).problems:
+        raise BackupError(f"the backup failed verification: {problems}")
 
 
 def _exchange(

@@ -28,17 +28,27 @@ def chosen_seeds(config: pytest.Config) -> list[int]:
     return list(range(int(first), int(last) + 1) if dots else range(int(first)))
 
 
+def memory_folder() -> str | None:
+    return MEMORY if os.access(MEMORY, os.W_OK) else None
+
+
+def simplify_stores(monkeypatch: pytest.MonkeyPatch, engine: str, folder: str) -> None:
+    monkeypatch.setattr("tempfile.tempdir", folder)
+    # Probing a truncated database and preallocating logs would take most of the time.
+    monkeypatch.setattr("dynamo.storage.sqlite.offline._SKIP_DIVISOR", 8)
+    if engine == "rocksdb":
+        monkeypatch.setattr("dynamo.storage.database.SMALL_DISK_BYTES", 1 << 62)
+
+
 def run_seed(seed: int) -> Counter[str]:
     """Return how often each kind of event happened, and print the events. Raises Violation."""
-    parent = MEMORY if os.access(MEMORY, os.W_OK) else None
-    with TemporaryDirectory(dir=parent) as folder, pytest.MonkeyPatch.context() as monkeypatch:
+    with (
+        TemporaryDirectory(dir=memory_folder()) as folder,
+        pytest.MonkeyPatch.context() as monkeypatch,
+    ):
         seams.install(monkeypatch)
-        monkeypatch.setattr("tempfile.tempdir", folder)
-        # Probing a truncated database and preallocating logs would take most of the time.
-        monkeypatch.setattr("dynamo.storage.sqlite.offline._SKIP_DIVISOR", 8)
-        if engine_of(seed) == "rocksdb":
-            monkeypatch.setattr("dynamo.storage.database.SMALL_DISK_BYTES", 1 << 62)
-        scenario = Scenario(seed, engine_of(seed), Path(folder).resolve())
+        simplify_stores(monkeypatch, engine_of(seed), folder)
+        scenario = Scenario(seed, engine_of(seed), Path(folder).resolve(), monkeypatch)
         try:
             scenario.run()
         finally:

@@ -1,4 +1,4 @@
-"""Puts back each fault of release 0.6.0, and checks that a seed then fails for that reason.
+"""Puts back faults of earlier releases, and checks that a seed then fails for that reason.
 
 Any change to the scenario or the protocol can change what a seed does. A test then searches further
 seeds, which is slow: run it with `-s`, and name the seed that it has found.
@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo.backups import directory as backup_directory
+from dynamo.backups import failed_runs, node_fetch, restore_job, reuse, stored
 from dynamo.backups import fetch as backup_fetch
-from dynamo.backups import restore_job
 from dynamo.backups import retention as backup_retention
 from dynamo.backups import sets as backup_sets
 from dynamo.backups.check import NodeCheck
@@ -31,14 +31,14 @@ SEEDS_MAX = 60
 Fault = Callable[[pytest.MonkeyPatch], None]
 
 
-def _unchecked(folder: Path, progress: object) -> NodeCheck:
-    note = read_manifest(folder)
-    return NodeCheck(note, note["keys"], [])
+def _unchecked(folder: Path, progress: object, note: object = None, *more: object) -> NodeCheck:
+    note = note or read_manifest(folder)
+    return NodeCheck(note, note["keys"], [], [])
 
 
 def data_moves_between_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Turn, "awaits_snapshot", False)
-    for module in (backup_fetch, backup_sets, backup_retention):
+    for module in (backup_fetch, backup_sets, stored):
         monkeypatch.setattr(module, "find_gaps", lambda *_: [])
 
 
@@ -56,8 +56,8 @@ def fetch_keeps_existing_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def retention_trusts_a_corrupt_backup(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(backup_fetch, "check_node", _unchecked)
-    monkeypatch.setattr(backup_retention.StoredBackup, "find_problems", lambda *_: [])
+    monkeypatch.setattr(node_fetch, "check_node", _unchecked)
+    monkeypatch.setattr(stored.StoredBackup, "find_problems", lambda *_: [])
 
 
 def retention_ignores_losses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -77,6 +77,22 @@ def any_sync_counts_as_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LossOutcomes, "_is_repaired", is_repaired)
 
 
+def a_linked_table_is_not_checked(monkeypatch: pytest.MonkeyPatch) -> None:
+    def find(earlier: reuse.EarlierTables, expected: dict) -> Path | None:
+        sources = earlier._sources.get((expected["sha256"], expected["bytes"]), ())
+        return next((x.path for x in sources if x.path.exists() and not x.is_draft), None)
+
+    monkeypatch.setattr(reuse.EarlierTables, "find", find)
+
+
+def the_latest_clock_dates_a_backup(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("dynamo.server.backups.manifest.median_low", max)
+
+
+def failed_runs_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(failed_runs.FailedRuns, "limit", lambda *_: None)
+
+
 FAULTS: list[tuple[Fault, str, int]] = [
     (data_moves_between_snapshots, catalog.COMPLETE, 1),
     (fetch_keeps_existing_parts, catalog.ONE_RUN, 3),
@@ -84,6 +100,9 @@ FAULTS: list[tuple[Fault, str, int]] = [
     (retention_ignores_losses, catalog.RETAINED, 10),
     (restore_ignores_checksums, catalog.DAMAGE_FOUND, 5),
     (any_sync_counts_as_a_repair, catalog.LOSS_REPORTED, 1),
+    (a_linked_table_is_not_checked, catalog.AVAILABLE, 0),
+    (the_latest_clock_dates_a_backup, catalog.UNEXPIRED, 0),
+    (failed_runs_stay, catalog.BOUNDED, 0),
 ]
 
 

@@ -146,6 +146,21 @@ def test_a_value_that_has_expired_since_is_not_kept_alive(sim):
         assert (roll_back(kv, saved), state(kv)) == ((1, []), {})
 
 
+@pytest.mark.parametrize("error_ms", [7_200_000, -7_200_000])
+def test_expiry_follows_the_ring_and_not_this_machine(sim, monkeypatch, error_ms):
+    with sim.client() as kv:
+        kv.put("live", 1, ttl=3_600)
+        kv.put("expired", 1, ttl=5)
+        saved = snapshot(kv)
+        kv.put_many({"live": 2, "expired": 2})
+        sim.advance(6)
+        now_ms = kv._calls.clock.wall_ms() + error_ms
+        with monkeypatch.context() as patch:
+            patch.setattr(kv._calls.clock, "wall_ms", lambda: now_ms)
+            assert roll_back(kv, saved) == (2, [])
+        assert kv.get_many(["live", "expired"]).found == {"live": 1}
+
+
 def test_a_key_is_not_deleted_if_the_bucket_would_refuse_its_saved_value(sim):
     with sim.client() as kv:
         kv["k"] = "plain"

@@ -59,6 +59,8 @@ WELL = {
     'dynamo_avoided_nodes{peer="others"': "0x100",
     "dynamo_secret_rotating{": "0x10 1x30 0x60",
     "dynamo_restart_blocked{": "0x100",
+    "dynamo_quarantined_keys{": "0x10 5x10 0x80",
+    "dynamo_last_backup_timestamp_seconds{": "-86400x100",  # the test begins at time 0
     'dynamo_lost_keys{state="gone"': "0x100",
     'dynamo_lost_keys{state="healing"': "3x100",
     "dynamo_unreadable_ranges_total{": "0x100",
@@ -112,6 +114,8 @@ ILL = {
     "DynamoNodeAvoided": {'dynamo_avoided_nodes{peer="n2"': "1x100"},
     "DynamoUnresolvedSiblings": {"dynamo_conflicted_keys{": "1x100"},
     "DynamoSecretRotationUnfinished": {"dynamo_secret_rotating{": "1x100"},
+    "DynamoKeysQuarantined": {"dynamo_quarantined_keys{": "5x100"},
+    "DynamoBackupOverdue": {"dynamo_last_backup_timestamp_seconds{": "-172800x100"},
     "DynamoRestartBlocked": {"dynamo_restart_blocked{": "1x100"},
 }
 
@@ -193,6 +197,12 @@ def test_healthy_ring_fires_no_alert(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ILL)
 def test_each_fault_fires_only_its_own_alert(name: str, tmp_path: Path) -> None:
     assert fired(scraped_series(ILL[name]), [name], tmp_path) == ""
+
+
+@pytest.mark.thorough
+def test_a_ring_that_never_had_a_backup_fires_no_alert(tmp_path: Path) -> None:
+    series = {name: x for name, x in scraped_series({}).items() if "last_backup" not in name}
+    assert fired(series, [], tmp_path) == ""
 
 
 # --- Thresholds -----------------------------------------------------------------------------------

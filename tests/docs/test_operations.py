@@ -19,6 +19,7 @@ from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
 from dynamo.server import main
+from dynamo.server.backups import last_backup
 from dynamo.server.monitoring.exposition import aged, format_metrics
 from dynamo.server.monitoring.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.monitoring.timing import OUTCOMES, RequestStats
@@ -122,6 +123,20 @@ def test_slow_nodes_rotations_and_changed_files_are_exported(node_metrics: NodeM
         'dynamo_avoided_nodes{peer="n2"} 1.0',
         'dynamo_avoided_nodes{peer="others"} 0.0',
     ]
+
+
+def test_the_time_of_the_last_backup_is_exported_once_there_is_one(
+    node_metrics: NodeMetrics, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def samples() -> list[str]:
+        node_metrics._report = None
+        lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
+        return [line for line in lines if line.startswith(("dynamo_last_b", "dynamo_quarantined"))]
+
+    assert samples() == ["dynamo_quarantined_keys 0.0"]
+    last_backup.record(node_metrics._settings.data_dir, 1_500)
+    monkeypatch.setattr(type(node_metrics._node.quarantined_keys), "count", 3)
+    assert samples() == ["dynamo_quarantined_keys 3.0", "dynamo_last_backup_timestamp_seconds 1.5"]
 
 
 def test_metrics_are_cached_for_one_second(

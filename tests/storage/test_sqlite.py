@@ -226,14 +226,20 @@ def test_snapshot_excludes_the_open_batch_and_later_commits(tmp_path):
         assert (copy.engine, copy.unclean, dict(copy.scan(OBJECTS))) == ("sqlite", True, rows)
 
 
-def test_copy_that_would_use_the_reserve_is_refused(tmp_path, monkeypatch):
+def test_the_space_is_checked_before_and_during_a_copy(tmp_path, monkeypatch):
+    def require_space(remaining):
+        asked.append(remaining)
+        if len(asked) == 3:
+            raise StoreError("choose another disk")
+
     create(tmp_path / "n1")
+    asked = []
+    monkeypatch.setattr("dynamo.storage.sqlite.snapshot._COPY_PAGES", 1)
     with closing(open_n1(tmp_path / "n1")) as store:
-        usage = SimpleNamespace(total=100 << 30, free=(1 << 30) + PAGE)
-        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
-        with pytest.raises(StoreError, match="choose another disk"):
-            store.checkpoint(tmp_path / "copy")
-    assert not (tmp_path / "copy").exists()
+        with closing(store.snapshot()) as snapshot, pytest.raises(StoreError, match="another disk"):
+            snapshot.save(tmp_path / "copy", require_space)
+        assert store.get(OBJECTS, b"key00301")
+    assert asked[1:] == [asked[0] - PAGE, asked[0] - 2 * PAGE]
 
 
 @pytest.mark.usefixtures("large")

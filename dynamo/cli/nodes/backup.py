@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -22,6 +24,9 @@ from dynamo.client.formatting import (
 )
 from dynamo.core.base import reports
 
+if TYPE_CHECKING:
+    from dynamo.backups.fetch import FetchResult
+
 
 @command(
     examples="""
@@ -36,17 +41,39 @@ from dynamo.core.base import reports
 @click.option(
     "--fetch",
     is_flag=True,
-    help="Copy the backups to this machine, at each node's transfer_bytes_per_s. Needs the admin "
-    "and read roles. Repeat an interrupted command to resume it.",
+    help="Copy the backups to this machine, from up to 8 nodes at once, at each node's "
+    "transfer_bytes_per_s. RocksDB tables that a backup next to DIR has are hard-linked instead. "
+    "Needs the admin and read roles. Repeat an interrupted command to resume it.",
 )
 @click.option(
     "--keep",
     type=click.IntRange(1),
     metavar="N",
     help="After a complete --fetch, delete this ring's fetched backups next to DIR, except for the "
-    "N newest verified ones, and the last one from before any loss of data.",
+    "N newest verified ones, and the last one from before any loss of data. Also keep at most N "
+    "incomplete runs, and delete those if space runs out.",
 )
-def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: int | None) -> int:
+@click.option(
+    "--full",
+    is_flag=True,
+    help="With --fetch, transfer and check every table, so that the backup shares no file with "
+    "earlier ones.",
+)
+@click.option(
+    "--mib-per-s",
+    type=click.FloatRange(0.1, 1_000_000),
+    metavar="N",
+    help="With --fetch, also limit the transfer from all nodes together to this rate.",
+)
+def backup(
+    shell: Shell,
+    directory: Path,
+    node: str | None,
+    fetch: bool,
+    keep: int | None,
+    full: bool = False,
+    mib_per_s: float | None = None,
+) -> int:
     """Back up every node to DIR/NODE on that node's own machine, or with --fetch on this one.
 
     All nodes take a snapshot at once, while the ring stays online. Each snapshot includes siblings,
@@ -56,52 +83,67 @@ def backup(shell: Shell, directory: Path, node: str | None, fetch: bool, keep: i
 
     Backups contain the cluster secret, so protect them as you do the nodes.
     """
-    if keep and not fetch:
-        raise click.UsageError("--keep requires --fetch")
+    from dynamo.backups.fetch import FetchOptions, FetchResult, fetch_backups
+
+    for flag, value in (("--keep", keep), ("--full", full), ("--mib-per-s", mib_per_s)):
+        if value and not fetch:
+            raise click.UsageError(f"{flag} requires --fetch")
+    if mib_per_s is not None and math.isnan(mib_per_s):
+        raise click.UsageError("--mib-per-s must be a number")
     into, timeout = directory.absolute(), shell.timeout or BACKUP_S
-    is_resumed, displaced = False, None
-    deleted: list[Path] = []
-    kept: dict[Path, str] = {}
     with shell.progress_callback() as progress:
         if fetch:
-            from dynamo.backups.fetch import fetch_backups
-
-            notes, missing, is_resumed, displaced = fetch_backups(
-                shell.connection, into, node, timeout, progress
-            )
+            options = FetchOptions(keep or 0, full, round((mib_per_s or 0) * (1 << 20)))
+            result = fetch_backups(shell.connection, into, node, timeout, progress, options)
         else:
-            notes, missing = back_up_nodes(shell.connection, into, node, timeout, progress)
-        if keep and not missing:
-            from dynamo.backups.retention import apply_retention
-
-            deleted, kept = apply_retention(into.resolve(), keep, progress)
+            result = FetchResult(*back_up_nodes(shell.connection, into, node, timeout, progress))
     if shell.json:
-        shell.emit(
-            {
-                "directory": str(into),
-                "nodes": notes,
-                "missing": missing,
-                "period": _period_json(notes),
-                "resumed": is_resumed,
-                "displaced": displaced and str(displaced),
-                "deleted": [str(path) for path in deleted],
-                "kept": {str(path): why for path, why in kept.items()},
-            }
-        )
-        return exits.UNHEALTHY if missing else exits.OK
-    _print_backups(shell, notes)
-    if missing:
-        _print_errors(shell, missing, fetch, keep)
+        shell.emit(_backup_json(into, result))
+        return exits.UNHEALTHY if result.errors else exits.OK
+    _print_backups(shell, result.backups)
+    if result.errors:
+        _print_errors(shell, result.errors, fetch)
+    else:
+        _print_success(shell, result, fetch)
+    _print_earlier_backups(shell, result)
+    if result.errors:
+        if keep:
+            shell.print("No complete backup was deleted.")
         return exits.UNHEALTHY
-    _print_success(shell, notes, fetch, is_resumed)
-    if displaced:
-        shell.print(f"The parts of an earlier, incomplete run were moved to {displaced}.")
-    for path in deleted:
-        shell.print(f"Deleted {path}.")
-    for path, why in kept.items():
-        shell.print(f"Kept {path}: {why}.")
     shell.notify(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
     return exits.OK
+
+
+def _backup_json(into: Path, result: FetchResult) -> dict[str, Any]:
+    return {
+        "directory": str(into),
+        "nodes": result.backups,
+        "missing": result.errors,
+        "period": _period_json(result.backups),
+        "resumed": result.is_resumed,
+        "displaced": result.displaced and str(result.displaced),
+        "transferred_bytes": result.transferred_bytes,
+        "reused_bytes": result.reused_bytes,
+        "damaged": [str(path) for path in result.damaged],
+        "unchecked": result.unchecked,
+        "deleted": [str(path) for path in result.retention.deleted],
+        "kept": {str(path): why for path, why in result.retention.kept.items()},
+    }
+
+
+def _print_earlier_backups(shell: Shell, result: FetchResult) -> None:
+    if result.displaced:
+        shell.print(f"The parts of an earlier, incomplete run were moved to {result.displaced}.")
+    if result.damaged:
+        backups = sorted({str(table.parents[2]) for table in result.damaged})
+        shell.print(
+            f"WARNING: a table has a wrong checksum, and was not reused, in {join_words(backups)}. "
+            "Check that disk. `dynamo verify` lists the damage in each backup."
+        )
+    for path in result.retention.deleted:
+        shell.print(f"Deleted {path}.")
+    for path, why in result.retention.kept.items():
+        shell.print(f"Kept {path}: {why}.")
 
 
 def _print_backups(shell: Shell, notes: list[reports.Backup]) -> None:
@@ -120,7 +162,7 @@ def _print_backups(shell: Shell, notes: list[reports.Backup]) -> None:
         shell.print()
 
 
-def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool, keep: int | None) -> None:
+def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool) -> None:
     nodes = {why: [name for name in missing if missing[name] == why] for why in missing.values()}
     shell.print(show.notes([((", ".join(nodes[why]), "yellow"), why) for why in nodes]))
     label = "INCOMPLETE"
@@ -131,16 +173,19 @@ def _print_errors(shell: Shell, missing: dict[str, str], fetch: bool, keep: int 
     if all(reports.BACKUP_EXISTS in why for why in missing.values()):
         label, rest = "SKIPPED", ": the existing backups were left unchanged."
     shell.print(show.text((label, "bold yellow"), rest))
-    if keep:
-        shell.print("No backup was deleted.")
 
 
-def _print_success(
-    shell: Shell, notes: list[reports.Backup], fetch: bool, is_resumed: bool
-) -> None:
+def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
+    notes = result.backups
     count = plural(len(notes), "node")
     if fetch:
-        shell.print(f"{count} backed up to this machine, and verified.")
+        checked = "their checksums match" if result.unchecked else "verified"
+        shell.print(f"{count} backed up to this machine, and {checked}.")
+        transferred, reused = size_text(result.transferred_bytes), size_text(result.reused_bytes)
+        shell.print(f"Transferred {transferred}, and reused {reused} from earlier backups.")
+        for why in dict.fromkeys(result.unchecked.values()):
+            names = join_words(name for name, x in result.unchecked.items() if x == why)
+            shell.print(f"WARNING: the rows of {names} were not checked: {why}.")
     else:
         shell.print(f"{count} backed up. Each backup is on its node's machine.")
         # Only releases that verify their backups describe their losses.
@@ -149,7 +194,7 @@ def _print_success(
                 f"Nodes before 0.7.0 do not verify their backups: run `dynamo verify` for "
                 f"{join_words(unverified)}."
             )
-    if is_resumed:
+    if result.is_resumed:
         shell.print("An interrupted run was resumed, so later writes are not included.")
     shell.print(_period_text(notes))
 
@@ -176,29 +221,35 @@ def verify(shell: Shell, directory: Path) -> int:
 
     DIR is a directory from `dynamo backup`, which is not modified. Files are also compared with
     their checksums. Exits with 5 if the backup is corrupt, does not cover every partition, or mixes
-    different runs.
+    different runs. Exits with 1 if this machine could not check all of it.
     """
     from dynamo.backups.sets import verify_backup
 
     with shell.progress_callback() as progress:
-        notes, keys, problems, is_readable = verify_backup(directory, progress)
+        notes, keys, problems, is_readable, unchecked = verify_backup(directory, progress)
     if shell.json:
         nodes = {note["node"]: note["wall_ms"] for note in notes}
         buckets = [{"bucket": key_json(name), "keys": keys[name]} for name in sorted(keys)]
-        period = _period_json(notes)
-        shell.emit({"nodes": nodes, "buckets": buckets, "problems": problems, "period": period})
+        findings = {"problems": problems, "unchecked": unchecked}
+        shell.emit({"nodes": nodes, "buckets": buckets, **findings, "period": _period_json(notes)})
     else:
         taken = [(x["node"], time_text(x["wall_ms"] / 1000), size_text(x["bytes"])) for x in notes]
         shell.print(show.table(("NODE", "TAKEN", ">SIZE"), taken))
         shell.print()
-        counts = [(key_text(name), f"{keys[name]:,}") for name in sorted(keys)]
-        shell.print(show.table(("BUCKET", ">KEYS"), counts))
-        shell.print()
-        if problems:
-            shell.print(show.notes([(("PROBLEM", "yellow"), problem) for problem in problems]))
-            if is_readable:
+        if not unchecked:
+            counts = [(key_text(name), f"{keys[name]:,}") for name in sorted(keys)]
+            shell.print(show.table(("BUCKET", ">KEYS"), counts))
+            shell.print()
+        if problems or unchecked:
+            labelled = [("PROBLEM", x) for x in problems] + [("NOT CHECKED", x) for x in unchecked]
+            shell.print(show.notes([((label, "yellow"), text) for label, text in labelled]))
+            if unchecked:
+                shell.print(
+                    "The check did not finish, so the backup's rows may or may not be intact."
+                )
+            elif is_readable:
                 shell.print("The parts that are present are intact.")
         else:
             shell.print(f"The backup is intact, and has {plural(keys.total(), 'key')}.")
             shell.print(_period_text(notes))
-    return exits.UNHEALTHY if problems else exits.OK
+    return exits.UNHEALTHY if problems else exits.FAILED if unchecked else exits.OK

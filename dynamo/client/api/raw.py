@@ -98,7 +98,7 @@ def _bulk_response(op: Op) -> Any:
 class Raw:
     """A wrapper around a client that bypasses its codecs."""
 
-    __slots__ = ("_calls", "_driver", "_params", "_write")
+    __slots__ = ("_behind_ms", "_calls", "_driver", "_params", "_write")
 
     def __init__(
         self,
@@ -109,6 +109,7 @@ class Raw:
     ) -> None:
         self._calls = client._calls
         self._driver = client._driver
+        self._behind_ms = 0  # how far this machine's clock is behind the ring time
         self._write = WriteArgs(w=w, durable=durable, sites=sites)
         self._params = self._calls.put_params(self._write)
 
@@ -210,16 +211,16 @@ class Raw:
         return written
 
     def wall_ms(self) -> int:
-        """Return the Unix time in milliseconds."""
-        return self._calls.clock.wall_ms()
+        """Return the Unix time in milliseconds. After `properties`, it is the ring time."""
+        return self._calls.clock.wall_ms() + self._behind_ms
 
     def properties(self) -> dict[bytes, reports.Bucket]:
-        """Return the properties of every bucket that has any."""
+        """Return the properties of every bucket that has any, and learn the ring time."""
         op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
-        response = response_of(self._driver.run_op(op))
-        return {
-            bytes.fromhex(b["bucket"]): b for b in msgspec.json.decode(response.body)["buckets"]
-        }
+        reply: reports.Buckets = msgspec.json.decode(response_of(self._driver.run_op(op)).body)
+        if ring_ms := reply.get("ring_ms"):
+            self._behind_ms = ring_ms - self._calls.clock.wall_ms()
+        return {bytes.fromhex(bucket["bucket"]): bucket for bucket in reply["buckets"]}
 
     def newest(self) -> frozenset[bytes]:
         """Return the names of all last-write-wins buckets."""

@@ -17,7 +17,7 @@ another node only if they name it (see `relay`). STATUS.what is one of:
 - "gossip": recent gossip exchanges.
 - "repair": anti-entropy and scrub progress, and keys with no intact replica.
 - "keys": public access keys and their permissions.
-- "buckets": bucket properties.
+- "buckets": bucket properties, and the ring time.
 - "rights": the caller's own access key. `server/security/guard` responds, if the ring has
   authentication.
 - "secret": the phase of a secret rotation (see `server/security/secret_rotation`).
@@ -138,7 +138,9 @@ class Inspection:
             "gossip": self.gossip,
             "exchange": self._compare_now,
             "keys": lambda: reports.AccessKeys(node=name, keys=list_keys(cluster)),
-            "buckets": lambda: reports.Buckets(node=name, buckets=list_buckets(cluster.properties)),
+            "buckets": lambda: reports.Buckets(
+                node=name, buckets=list_buckets(cluster.properties), ring_ms=self._turn.wall_ms
+            ),
             "groups": lambda: large_groups(store, replica.trees, named=False),
             "groups named": lambda: large_groups(store, replica.trees, named=True),
             "repair": others.repair,

@@ -646,6 +646,7 @@ class Buckets(TypedDict):
 
     node: str
     buckets: list[Bucket]
+    ring_ms: NotRequired[int]  # the ring time; since 0.8.0
 
 
 class SecretState(TypedDict):
@@ -671,6 +672,7 @@ class BackupContents(TypedDict):
     restored_ms: NotRequired[int]
     run: NotRequired[str]
     prepared: NotRequired[bool]
+    incarnations: NotRequired[list[str]]  # of the store, in hex; since 0.8.0
 
 
 class BackupFile(TypedDict):
@@ -691,6 +693,7 @@ class BackupNote(BackupContents):
     files: NotRequired[dict[str, BackupFile]]  # in a fetched backup
     # In other backups, because the retention of 0.6.0 deletes those that have "files".
     checksums: NotRequired[dict[str, BackupFile]]
+    rows_checked: NotRequired[bool]  # in a backup that 0.8.0 or later has fetched
 
 
 class Backup(BackupNote):
@@ -699,15 +702,43 @@ class Backup(BackupNote):
     path: str
 
 
+class BackupDisk(TypedDict):
+    """A disk to which a backup is written, and the free space that must remain there."""
+
+    id: str
+    free_bytes: int
+    keep_bytes: int
+
+
+class PreparedBackup(TypedDict):
+    """The response to PREPARE since 0.8.0. `copy_bytes` excludes hard links."""
+
+    disk: BackupDisk
+    copy_bytes: int
+
+
 class HeldBackup(Backup):
     """A backup that a node holds to be fetched, and the node's transfer limit."""
 
     id: str
     bytes_per_s: int
+    disk: NotRequired[BackupDisk]  # that of the data directory; since 0.8.0
+
+
+def no_space_text(folder: str, needed_bytes: int, free_bytes: int, keep_bytes: int) -> str:
+    """Explain why a copy is refused."""
+    needed, free, keep = (
+        f"{x / (1 << 20):,.1f} MiB" for x in (needed_bytes, free_bytes, keep_bytes)
+    )
+    return (
+        f"not enough space in {folder}: the copy needs {needed}, but only {free} are free, of "
+        f"which nodes need {keep}. Free some space, or choose another disk"
+    )
 
 
 # The actions of a BACKUP request.
 PREPARE, CANCEL, TAKE, READ, RELEASE = "prepare", "cancel", "take", "read", "release"
+SUCCEEDED = "succeeded"
 # The parts of its errors that callers recognise.
 BACKUP_EXISTS, BACKUP_BUSY = "already exists", "another backup of this node"
 

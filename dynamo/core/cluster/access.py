@@ -57,7 +57,7 @@ ANY_NODE: Grant = (NODE, "*", "")
 
 _INCLUDED = {READ: (READ, WRITE, DELETE), METRICS: (METRICS, ADMIN)}
 _ADMIN_QUERIES = ("keys", "exchange", "compact", "secret")
-_BACKUP_ON_NODE = ("", reports.PREPARE, reports.CANCEL)  # the actions that fetch nothing
+_BACKUP_ON_NODE = ("", reports.PREPARE, reports.CANCEL, reports.SUCCEEDED)  # these fetch nothing
 
 
 class Rights:

@@ -142,6 +142,11 @@ class ReplicaIdentity:
         """16 bytes that change whenever the store may have lost data."""
         return bytes(self._incarnation)
 
+    @property
+    def incarnations(self) -> list[bytes]:
+        """The current incarnation, and the earlier ones that the store remembers."""
+        return [self.incarnation, *(incarnation for incarnation, _ in self._former)]
+
     def prefix(self, partition: int) -> bytes:
         """The 6-byte prefix of this store's current actors for a partition."""
         known = self._prefixes.get(partition)

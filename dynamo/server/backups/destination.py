@@ -63,6 +63,11 @@ def check_destination(folder: Path, settings: Settings) -> None:
         raise BackupError(f"cannot write {folder}: {problem}. {REMEDY}")
 
 
+def is_same_mount(first: Path, second: Path) -> bool:
+    """Whether two paths, which need not exist, are known to be on one mount."""
+    return _mount_id(first) == _mount_id(second) != ""
+
+
 def _problem(folder: Path, data_dir: Path) -> str:
     """Return why a directory cannot hold a backup, or "". Both paths are resolved."""
     inside = folder.relative_to(data_dir).as_posix() if folder.is_relative_to(data_dir) else ""

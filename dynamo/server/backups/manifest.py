@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from statistics import median_low
 from typing import TypedDict
 
 import msgspec
 
 from dynamo.core.base import reports
+from dynamo.storage.contract import is_machine_fault
 from dynamo.textfile import read_text
 
 MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 RESTORED = "restored.json"  # in a restored data directory: when, and from which backup
 PART = ".part"  # suffix of an incomplete directory
+RUN_MS_MAX = 60_000  # the snapshots of a run are closer than this, unless a clock is wrong
 
 
 class BackupError(Exception):
     """A backup or restore failed. The message says why and what to do."""
+
+
+class CannotCheck(BackupError):
+    """This machine cannot read a backup, which may be intact."""
 
 
 def read_manifest(backup: Path) -> reports.BackupNote:
@@ -27,7 +34,8 @@ def read_manifest(backup: Path) -> reports.BackupNote:
     except FileNotFoundError:
         pass
     except (OSError, ValueError) as error:
-        raise BackupError(f"cannot read {backup / MANIFEST}: {error}") from None
+        kind = CannotCheck if is_machine_fault(error) else BackupError
+        raise kind(f"cannot read {backup / MANIFEST}: {error}") from None
     inside = sorted(path.parent.name for path in backup.glob(f"*/{MANIFEST}"))
     if inside:
         raise BackupError(
@@ -60,6 +68,24 @@ def snapshot_ms(note: reports.BackupNote) -> int:
     return note["wall_ms"] - note["took_ms"]
 
 
+def taken_ms(notes: Sequence[reports.BackupNote]) -> int:
+    """When a backup was taken. This decides which values had expired, and which backup is newer.
+
+    Nodes before 0.8.0 record their own clock instead of the ring time, so this is the median. Of
+    two clocks it is the earlier one, by which no value expires early.
+    """
+    return median_low(map(snapshot_ms, notes))
+
+
+def is_one_run(notes: Sequence[reports.BackupNote]) -> bool:
+    """Whether one command is known to have taken all the parts."""
+    return len({note.get("run") for note in notes}) == 1 and "run" in notes[0]
+
+
 def period_of(notes: Sequence[reports.BackupNote]) -> tuple[int, int]:
-    """The times of the first and the last snapshot."""
-    return min(map(snapshot_ms, notes)), max(map(snapshot_ms, notes))
+    """The times of the first and the last snapshot, apart from those of wrong clocks."""
+    times = [*map(snapshot_ms, notes)]
+    if is_one_run(notes):
+        median_ms = taken_ms(notes)
+        times = [at_ms for at_ms in times if abs(at_ms - median_ms) <= RUN_MS_MAX]
+    return min(times), max(times)

@@ -1,4 +1,4 @@
-"""Writes and reads the backup of one node. `restore` makes a data directory from it.
+"""Writes the backup of one node. `dynamo.backups.restore` makes a data directory from it.
 
     INTO/                     chosen by the caller, on the node's machine
       n1/ backup.json         node, run, time, size and checksums
@@ -7,7 +7,8 @@
           cluster.secret      the secret that authenticates client contexts
       n2/ ...
 
-A node's directory is named n1.part until it is complete and verified.
+A node's directory is named n1.part until it is complete and verified. The node removes that
+draft after a failure, or at its next start.
 
 A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
 hints. On the same file system RocksDB's tables are hard links, which take no extra space until the
@@ -26,9 +27,10 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from threading import Thread
 from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
@@ -38,7 +40,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
 from dynamo.fsync import make_directory, sync, write_synced
-from dynamo.server.backups.checksums import describe_file
+from dynamo.server.backups.checksums import TableChecksums, describe_file
 from dynamo.server.backups.destination import check_destination
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
@@ -49,6 +51,7 @@ from dynamo.server.backups.manifest import (
     BackupError,
     read_restored,
 )
+from dynamo.server.backups.space import copy_files, describe_disk, require_space, workspace_of
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import Store, StoreError
@@ -56,6 +59,8 @@ from dynamo.storage import Store, StoreError
 log = logging.getLogger("dynamo.server")
 
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
+DRAFT_RECORD = "backup.draft"  # in the data directory meanwhile: the path of the draft
+CORRUPT_EXIT_CODE = 5  # of the process that checks a backup
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
@@ -77,12 +82,13 @@ class BackupOrder(NamedTuple):
     is_prepared: bool = False  # the node has removed no data since the run began
     nodes: Sequence[str] = ()  # all nodes of the run
     is_fetched: bool = False  # the caller copies the backup, and verifies its copy
+    checksums: TableChecksums | None = None  # those from the node's previous backup
 
 
 class Snapshot(Protocol):
     """The state of a store at one moment, which any thread can save to a new directory."""
 
-    def save(self, target: Path) -> None: ...
+    def save(self, target: Path, require_space: Callable[[int], None]) -> None: ...
 
     def close(self) -> None: ...
 
@@ -106,13 +112,21 @@ class _Staged:
 
     def __init__(self, store: Store, path: Path) -> None:
         store.checkpoint(path)
-        self._path = path
+        self.path = path
 
-    def save(self, target: Path) -> None:
-        _move_checkpoint(self._path, target)
+    def save(self, target: Path, require_space: Callable[[int], None]) -> None:
+        """Move the checkpoint. Across file systems or mounts, copy its files."""
+        try:
+            self.path.rename(target)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            target.mkdir(mode=0o700)
+            copy_files(self.path, target, require_space)
+            sync(target)
 
     def close(self) -> None:
-        shutil.rmtree(self._path, ignore_errors=True)
+        shutil.rmtree(self.path, ignore_errors=True)
 
 
 def begin(
@@ -122,19 +136,20 @@ def begin(
     order: BackupOrder,
     contents: reports.BackupContents,
     secret_in_use: RingSecret | None = None,
+    ring_ms: int | None = None,
 ) -> Finish:
     """Checkpoint the node for `order.into`/NAME, and return a function that finishes the backup.
 
     That function can run in any thread, and returns the contents of `backup.json`, including the
     extra fields in `contents`. Both steps raise BackupError. `secret_in_use` is saved instead of a
-    secret file that differs from it.
+    secret file that differs from it. `ring_ms` is the ring time, if that is known.
 
     The node is blocked during this call, so it only hard-links the tables next to the store, or
     starts a read transaction. Copying can take minutes, and happens in the second step.
     """
     if not Path(order.into).is_absolute():
         raise BackupError(f"{order.into!r} is not an absolute path")
-    began = time.monotonic()
+    began = _Start(time.monotonic(), ring_ms or time.time_ns() // 1_000_000)
     checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store, so never copied
     try:
         shutil.rmtree(checkpoint, ignore_errors=True)  # left by a node that crashed during a backup
@@ -143,7 +158,8 @@ def begin(
         raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
         raise BackupError(str(error)) from None
-    return partial(_finish, snapshot, order, settings, file, secret_in_use, contents, began)
+    writer = _Writer(snapshot, order, settings, workspace_of(store))
+    return partial(writer.finish, file, secret_in_use, contents, began)
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
@@ -151,48 +167,109 @@ def _cannot_write(path: Path, error: Exception) -> BackupError:
     return BackupError(f"cannot write {where or path}: {why or error}")
 
 
-def _finish(
-    snapshot: Snapshot,
-    order: BackupOrder,
-    settings: Settings,
-    file: Path,
-    secret_in_use: RingSecret | None,
-    contents: reports.BackupContents,
-    began: float,
-) -> reports.Backup:
-    """Save a snapshot at its destination, and add the backup's other files.
+class _Start(NamedTuple):
+    """The time of a snapshot."""
 
-    The node accesses the destination only here, because that disk may be unresponsive.
+    monotonic_s: float
+    ring_ms: int
+
+
+class _Writer:
+    """Saves a snapshot at its destination, and adds the backup's other files.
+
+    The node accesses the destination only in other threads, because that disk may be unresponsive.
     """
-    folder = Path(order.into)
-    target, draft = folder / settings.name, folder / (settings.name + PART)
-    try:
-        check_unused(target)
-        if not order.is_fetched:
-            check_destination(folder, settings)
-        make_directory(folder)
-        shutil.rmtree(draft, ignore_errors=True)
-        draft.mkdir(mode=0o700)
-        snapshot.save(draft / DATA)
-        configuration, secret = _read_settings(file)
-        write_synced(draft / CONFIG_FILE, configuration)
-        write_synced(draft / SECRET, secret, 0o600)
-        if secret_in_use:
-            secret_in_use.update(draft / SECRET)
-        manifest = _describe(draft, order, settings, contents, began)
-        write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
-        if not order.is_fetched and (problems := verify_draft(draft)):
-            raise BackupError(f"the backup failed verification: {problems}. {DAMAGED}")
-        draft.rename(target)
-        sync(target.parent)
-    except (OSError, ValueError) as error:
-        raise _cannot_write(draft, error) from None
-    except StoreError as error:
-        shutil.rmtree(draft, ignore_errors=True)
-        raise BackupError(str(error)) from None
-    finally:
+
+    def __init__(
+        self, snapshot: Snapshot, order: BackupOrder, settings: Settings, workspace_bytes: int
+    ) -> None:
+        self._snapshot, self._order, self._settings = snapshot, order, settings
+        self._workspace_bytes = workspace_bytes
+        self._checksums = order.checksums or TableChecksums()
+        self._folder = Path(order.into)
+        self._draft = self._folder / (settings.name + PART)
+
+    def finish(
+        self,
+        file: Path,
+        secret_in_use: RingSecret | None,
+        contents: reports.BackupContents,
+        began: _Start,
+    ) -> reports.Backup:
+        """Write the backup, and return its description. A failure leaves nothing behind."""
+        draft, target = self._draft, self._folder / self._settings.name
+        try:
+            with ExitStack() as undo, closing(self._snapshot):
+                check_unused(target)
+                self._create_draft(undo)
+                files = self._save_store()
+                configuration, secret = _read_settings(file)
+                write_synced(draft / CONFIG_FILE, configuration)
+                write_synced(draft / SECRET, secret, 0o600)
+                if secret_in_use:
+                    secret_in_use.update(draft / SECRET)
+                files |= {name: describe_file(draft / name) for name in (SECRET, CONFIG_FILE)}
+                manifest = _describe(files, self._order, self._settings, contents, began)
+                write_synced(draft / MANIFEST, json.dumps(manifest, indent=1) + "\n")
+                if not self._order.is_fetched:
+                    self._verify()
+                draft.rename(target)
+                sync(self._folder)
+        except (OSError, ValueError) as error:
+            raise _cannot_write(draft, error) from None
+        except StoreError as error:
+            raise BackupError(str(error)) from None
+        return {**manifest, "path": str(target)}
+
+    def _create_draft(self, undo: ExitStack) -> None:
+        """Create the draft, and arrange for its removal unless it is renamed."""
+        if not self._order.is_fetched:
+            check_destination(self._folder, self._settings)
+            record = self._settings.data_dir / DRAFT_RECORD
+            undo.callback(_remove_quietly, os.unlink, record)
+            with suppress(OSError):  # a node with a full disk can still be backed up to another
+                write_synced(record, os.fsencode(self._draft))
+        make_directory(self._folder)
+        if self._order.is_fetched:  # other nodes may be about to write to any other folder
+            undo.callback(_remove_quietly, os.rmdir, self._folder)
+        shutil.rmtree(self._draft, ignore_errors=True)
+        undo.callback(shutil.rmtree, self._draft, ignore_errors=True)
+        self._draft.mkdir(mode=0o700)
+
+    def _save_store(self) -> dict[str, reports.BackupFile]:
+        """Save the snapshot, and describe its files."""
+        data, snapshot = self._draft / DATA, self._snapshot
+        disk = describe_disk(self._folder, self._settings.data_dir, self._workspace_bytes)
+        snapshot.save(data, lambda left: require_space(self._folder, left, disk["keep_bytes"]))
+        # If the tables were copied, only the originals have known checksums.
+        is_copy = isinstance(snapshot, _Staged) and snapshot.path.exists()
+        paths = sorted((self._settings.data_dir / STAGING_DIR if is_copy else data).iterdir())
+        files = {f"{DATA}/{path.name}": self._checksums.describe(path) for path in paths}
+        self._checksums.keep_only(paths)
         snapshot.close()
-    return {**manifest, "path": str(target)}
+        return files
+
+    def _verify(self) -> None:
+        try:
+            verify_draft(self._draft)
+        except BackupError:
+            self._checksums.keep_only(())  # a table may have changed since it was read
+            raise
+
+
+def _remove_quietly(remove: Callable[[Path], None], path: Path) -> None:
+    with suppress(OSError):
+        remove(path)
+
+
+def remove_abandoned_draft(settings: Settings) -> None:
+    """Start to delete the draft that an earlier process was writing when it stopped."""
+    record = settings.data_dir / DRAFT_RECORD
+    with suppress(OSError):
+        draft = Path(os.fsdecode(record.read_bytes()))
+        record.unlink()
+        if draft.is_absolute() and draft.name == settings.name + PART:
+            Thread(target=shutil.rmtree, args=(draft, True), daemon=True).start()
 
 
 def check_unused(target: Path) -> None:
@@ -204,20 +281,19 @@ def check_unused(target: Path) -> None:
 
 
 def _describe(
-    draft: Path,
+    files: dict[str, reports.BackupFile],
     order: BackupOrder,
     settings: Settings,
     contents: reports.BackupContents,
-    began: float,
+    began: _Start,
 ) -> reports.BackupNote:
-    paths = sorted(path for path in draft.rglob("*") if path.is_file())
-    files = {path.relative_to(draft).as_posix(): describe_file(path) for path in paths}
+    took_ms = round((time.monotonic() - began.monotonic_s) * 1000)
     summary = {
         "node": settings.name,
         "cluster": settings.label,
-        "wall_ms": time.time_ns() // 1_000_000,
+        "wall_ms": began.ring_ms + took_ms,
         "bytes": sum(file["bytes"] for file in files.values()),
-        "took_ms": round((time.monotonic() - began) * 1000),
+        "took_ms": took_ms,
     }
     note = cast(reports.BackupNote, summary | contents)
     with suppress(OSError, ValueError):
@@ -234,33 +310,19 @@ def _describe(
     return note
 
 
-def verify_draft(draft: Path) -> str:
-    """Read a backup in a child process (see `backups/check`). Return its problems, or ""."""
+def verify_draft(draft: Path) -> None:
+    """Read a backup in a child process (see `backups/check`). Raises BackupError."""
     command = [sys.executable, "-P", "-m", "dynamo.backups.check", str(draft)]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    child = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
-    )
-    if not child.returncode:
-        return ""
-    crash = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
-    return child.stdout.strip() or f"the check did not finish ({crash})"
-
-
-def _move_checkpoint(checkpoint: Path, target: Path) -> None:
-    """Move a checkpoint. Across file systems or mounts, copy and sync its files."""
-    try:
-        checkpoint.rename(target)
-        return
-    except OSError as error:
-        if error.errno != errno.EXDEV:
-            raise
-    target.mkdir(mode=0o700)
-    for file in sorted(checkpoint.iterdir()):
-        shutil.copyfile(file, target / file.name)
-        sync(target / file.name)
-    sync(target)
-    shutil.rmtree(checkpoint)
+    with TemporaryDirectory(dir=draft, prefix="check-", suffix=PART) as scratch:
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path), "TMPDIR": scratch}
+        child = subprocess.run(
+            command, stdin=subprocess.DEVNULL, capture_output=True, text=True, env=environment
+        )
+    if child.returncode == CORRUPT_EXIT_CODE:
+        raise BackupError(f"the backup failed verification: {child.stdout.strip()}. {DAMAGED}")
+    if child.returncode:
+        why = child.stderr.strip().rpartition("\n")[2] or f"exit code {child.returncode}"
+        raise BackupError(f"the node could not check the backup: {why}")
 
 
 def no_backup(order: BackupOrder) -> Finish:
@@ -323,11 +385,6 @@ class BackupRunner:
         else:
             body = outcome if isinstance(outcome, bytes) else msgspec.json.encode(outcome)
             self.responses.append((client, m.StatusIs(req, body)))
-
-
-def size_of(folder: Path) -> int:
-    """The total size in bytes of the files in a directory."""
-    return sum(file.stat().st_size for file in folder.rglob("*") if file.is_file())
 
 
 def _read_settings(file: Path) -> tuple[bytes, bytes]:

@@ -29,6 +29,7 @@ from dynamo.core.base import reports
 from dynamo.core.base.messages import EMPTY, FILLING
 from dynamo.core.node import Node
 from dynamo.core.version import VERSION
+from dynamo.server.backups import last_backup
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
 from dynamo.server.monitoring.timing import BOUNDS_MS, Histogram, RequestStats
@@ -236,6 +237,11 @@ class NodeMetrics:
             [{"state": "gone"}, _lost_keys(status["gaps"]["gone"])],
         ]
         yield _gauge("lost_keys", text, lost)
+        text = "Keys that this node has quarantined, and does not serve until they are restored"
+        yield _gauge("quarantined_keys", text, status.get("set_aside", 0))
+        backup_ms = last_backup.read(self._settings.data_dir)
+        text = "Unix time of the last successful backup that included this node"
+        yield _gauge("last_backup_timestamp_seconds", text, backup_ms / 1000 if backup_ms else [])
 
     def _site_lag(self) -> Family:
         """Return a sample for each pair of sites with replicas. JSON has no number for +Inf."""

@@ -6,15 +6,16 @@ write-ahead log, so that file grows with every write.
 
 from __future__ import annotations
 
-import shutil
+from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 from dynamo.fsync import sync, write_synced
 from dynamo.storage.contract import StoreError
-from dynamo.storage.disk_store import default_reserve
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.sqlite import database
+
+_COPY_PAGES = (1 << 20) // database.PAGE_BYTES
 
 
 class Snapshot:
@@ -31,15 +32,23 @@ class Snapshot:
         except database.ERRORS as error:
             raise StoreError(f"cannot read {path}: {database.describe(error)}") from error
 
-    def save(self, target: Path) -> None:
-        """Write the state to the new directory `target`, verify the copy, and close."""
+    def save(self, target: Path, require_space: Callable[[int], None] = lambda _: None) -> None:
+        """Write the state to the new directory `target`, verify the copy, and close.
+
+        `require_space` is called with the remaining bytes before each part, and may raise.
+        """
+
+        def on_progress(status: int, remaining: int, total: int) -> None:
+            require_space(remaining * database.PAGE_BYTES)
+
         try:
-            self._check_space(target.parent)
+            pages = self._source.execute("PRAGMA page_count").fetchone()[0]
+            require_space(pages * database.PAGE_BYTES)
             target.mkdir(mode=0o700)
             record_engine(target, SQLITE)
             with closing(database.connect(target)) as copy, closing(self):
                 copy.executescript("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")
-                self._source.backup(copy)
+                self._source.backup(copy, pages=_COPY_PAGES, progress=on_progress)
             sync(target / SQLITE_FILE)
             with closing(database.open_read_only(target)) as copy:
                 database.verify(copy, self._commits, in_full=True)
@@ -47,18 +56,6 @@ class Snapshot:
         except (*database.ERRORS, OSError) as error:
             why = database.describe(error)
             raise StoreError(f"cannot copy {self._path} to {target}: {why}") from error
-
-    def _check_space(self, folder: Path) -> None:
-        """Raise StoreError unless the copy fits, without using the reserve of the store's disk."""
-        needed = self._source.execute("PRAGMA page_count").fetchone()[0] * database.PAGE_BYTES
-        disk = shutil.disk_usage(folder)
-        if folder.stat().st_dev == self._path.stat().st_dev:
-            needed += default_reserve(disk.total)
-        if disk.free < needed:
-            raise StoreError(
-                f"copying {self._path} needs {needed >> 20:,} MiB in {folder}, but only "
-                f"{disk.free >> 20:,} MiB are free: choose another disk"
-            )
 
     def close(self) -> None:
         """End the read transaction. Safe to repeat."""

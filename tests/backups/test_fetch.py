@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,8 @@ import pytest
 import dynamo
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
-from dynamo.backups import fetch as backup_fetch
-from dynamo.backups.fetch import NodeFetch
+from dynamo.backups import parallel
+from dynamo.backups.node_fetch import FetchContext, NodeFetch
 from dynamo.cli.common import exits
 from dynamo.server.backups.manifest import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
@@ -88,13 +89,14 @@ def test_a_fetch_is_limited_resumed_and_checked(
     monkeypatch.setenv("DYNAMO_TUNING_TRANSFER_BYTES_PER_S", "65536")
     fill(ring)
     read, reads, pauses = NodeFetch._read, [], []
-    monkeypatch.setattr(backup_fetch, "sleep", pauses.append)
+    monkeypatch.setattr(parallel, "sleep", pauses.append)
+    monkeypatch.setattr(parallel, "monotonic", lambda: time.monotonic() + sum(pauses))
 
-    def unreliable(self, held, name, offset):
-        reads.append((held["id"], name, offset))
+    def unreliable(self, name, offset):
+        reads.append((self.held["id"], name, offset))
         if len(reads) == 8:
             raise BackupError("no response")
-        data = read(self, held, name, offset)
+        data = read(self, name, offset)
         return data[::-1] if name == "node.toml" and not Path("corrupted").exists() else data
 
     monkeypatch.setattr(NodeFetch, "_read", unreliable)
@@ -129,7 +131,8 @@ def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
             _, err = run_text(capsys, "backup", "saved", "--fetch", code=exits.FAILED)
         assert f"needs the role '{lacks}'" in " ".join(err.split())
     connection = AdminConnection(None, 10)
-    fetch = NodeFetch(connection, connection.ring().nodes["n1"], Path("saved"))
+    context, nothing = FetchContext(connection, None, None, None), {"bytes_per_s": 0, "files": {}}
+    fetch = NodeFetch(context, connection.ring().nodes["n1"], Path("saved"), nothing)
     held = json.loads(fetch._ask(30, "take", offset=1))  # no field keeps it out of the audit log
     assert "a backup was requested" in Path("n1/n1/audit.log").read_text()
     for name in ("../../../../n1.key", str(Path("n1/n1.key").absolute()), "data", "data/../id"):

@@ -13,7 +13,7 @@ import pytest
 from dynamo.admin import backup as runs
 from dynamo.backups import directory as backup_directory
 from dynamo.backups.coverage import NodeState, find_gaps
-from dynamo.backups.fetch import NodeFetch
+from dynamo.backups.node_fetch import NodeFetch
 from dynamo.cli.common import exits
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import DONE, Ownership
@@ -40,15 +40,15 @@ def keys(capsys: Out, directory: str) -> int:
 
 
 def interrupt_at(name: str, capsys: Out, *command: str) -> None:
-    fetch = NodeFetch.run
+    real = NodeFetch.verify
 
-    def run(self, held, progress):
-        if held["node"] == name:
+    def verify(self, progress):
+        if self.held["node"] == name:
             raise KeyboardInterrupt
-        fetch(self, held, progress)
+        return real(self, progress)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NodeFetch, "run", run)
+        patch.setattr(NodeFetch, "verify", verify)
         run_text(capsys, *command, code=exits.INTERRUPTED)
 
 
@@ -132,7 +132,8 @@ class TestRuns:
         for command in (("a",), ("b", "--fetch", "--keep", "1")):
             report = run_json(capsys, "backup", *command, code=5)
             assert "failed verification" in report["missing"]["n2"]
-            assert sorted(os.listdir(command[0])) == ["n1", "n2.part", "n3"]
+        assert sorted(os.listdir("a")) == ["n1", "n3"]
+        assert sorted(os.listdir("b")) == ["n1", "n2.part", "n3"]
         assert keys(capsys, "intact") == 50
 
 

@@ -1,0 +1,175 @@
+"""A fetch transfers and decodes only the tables that earlier backups lack."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import shutil
+
+import pytest
+
+from dynamo.backups import check
+from dynamo.backups.node_fetch import NodeFetch
+from dynamo.core.base import spaces
+from dynamo.server.backups import checksums
+from dynamo.storage.offline import is_store
+from tests.backups.catalog import checksums as contents_of
+from tests.backups.damage import damage_in_place
+from tests.backups.neighbours import tables_of
+from tests.backups.nightly import NightlyJob
+from tests.backups.nightly import job as job
+
+pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
+
+
+def calls_to(monkeypatch: pytest.MonkeyPatch, module: object, name: str) -> list:
+    """Record the first argument of each call."""
+    real, calls = getattr(module, name), []
+    monkeypatch.setattr(module, name, lambda *args: calls.append(args[0]) or real(*args))
+    return calls
+
+
+def test_unchanged_tables_are_linked_and_not_checked_again(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first = job.fetch("1")
+    assert first["transferred_bytes"] == sum(note["bytes"] for note in first["nodes"])
+    old = {table.inode: table.path.stat().st_size for table in tables_of(job.saved / "1")}
+    old_names = {(x.path.parts[-3], x.path.name) for x in tables_of(job.saved / "1")}
+    job.write(2)
+    read = calls_to(monkeypatch, checksums, "describe_file")
+    decoded = calls_to(monkeypatch, check, "check_rows")
+    second = job.fetch("2", "--keep", 2)
+
+    assert second["reused_bytes"] == sum(old.values())
+    total = sum(note["bytes"] for note in second["nodes"])
+    assert second["transferred_bytes"] == total - second["reused_bytes"]
+    assert decoded == []
+    on_nodes = {(x.parts[-3][:2], x.name) for x in read if "backup.fetch" in x.parts}
+    assert on_nodes
+    assert not on_nodes & old_names
+    assert len(
+        [x for x in read if x.is_relative_to(job.saved / "1") and x.suffix == ".sst"]
+    ) == len(old)
+    shutil.rmtree(job.saved / "1")
+    job.run("verify", job.saved / "2")
+
+
+def test_a_full_backup_shares_nothing(job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> None:
+    job.fetch("1")
+    decoded = calls_to(monkeypatch, check, "check_rows")
+    assert job.fetch("2", "--full")["reused_bytes"] == 0
+    assert {table.path.stat().st_nlink for table in tables_of(job.saved / "2")} == {1}
+    assert len(decoded) == 3
+
+
+def test_without_hard_links_tables_are_copied(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*args: object, **options: object) -> None:
+        raise OSError(errno.EPERM, "Operation not permitted")
+
+    job.fetch("1")
+    monkeypatch.setattr(os, "link", refuse)
+    reused = job.fetch("2")["reused_bytes"]
+    assert reused == sum(table.path.stat().st_size for table in tables_of(job.saved / "1"))
+    assert {table.path.stat().st_nlink for table in tables_of(job.saved / "2")} == {1}
+    job.run("verify", job.saved / "2")
+
+
+def test_tables_of_a_recreated_ring_are_not_matched_by_name(job: NightlyJob) -> None:
+    job.fetch("1")
+    for name in job.ring.serving:
+        job.ring.wipe(name)
+    job.start_empty()
+    job.write()
+    result = job.fetch("2")
+    assert job.largest_table("2").name in {x.path.name for x in tables_of(job.saved / "1")}
+    assert (result["reused_bytes"], result["damaged"]) == (0, [])
+
+
+def test_a_damaged_table_is_fetched_again_and_its_backups_are_named(job: NightlyJob) -> None:
+    job.fetch("1")
+    job.fetch("2")
+    damage_in_place(table := job.largest_table("1"), random.Random(1))
+    before = contents_of(job.saved / "1")
+    result = job.fetch("3", "--keep", 2)
+    assert result["damaged"] == [str(table), str(job.saved / "2/n1/data" / table.name)]
+    assert result["deleted"] == []
+    assert contents_of(job.saved / "1") == before
+    job.run("verify", job.saved / "3")
+    assert job.fetch("4")["damaged"] == []
+
+
+def test_a_resumed_fetch_does_not_write_through_a_link(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*args: object) -> None:
+        raise KeyboardInterrupt
+
+    job.fetch("1")
+    with monkeypatch.context() as patch:
+        patch.setattr(NodeFetch, "verify", interrupt)
+        job.run("backup", job.saved / "2", "--fetch", code=130)
+    table = job.largest_table("1")
+    assert table.samefile(job.saved / "2/n1.part/data" / table.name)
+    os.truncate(table, 100)
+    assert job.fetch("2")["resumed"]
+    assert table.stat().st_size == 100
+    job.run("verify", job.saved / "2")
+
+
+@pytest.mark.parametrize("claim", [None, False])
+def test_tables_that_no_command_has_decoded_are_decoded(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch, claim: bool | None
+) -> None:
+    job.fetch("1")
+    for file in job.saved.glob("1/*/backup.json"):
+        note = json.loads(file.read_text()) | {"rows_checked": claim}
+        file.write_text(json.dumps({key: x for key, x in note.items() if x is not None}))
+    decoded = calls_to(monkeypatch, check, "check_rows")
+    assert job.fetch("2")["reused_bytes"]
+    assert len(decoded) == 3
+
+
+def test_a_corrupt_row_in_a_new_table_is_found(job: NightlyJob) -> None:
+    job.fetch("1")
+    store = job.ring.machines["n2"]._store
+    key, row = next(iter(store.scan(spaces.OBJECTS)))
+    store.put(spaces.OBJECTS, key, row[:-1] + bytes([row[-1] ^ 1]))
+    store.commit()
+    job.ring.machines["n2"].is_damaged = True
+    missing = job.fetch("2", code=5)["missing"]
+    assert [*missing] == ["n2"]
+    assert "1 row with a wrong checksum" in missing["n2"]
+
+
+def test_a_bad_sector_on_a_node_does_not_outlast_its_stored_checksum(job: NightlyJob) -> None:
+    job.fetch("1")
+    table = job.ring.machines["n1"].settings.data_dir / job.largest_table("1").name
+    job.ring.machines["n1"]._store._db.set_options({"disable_auto_compactions": "true"})
+    damage_in_place(table, random.Random(1))
+    job.fetch("2")  # which has the intact table from the first backup
+    job.run("verify", job.saved / "2")
+    assert "no longer matches" in job.fetch("3", "--full", code=5)["missing"]["n1"]
+    job.ring.run(2_000)
+    assert "failed verification" in job.fetch("4", "--full", code=5)["missing"]["n1"]
+    job.ring.machines["n1"].is_damaged = True
+
+
+def test_backups_on_nodes_and_of_other_users_are_not_sources(job: NightlyJob) -> None:
+    job.run("backup", job.saved / "on-nodes")
+    assert is_store(job.saved / "on-nodes/n1/data")
+    assert job.fetch("1")["reused_bytes"] == 0
+    if os.geteuid() == 0:
+        os.chown(job.saved / "1", 1234, 1234)
+        assert job.fetch("2")["reused_bytes"] == 0
+
+
+def test_all_nodes_together_stay_within_the_rate(job: NightlyJob) -> None:
+    began_ms = job.ring.now_ms
+    size = job.fetch("1", "--mib-per-s", 0.1)["transferred_bytes"]
+    unpaced = 52_429  # the last read
+    assert (job.ring.now_ms - began_ms) / 1000 >= (size - unpaced) / (0.1 * (1 << 20)) > 0.3

@@ -1,0 +1,136 @@
+"""A backup stays out of the space that nodes need, and a failed one leaves nothing behind."""
+
+from __future__ import annotations
+
+import errno
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from dynamo.backups.node_fetch import NodeFetch
+from dynamo.server.backups import download, space, writing
+from tests.backups.damage import files_in
+from tests.backups.nightly import NAMES, NightlyJob
+from tests.backups.nightly import job as job
+
+pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
+TOTAL = 1 << 40
+KEPT = 3 << 29  # one and a half times the reserve of that disk
+
+
+def eventually(condition: Callable[[], bool]) -> bool:
+    """Wait for another thread, in real time."""
+    return any(condition() or time.sleep(0.01) for _ in range(3_000))
+
+
+class SharedDisk:
+    """The disk of all nodes, with `saved` on a mount of its own. `room` is beyond the reserve."""
+
+    def __init__(self, job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.room, self.peak, self._saved = 1 << 30, 0, job.saved
+        rename = Path.rename
+
+        def move(path: Path, target: Path) -> Path:
+            if path.name == writing.STAGING_DIR and target.is_relative_to(job.saved):
+                raise OSError(errno.EXDEV, "Invalid cross-device link")
+            return rename(path, target)
+
+        monkeypatch.setattr(Path, "rename", move)
+        monkeypatch.setattr(download, "is_same_mount", lambda a, b: a == b)
+        monkeypatch.setattr(space, "COPY_BYTES", 4_096)
+        for module in (space, download):
+            usage = SimpleNamespace(disk_usage=self._usage, rmtree=shutil.rmtree)
+            monkeypatch.setattr(module, "shutil", usage)
+        for module in (writing, download):
+            monkeypatch.setattr(module, "workspace_of", lambda _: 0)
+
+    @property
+    def used(self) -> int:
+        return sum(file.stat().st_size for file in files_in(self._saved))
+
+    def _usage(self, path: Path) -> SimpleNamespace:
+        self.peak = max(self.peak, self.used)
+        return SimpleNamespace(total=TOTAL, free=KEPT + self.room - self.used)
+
+
+@pytest.fixture
+def disk(job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> SharedDisk:
+    return SharedDisk(job, monkeypatch)
+
+
+def test_nodes_that_share_a_disk_copy_only_if_all_fit(job: NightlyJob, disk: SharedDisk) -> None:
+    job.run("backup", job.saved / "1")
+    job.run("verify", job.saved / "1")
+    before = disk.used
+    disk.room = before * 3 // 2
+    missing = job.run("backup", job.saved / "2", code=5).json["missing"]
+    assert [*missing] == NAMES
+    assert "not enough space" in missing["n1"]
+    assert disk.used == before
+    job.run("backup", job.saved / "2", "--node", "n1")
+
+
+def test_a_copy_stops_when_the_disk_fills_meanwhile(
+    job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fill(descriptor: int) -> None:
+        disk.room = disk.used if disk.used else disk.room
+
+    monkeypatch.setattr(space, "sync_descriptor", fill)
+    result = job.run("backup", job.saved / "1", "--node", "n1", code=5)
+    assert "not enough space" in result.json["missing"]["n1"]
+    assert disk.peak > 0
+    assert [*job.saved.glob("1/*")] == []
+    data_dir = job.ring.machines["n1"].settings.data_dir
+    assert [*data_dir.glob("backup.*")] == []
+
+
+def test_a_node_removes_the_draft_of_its_previous_process(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine, draft = job.ring.machines["n1"], job.saved / "1/n1.part"
+    record = machine.settings.data_dir / writing.DRAFT_RECORD
+    at_the_crash = []
+    monkeypatch.setattr(writing, "verify_draft", lambda _: at_the_crash.append(record.read_bytes()))
+    job.run("backup", job.saved / "1", "--node", "n1")
+    job.ring.stop(["n1"])
+    (job.saved / "1/n1").rename(draft)
+    record.write_bytes(*at_the_crash)
+    job.ring.start(["n1"])
+    assert eventually(lambda: not draft.exists())
+    assert not record.exists()
+
+
+def test_a_fetch_onto_a_disk_of_the_nodes_leaves_their_reserve(
+    job: NightlyJob, disk: SharedDisk
+) -> None:
+    disk.room = 20_000
+    assert "not enough space" in job.fetch("1", code=5)["missing"]["n3"]
+    assert disk.used <= disk.room
+
+
+def test_a_node_gives_up_a_held_backup_only_if_that_frees_needed_space(
+    job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy = NodeFetch.copy
+
+    def compact_and_copy(fetch: NodeFetch, on_step) -> None:
+        machine = job.ring.machines["n1"]
+        if should_compact:
+            compaction = machine._store.compact()
+            assert eventually(lambda: not compaction.running)
+        disk.room = -1
+        job.ring.run(1_000)
+        disk.room = 1 << 30
+        copy(fetch, on_step)
+
+    monkeypatch.setattr(NodeFetch, "copy", compact_and_copy)
+    should_compact = False
+    job.fetch("1", "--node", "n1")
+    job.write()
+    should_compact = True
+    assert "almost full" in job.fetch("2", "--node", "n1", code=5)["missing"]["n1"]
