@@ -9,6 +9,7 @@ from argparse import Namespace
 from pathlib import Path
 
 from bench import arguments, listing
+from bench.backups import suite as backups
 from bench.common import machine
 from bench.compare import suite as compare
 from bench.faults import bad_node, outage, overload, reunion, slow_scans
@@ -45,7 +46,7 @@ SUITES = {
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
     "large": large, "cold-reads": cold_reads,
-    "slow-scans": slow_scans, "gateway": gateway,
+    "slow-scans": slow_scans, "gateway": gateway, "backups": backups,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

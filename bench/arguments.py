@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from bench.backups import suite as backups
 from bench.compare import suite as compare
 from bench.faults import bad_node, impairments, outage, overload, reunion, slow_scans
 from bench.gateway import suite as gateway
@@ -282,6 +283,12 @@ def _soak_commands(command: Callable[..., Command]) -> None:
     add("--cache-size", COMMON["--size"][0], "size of a cache entry in bytes")
     add("--build", str, "folder that keeps the built store for later runs", metavar="FOLDER")
     add("--build-only", bool, "build the store in the --build folder, and run no load")
+
+    about = "measure the bytes and CPU time of nightly backups"
+    add = command("backups", about, backups.Config, f"--keys --size {OUTPUT}")
+    add("--base", str, "an earlier checkout to measure first, on the same ring")
+    add("--changed", SHARE, "fraction of the keys that change each night")
+    add("--nights", number(1, 100), "backups after the first one")
 
     about = "compare the costs of two soaks of different sizes"
     add = command("soak-ratios", about, ratios.Config, "--json")

@@ -41,6 +41,11 @@ GOALS = (
         "slow-scans",
     ),
     Goal(
+        "a nightly backup after 1% of the keys changed",
+        "at most 1.2 times the new tables transferred, and a quarter of the CPU time of 0.7.0",
+        "backups --base BASE",
+    ),
+    Goal(
         "bytes that nodes send per large put, N=3",
         "at most 2.3 copies, with no failed small call",
         "large",
