@@ -2,7 +2,9 @@
 
 While a node is down, every run is incomplete, and its parts are the only recent copies of the other
 nodes. A run that has the newest part of any node is therefore deleted only for lack of space, and
-one from before a loss of data never is. Nothing here deletes a complete backup.
+only for a run that includes that node. One from before a loss of data never is.
+
+Nothing here deletes a complete backup.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from dynamo.backups.stored import (
     ring_still_has,
     why_unexamined,
 )
+from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.server.backups.manifest import BackupError
 
@@ -41,6 +44,9 @@ class FailedRuns:
         cluster = next(iter(snapshots.values()))["cluster"]
         backups = find_backups(current.parent, retention)
         self._backups = [x for x in backups if not x.why_exempt(cluster)]  # the newest first
+        for backup in backups:
+            if backup.is_failed_run and (why := backup.why_exempt(cluster)):
+                retention.kept[backup.path] = why
 
     def _others(self) -> list[StoredBackup]:
         """The failed runs except the current one, the oldest first."""
@@ -57,11 +63,17 @@ class FailedRuns:
         firsts = [next((x for x in newer if name in x.parts), None) for name in run.parts]
         return [x for x in newer if x is newer[0] or x in firsts]
 
-    def _has_newest_part(self, run: StoredBackup) -> bool:
-        """Whether a run has the newest part of a node that is still a member, or may be."""
-        newer = self._newer(run)
-        nodes = {name for name in run.parts if not newer or name in newer[-1].absent}
-        return any(all(name not in x.parts for x in newer) for name in nodes)
+    def _newest_parts(self, run: StoredBackup) -> set[str]:
+        """The members of which no later backup has a part."""
+        members = {name for note in self._snapshots.values() for name in note.get("members", ())}
+        return (members & {*run.parts}).difference(*(x.parts for x in self._newer(run)))
+
+    def new_bytes(self, is_full: bool) -> int:
+        """The size of the snapshots' files, except those that a complete backup can supply."""
+        sources = [x for x in self._backups if x.is_complete and not is_full]
+        known = {x["sha256"] for y in sources for note in y.notes for x in note["files"].values()}
+        files = [file for note in self._snapshots.values() for file in note["files"].values()]
+        return sum(file["bytes"] for file in files if file["sha256"] not in known)
 
     def limit(self, keep: int) -> None:
         """Delete the runs that have `keep` newer failed runs, or any for those without a part."""
@@ -70,7 +82,7 @@ class FailedRuns:
             if not run.parts:  # only drafts, which nothing can restore
                 if run is not self._backups[0]:
                     self._delete(run)
-            elif self._has_newest_part(run):
+            elif self._newest_parts(run):
                 kept.setdefault(run.path, "it is incomplete, but the newest backup of some nodes")
             elif sum(x.is_failed_run for x in self._newer(run)) < keep:
                 kept.setdefault(run.path, f"it is one of the newest {keep} incomplete runs")
@@ -85,7 +97,7 @@ class FailedRuns:
         runs = [run for run in self._others() if not self._why_protected(run)]
         free = shutil.disk_usage(self._current.parent).free
         is_enough = free + _exclusive_bytes(run.path for run in runs) >= needed_bytes
-        spare = [run for run in runs if not self._has_newest_part(run)]
+        spare = [run for run in runs if not self._newest_parts(run)]
         newest = [run for run in runs if run not in spare]
         if not is_enough:
             why = "it is incomplete, but deleting it would not make enough room"
@@ -101,7 +113,10 @@ class FailedRuns:
             elif run.states:
                 losses = (find_loss(run, newer) for newer in self._successors(run))
                 reason = next((f"it is from before {loss}" for loss in losses if loss), "")
-                if self._has_newest_part(run) and not ring_still_has(run, self._snapshots):
+                newest = self._newest_parts(run)
+                if absent := sorted(newest - {*self._snapshots}):
+                    reason = reason or f"it has the newest backup of {join_words(absent)}"
+                elif (newest or not self._newer(run)) and not ring_still_has(run, self._snapshots):
                     reason = reason or "it may have data that the ring has lost since"
         except (BackupError, OSError) as error:
             reason = why_unexamined(error)

@@ -49,7 +49,7 @@ from dynamo.server.backups.manifest import (
     read_manifest,
     snapshot_ms,
 )
-from dynamo.server.backups.space import NoSpace, disk_id
+from dynamo.server.backups.space import NoSpace, describe_disk, disk_id
 from dynamo.storage import StoreError
 
 RUNS_MAX = 5  # attempts while restarts or ring changes disturb the snapshots
@@ -180,6 +180,8 @@ class RunFetch:
         if not self._node:  # a member of the run may have left since
             is_whole &= not absent_members([*drafts.values(), *(existing[x] for x in own)])
         is_resumable = len(runs) == 1 and (None in runs) == bool(self._node) and is_whole
+        if self._options.is_full:  # the interrupted command may have linked tables
+            is_resumable &= all(x.stat().st_nlink == 1 for x in self._directory.glob("*/*/*.sst"))
         if (
             is_resumable
             and self._renew(drafts, self._connection.query_timeout)
@@ -226,8 +228,7 @@ class RunFetch:
             name: NodeFetch(context, self._survey.ring.nodes[name], directory / name, held)
             for name, held in self._held.items()
         }
-        disks, own = [x["disk"] for x in self._held.values() if "disk" in x], disk_id(directory)
-        keep_bytes = max((disk["keep_bytes"] for disk in disks if disk["id"] == own), default=0)
+        keep_bytes = self._bytes_to_keep_free()
         for fetch in fetches.values():
             fetch.keep_free_bytes = keep_bytes
         total = sum(fetch.total_bytes for fetch in fetches.values())
@@ -281,15 +282,25 @@ class RunFetch:
                     run = take_snapshots(self._connection, self._survey, self._node, "", timeout)
                     self._release(run.notes)
                     self._snapshots = run.notes
-                if not self._make_room(0):
+                if not self._make_room():
                     raise
 
-    def _make_room(self, needed_bytes: int) -> bool:
+    def _make_room(self, needed_bytes: int | None = None) -> bool:
         """Delete a failed run if `--keep` allows that, and return whether there was one."""
         if self._options.keep and self._snapshots:
             with suppress(OSError):
-                return self._failed_runs().make_room(needed_bytes)
+                runs = self._failed_runs()
+                return runs.make_room(needed_bytes or runs.new_bytes(self._options.is_full))
         return False
+
+    def _bytes_to_keep_free(self) -> int:
+        """The space that a node may need on the destination's disk, even one that is down."""
+        directory = self._directory.resolve()
+        disks, own = [x["disk"] for x in self._held.values() if "disk" in x], disk_id(directory)
+        if shared := [disk["keep_bytes"] for disk in disks if disk["id"] == own]:
+            return max(shared)
+        is_own_volume = os.path.ismount(directory.parent) and directory.parent != Path("/")
+        return 0 if is_own_volume else describe_disk(directory, directory, 0)["keep_bytes"]
 
     def _failed_runs(self) -> FailedRuns:
         return FailedRuns(self._directory.resolve(), self._snapshots, self.result.retention)

@@ -44,12 +44,20 @@ def find_stores(directory: Path) -> dict[str, Path]:
             elif _belongs_to_node(child):
                 is_data = os.path.exists(child / "place")
                 stores[child.name] = child if is_data else child / "data"
-    if not any(map(is_store, stores.values())):
+    if not any(is_store(path) or _is_unreadable(path) for path in stores.values()):
         raise ConfigurationError(
             f"{directory} contains no node data: specify the data_dir from a node's configuration "
             "file, or a backup"
         )
     return stores
+
+
+def _is_unreadable(folder: Path) -> bool:
+    try:
+        os.scandir(folder).close()
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def _belongs_to_node(folder: Path) -> bool:

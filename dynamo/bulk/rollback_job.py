@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from statistics import median_low
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
@@ -27,8 +28,9 @@ from dynamo.bulk.rollback import (
 from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
-from dynamo.client.errors import DynamoError
+from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.client.formatting import key_text
+from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 
 if TYPE_CHECKING:
@@ -71,10 +73,13 @@ def open_rollback(
         on_unreachable(unreachable)
     all_up = not unreachable and len(ring.nodes) >= ring.n
     client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES, w="quorum")
+    raw, reachable = Raw(client), {x: y for x, y in ring.nodes.items() if x not in unreachable}
+    with suppress(AccessDenied):  # nodes before 0.8.0 report only their own clocks
+        replies = connection.transport.status(reachable, reports.STATUS, connection.query_timeout)
+        if clocks := [reply["wall_ms"] for reply in replies.values() if reply.get("wall_ms")]:
+            raw.set_ring_time(median_low(clocks))
     with scratch_database() as scratch:
-        yield RollbackJob(
-            Reverter(Raw(client), scratch, source.selection, all_up), source, delete_new
-        )
+        yield RollbackJob(Reverter(raw, scratch, source.selection, all_up), source, delete_new)
 
 
 class RollbackJob:

@@ -55,7 +55,7 @@ Page = tuple[list[Row], bytes | None]
 # System errors that say nothing about the stored data.
 _MACHINE_ERRORS = (
     *(errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM),
-    *(errno.EMFILE, errno.ENFILE, errno.ENOMEM),
+    *(errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EFBIG, errno.ENOLCK),
 )
 _MACHINE_TEXTS = (
     *map(os.strerror, _MACHINE_ERRORS),
@@ -68,7 +68,7 @@ def is_machine_fault(error: BaseException) -> bool:
     if isinstance(error, OSError) and error.errno:
         return error.errno in _MACHINE_ERRORS
     if isinstance(error, StoreUnusable | MemoryError):
-        return True
+        return not isinstance(error, StoreDamaged)
     # The engines report system errors only as text.
     return any(text in str(error) for text in _MACHINE_TEXTS)
 

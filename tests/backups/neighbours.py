@@ -115,6 +115,7 @@ class Neighbours:
                 "of some nodes",
                 "enough room",
                 "lost since",
+                "newest backup of",
                 "examined",
                 "other files",
                 "keep.txt",

@@ -103,8 +103,9 @@ def test_a_damaged_table_is_fetched_again_and_its_backups_are_named(job: Nightly
     assert job.fetch("4")["damaged"] == []
 
 
+@pytest.mark.parametrize("options", [(), ("--full",)])
 def test_a_resumed_fetch_does_not_write_through_a_link(
-    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
 ) -> None:
     def interrupt(*args: object) -> None:
         raise KeyboardInterrupt
@@ -116,7 +117,8 @@ def test_a_resumed_fetch_does_not_write_through_a_link(
     table = job.largest_table("1")
     assert table.samefile(job.saved / "2/n1.part/data" / table.name)
     os.truncate(table, 100)
-    assert job.fetch("2")["resumed"]
+    assert job.fetch("2", *options)["resumed"] == (not options)
+    assert {x.path.stat().st_nlink for x in tables_of(job.saved / "2")} == {1} or not options
     assert table.stat().st_size == 100
     job.run("verify", job.saved / "2")
 

@@ -105,9 +105,12 @@ def test_a_node_removes_the_draft_of_its_previous_process(
     assert not record.exists()
 
 
+@pytest.mark.parametrize("is_known", [True, False])
 def test_a_fetch_onto_a_disk_of_the_nodes_leaves_their_reserve(
-    job: NightlyJob, disk: SharedDisk
+    job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch, is_known: bool
 ) -> None:
+    if not is_known:  # as when the node on that disk is down
+        monkeypatch.setattr("dynamo.backups.fetch.disk_id", lambda _: "another disk")
     disk.room = 20_000
     assert "not enough space" in job.fetch("1", code=5)["missing"]["n3"]
     assert disk.used <= disk.room

@@ -18,7 +18,7 @@ from dynamo.bulk.salvage import salvage_keys
 from dynamo.core.base import spaces
 from dynamo.server.backups import last_backup
 from dynamo.server.backups.manifest import period_of, taken_ms
-from dynamo.storage import engines, open_store, rocks_offline
+from dynamo.storage import StoreDamaged, engines, open_store, rocks_offline
 from tests.backups import seams
 from tests.backups.nightly import NAMES, NightlyJob
 from tests.backups.nightly import job as job
@@ -78,11 +78,26 @@ def test_the_last_copies_do_not_go_in_vain(
     assert job.left == ["0", "3"]
 
 
-def test_a_volume_without_room_for_a_directory_is_freed(
+def test_the_only_recent_copy_of_an_absent_node_stays(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    volume = Volume(job.saved, monkeypatch)
     job.ring.stop(["n3"])
     fail(job, "1")
+    volume.capacity = volume.used + 1_000
+    assert job.fetch("2", "--node", "n1", "--full", "--keep", 1, code=5)["deleted"] == []
+    job.ring.stop(["n2"])
+    assert fail(job, "3")["kept"]["1"] == "it has the newest backup of n2"
+
+
+@pytest.mark.parametrize("is_enough", [True, False])
+def test_a_volume_without_room_for_a_directory_is_freed(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch, is_enough: bool
+) -> None:
+    job.ring.stop(["n2", "n3"])
+    fail(job, "1")
+    if not is_enough:
+        Volume(job.saved, monkeypatch).capacity = 0
     mkdir = Path.mkdir
 
     def make(path: Path, *args: object, **options: object) -> None:
@@ -93,7 +108,7 @@ def test_a_volume_without_room_for_a_directory_is_freed(
     monkeypatch.setattr(Path, "mkdir", make)
     job.ring.start(NAMES)
     assert job.ring.settle()
-    assert job.fetch("2", "--keep", 1)["deleted"] == ["1"]
+    assert job.fetch("2", "--keep", 1, code=0 if is_enough else 5)["deleted"] == ["1"] * is_enough
 
 
 def test_a_failed_run_from_before_a_loss_is_never_deleted(
@@ -181,6 +196,16 @@ def test_a_fault_of_this_machine_is_not_corruption(
     refusal = job.run("restore", job.saved / "1/n1", "-c", file, "--force", code=8).err
     assert "could not be checked" in refusal
     assert "corrupt" not in refusal
+
+
+def test_a_store_that_cannot_be_repaired_is_corrupt(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*args: object, **options: object) -> None:
+        raise StoreDamaged("it is corrupt and cannot be repaired")
+
+    monkeypatch.setattr(rocks_offline, "open_database", refuse)
+    assert "failed verification" in job.fetch("1", code=5)["missing"]["n1"]
 
 
 def test_a_folder_of_a_file_server_is_not_restored(job: NightlyJob) -> None:

@@ -32,7 +32,7 @@ class Volume:
                 return super().write(data)
 
         monkeypatch.setattr(node_fetch, "open", LimitedFile, raising=False)
-        monkeypatch.setattr(fetch, "disk_id", lambda _: "a disk without nodes")
+        monkeypatch.setattr(fetch.RunFetch, "_bytes_to_keep_free", lambda _: 0)
         usage = SimpleNamespace(disk_usage=lambda _: SimpleNamespace(free=self.free))
         monkeypatch.setattr(failed_runs, "shutil", usage)
 

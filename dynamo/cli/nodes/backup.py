@@ -105,7 +105,7 @@ def backup(
         _print_errors(shell, result.errors, fetch)
     else:
         _print_success(shell, result, fetch)
-    _print_earlier_backups(shell, result)
+    _print_details(shell, result)
     if result.errors:
         if keep:
             shell.print("No complete backup was deleted.")
@@ -131,7 +131,11 @@ def _backup_json(into: Path, result: FetchResult) -> dict[str, Any]:
     }
 
 
-def _print_earlier_backups(shell: Shell, result: FetchResult) -> None:
+def _print_details(shell: Shell, result: FetchResult) -> None:
+    """Print what could not be checked, and what has become of earlier backups."""
+    for why in dict.fromkeys(result.unchecked.values()):
+        names = join_words(name for name, x in result.unchecked.items() if x == why)
+        shell.print(f"WARNING: the rows of {names} were not checked: {why}.")
     if result.displaced:
         shell.print(f"The parts of an earlier, incomplete run were moved to {result.displaced}.")
     if result.damaged:
@@ -183,9 +187,6 @@ def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
         shell.print(f"{count} backed up to this machine, and {checked}.")
         transferred, reused = size_text(result.transferred_bytes), size_text(result.reused_bytes)
         shell.print(f"Transferred {transferred}, and reused {reused} from earlier backups.")
-        for why in dict.fromkeys(result.unchecked.values()):
-            names = join_words(name for name, x in result.unchecked.items() if x == why)
-            shell.print(f"WARNING: the rows of {names} were not checked: {why}.")
     else:
         shell.print(f"{count} backed up. Each backup is on its node's machine.")
         # Only releases that verify their backups describe their losses.

@@ -214,12 +214,16 @@ class Raw:
         """Return the Unix time in milliseconds. After `properties`, it is the ring time."""
         return self._calls.clock.wall_ms() + self._behind_ms
 
+    def set_ring_time(self, ring_ms: int) -> None:
+        """Make `wall_ms` continue from this time."""
+        self._behind_ms = ring_ms - self._calls.clock.wall_ms()
+
     def properties(self) -> dict[bytes, reports.Bucket]:
         """Return the properties of every bucket that has any, and learn the ring time."""
         op = Op(m.Status, b"", self._calls.deadline_ms(), StatusParams("buckets"))
         reply: reports.Buckets = msgspec.json.decode(response_of(self._driver.run_op(op)).body)
         if ring_ms := reply.get("ring_ms"):
-            self._behind_ms = ring_ms - self._calls.clock.wall_ms()
+            self.set_ring_time(ring_ms)
         return {bytes.fromhex(bucket["bucket"]): bucket for bucket in reply["buckets"]}
 
     def newest(self) -> frozenset[bytes]:
