@@ -69,6 +69,8 @@ RESERVE_LOW_SHARE = 0.75
 # A failed commit stops the node, so it pauses its writes when only this much is free.
 PAUSE_BYTES, PAUSE_SHARE = 16 << 20, 0.125  # the lower applies; the share is of the reserve
 BALLAST_BYTES, BALLAST_SHARE = 2 << 20, 0.25  # likewise
+UNCHECKED_BYTES = 128 << 10  # how much a batch may grow before the free space is checked again
+BATCH_COPIES = 2  # a row is written to the log, and later to a table or the database
 SPACE_CHECK_S = 0.02  # how long `can_write` relies on a disk that was above its reserve
 
 # Prefetched rows take this share of the cache size in addition. A larger cache than the default
@@ -131,6 +133,7 @@ class DiskStore(ABC):
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._free: bool | None = None
+        self._batch_bytes = self._checked_batch_bytes = 0  # now, and at the last check of the space
         self._directory_error = ""
         self._failure = ""
         self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
@@ -316,6 +319,7 @@ class DiskStore(ABC):
         if space in _MEASURED_SPACES:
             self._measure(space, key, len(key) + len(value))
         self._dirty[space][key] = value
+        self._batch_bytes += len(key) + len(value)
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:
@@ -502,7 +506,7 @@ class DiskStore(ABC):
             for dirty in filter(None, self._dirty):
                 dirty.clear()
             self._deleted_ranges.clear()
-            self._free = None
+            self._free, self._batch_bytes = None, 0
         elif sync and self._has_unsynced:
             self._sync_log()
         elif not self._has_unsynced:
@@ -587,8 +591,9 @@ class DiskStore(ABC):
     # --- Disk space ------------------------------------------------------------------------------
 
     def has_free_space(self) -> bool:
-        # Called per put. A positive result is cached for the batch (a check takes 1.5 us).
-        if not (self._free and self._is_dirty()):
+        # Called per put. A positive result is cached within a batch (a check takes 1.5 us).
+        has_grown = self._batch_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
+        if has_grown or not (self._free and self._is_dirty()):
             self._free = self._has_space()
         return self._free
 
@@ -671,7 +676,8 @@ class DiskStore(ABC):
             self._directory_error = f"its data directory is {state} ({error.strerror or error})"
             return False
         self._directory_error = ""
-        if self._has_room(disk.free, self._reserve(disk.total)):
+        self._checked_batch_bytes = self._batch_bytes
+        if self._has_room(disk.free, self._reserve(disk.total) + BATCH_COPIES * self._batch_bytes):
             return True
         self._ample_until_s = 0
         return False
