@@ -30,6 +30,10 @@ QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
 HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
+DROPPED_HINT = (
+    "Connection attempts time out: the machine is down, a firewall drops them, or the node is "
+    'short of file descriptors and has logged "too many connections". '
+)
 
 
 class Topology(NamedTuple):
@@ -210,22 +214,28 @@ class AdminConnection:
         """Build the error to raise when none of these nodes responded."""
         from dynamo.admin.node_advice import START, node_advice
         from dynamo.net.launch import Launch
+        from dynamo.net.tcp_probe import NO_RESPONSE
 
         names = list(names)
         if rejection := self._rejection(names):
             return rejection
         silent = f"no response within {self.query_timeout:g} s"
+        probes = self.transport.probe(self._addresses_of(names), self.first_timeout)
+        dropped = DROPPED_HINT if NO_RESPONSE in probes.values() else ""
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
             dict.fromkeys(names, silent),
-            hint="Specify another address with --url or DYNAMO_URL, or "
+            hint=f"{dropped}Specify another address with --url or DYNAMO_URL, or "
             f"{node_advice(START, 'a node', Launch())}",
         )
 
+    def _addresses_of(self, names: list[str]) -> dict[str, Address]:
+        known = self.seeds() | self._known | {str(x): x for x in self._known.values()}
+        return {name: known[name] for name in names if name in known}
+
     def _rejection(self, names: list[str]) -> ConnectionFailed | None:
         """Return the error for nodes that are running, if some fail the key's handshake."""
-        known = self.seeds() | self._known | {str(x): x for x in self._known.values()}
-        failures = self._failed_handshakes({name: known[name] for name in names if name in known})
+        failures = self._failed_handshakes(self._addresses_of(names))
         if not failures:
             return None
         reason, hint = next(iter(failures.values()))
