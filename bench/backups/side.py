@@ -77,8 +77,12 @@ def main(given: dict[str, Any]) -> None:
                 write(ring, rng.sample(range(keys), max(1, round(keys * given["changed"]))), size)
             last = folder / given["saved"] / str(number)
             nights.append(night(ring, last, known))
-    saved_keys = sum(x["keys"] for x in command("verify", last)["buckets"])
-    print(json.dumps({"module": dynamo.__file__, "nights": nights, "saved_keys": saved_keys}))
+            print(f"{given['saved']}, backup {number}: {nights[-1]}", file=sys.stderr)
+    if given["saved"] == "this":
+        found = sum(bucket["keys"] for bucket in command("verify", last)["buckets"])
+        if found != keys:
+            sys.exit(f"the last backup has {found:,} of {keys:,} keys")
+    print(json.dumps({"module": dynamo.__file__, "nights": nights}))
 
 
 if __name__ == "__main__":

@@ -66,8 +66,6 @@ def _measure(checkout: Path, given: Json) -> list[Json]:
     measured = json.loads(done.stdout)
     if not Path(module := measured["module"]).is_relative_to(checkout):
         raise ValueError(f"Python imported {module}, which is not in {checkout}")
-    if measured["saved_keys"] != given["keys"]:
-        raise ValueError(f"the last backup of {checkout} has {measured['saved_keys']:,} keys")
     return list(measured["nights"])
 
 

@@ -199,6 +199,7 @@ def describe_backup(note: reports.BackupNote, folder: Path | str) -> reports.Bac
     backup.pop("checksums", None)
     backup.pop("members", None)
     backup.pop("incarnations", None)
+    backup.pop("table_hashes", None)
     return backup
 
 

@@ -1,7 +1,7 @@
 """The parts of backups and restores that do not run in a node. This package is internal.
 
     fetch        copies one run to this machine. `node_fetch` copies each node, in `parallel`
-    reuse        finds the tables that earlier backups have
+    reuse        finds the tables that earlier backups have, which `table_checks` reads
     directory    the files and the lock of a fetched backup
     check        checks one node's backup
     sets         reads and verifies the backups of a ring, and `coverage` whether they are whole

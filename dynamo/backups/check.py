@@ -18,10 +18,11 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import OfflineView
 from dynamo.backups.stores import open_stores, time_of_part
+from dynamo.backups.table_checks import TableChecks
 from dynamo.client.formatting import plural
 from dynamo.core.base import reports, spaces
 from dynamo.core.values.records import intact
-from dynamo.server.backups.checksums import TableChecksums, describe_file
+from dynamo.server.backups.checksums import describe_file
 from dynamo.server.backups.manifest import DATA, CannotCheck, checksums_of, read_manifest
 from dynamo.server.backups.writing import CORRUPT_EXIT_CODE
 from dynamo.storage.contract import StoreError, StoreUnusable, is_machine_fault
@@ -46,7 +47,7 @@ def check_node(
     folder: Path,
     progress: ProgressCallback,
     note: reports.BackupNote | None = None,
-    checksums: TableChecksums | None = None,
+    checksums: TableChecks | None = None,
     decoded: Collection[str] = (),
 ) -> NodeCheck:
     """Read a node's backup, without modifying it. Raises BackupError if it has no note.
@@ -87,21 +88,23 @@ def check_files(
     folder: Path,
     note: reports.BackupNote,
     progress: ProgressCallback,
-    checksums: TableChecksums | None = None,
+    checksums: TableChecks | None = None,
 ) -> list[str]:
     """Compare each file with its checksum, if it has one, and describe those that differ.
 
-    Raises CannotCheck.
+    Without `checksums`, every file is read, and compared by SHA-256. Raises CannotCheck.
     """
     files, problems = checksums_of(note), []
-    describe = checksums.describe if checksums else describe_file
+    matches = checksums.matches if checksums else _has_checksum
+    if checksums:
+        checksums.learn(note)
     advance = start_step(progress, f"files of {note['node']}", len(files))
     for name, expected in files.items():
         path = folder / name
         try:
             if not stat.S_ISREG(path.stat().st_mode):
                 problems.append(f"{path} is missing")
-            elif describe(path) != expected:
+            elif not matches(path, expected):
                 problems.append(f"{path} has a wrong checksum")
         except (FileNotFoundError, NotADirectoryError):
             problems.append(f"{path} is missing")
@@ -112,6 +115,10 @@ def check_files(
             problems.append(why)
         advance(1)
     return problems
+
+
+def _has_checksum(path: Path, expected: reports.BackupFile) -> bool:
+    return describe_file(path) == expected
 
 
 def _has_intact_new_rows(

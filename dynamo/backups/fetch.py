@@ -38,10 +38,10 @@ from dynamo.backups.retention import apply_retention
 from dynamo.backups.reuse import EarlierTables, directories_next_to
 from dynamo.backups.sets import read_states
 from dynamo.backups.stored import Retention
+from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory
 from dynamo.ownership import acting_as, check_links, owner_of
-from dynamo.server.backups.checksums import TableChecksums
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
     BackupError,
@@ -98,7 +98,7 @@ class RunFetch:
         self._directory, self._node, self._on_progress = directory, node, progress
         self._held: dict[str, reports.HeldBackup] = {}  # the backups that are not published yet
         self._renewed_s = monotonic()
-        self._checksums = TableChecksums()
+        self._checksums = TableChecks()
         self._snapshots: dict[str, reports.BackupNote] = {}  # the latest that nodes have taken
         self.result = FetchResult()
 

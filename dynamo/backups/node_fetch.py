@@ -23,10 +23,11 @@ from dynamo.backups import directory as parts
 from dynamo.backups.check import check_node
 from dynamo.backups.parallel import RateLimit, wait_for_limits
 from dynamo.backups.reuse import EarlierTables
+from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
 from dynamo.fsync import sync, write_synced
 from dynamo.net.addresses import Address
-from dynamo.server.backups.checksums import TableChecksums, is_table
+from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.download import READ_BYTES_MAX
 from dynamo.server.backups.manifest import DATA, MANIFEST, BackupError
 from dynamo.server.backups.space import require_space
@@ -49,7 +50,7 @@ class FetchContext(NamedTuple):
     """What the fetches of all nodes of a command share."""
 
     connection: AdminConnection
-    checksums: TableChecksums
+    checksums: TableChecks
     earlier: EarlierTables
     limit: RateLimit
 
@@ -209,5 +210,6 @@ class NodeFetch:
             problems = "; ".join(check.problems)
             raise DamagedBackup(f"the backup failed verification: {problems}. {DAMAGED}")
         note["rows_checked"] = not check.unchecked
+        note["table_hashes"] = context.checksums.hashes_of(note["files"].values())
         write_synced(self._draft / MANIFEST, json.dumps(note, indent=1) + "\n")
         return check.unchecked

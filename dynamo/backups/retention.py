@@ -20,8 +20,8 @@ from dynamo.backups.stored import (
     find_loss,
     why_unexamined,
 )
+from dynamo.backups.table_checks import TableChecks
 from dynamo.fsync import write_synced
-from dynamo.server.backups.checksums import TableChecksums
 from dynamo.server.backups.manifest import BackupError, CannotCheck
 
 
@@ -37,7 +37,7 @@ class _Review:
     """Decides on each backup in turn, from the newest to the oldest."""
 
     def __init__(
-        self, newest: StoredBackup, keep: int, progress: ProgressCallback, checksums: TableChecksums
+        self, newest: StoredBackup, keep: int, progress: ProgressCallback, checksums: TableChecks
     ) -> None:
         self._newest, self._keep = newest, keep
         self._progress, self._checksums = progress, checksums
@@ -92,7 +92,7 @@ class _Review:
 
 
 def apply_retention(
-    newest: Path, keep: int, progress: ProgressCallback, checksums: TableChecksums | None = None
+    newest: Path, keep: int, progress: ProgressCallback, checksums: TableChecks | None = None
 ) -> Retention:
     """Delete what is unnecessary next to `newest`, if that passes verification.
 
@@ -103,7 +103,7 @@ def apply_retention(
     others = [x for x in find_backups(newest.parent, retention) if x.path != newest]
     if not others:
         return retention
-    review = _Review(StoredBackup(newest), keep, progress, checksums or TableChecksums())
+    review = _Review(StoredBackup(newest), keep, progress, checksums or TableChecks())
     if why := review.why_unusable():
         return Retention([], retention.kept | {backup.path: why for backup in others})
     for backup in others:

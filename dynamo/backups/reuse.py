@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.backups import directory as parts
+from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
 from dynamo.ownership import file_uid
-from dynamo.server.backups.checksums import TableChecksums, drop_from_page_cache, is_table
+from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.manifest import snapshot_ms
 from dynamo.storage.contract import is_machine_fault
 
@@ -33,13 +34,14 @@ class _Source(NamedTuple):
 class EarlierTables:
     """The tables of the backups in some directories. Any thread may call its methods."""
 
-    def __init__(self, directories: list[Path], checksums: TableChecksums) -> None:
+    def __init__(self, directories: list[Path], checksums: TableChecks) -> None:
         self._checksums, self._uid = checksums, file_uid()
         self._sources: dict[_Content, list[_Source]] = {}  # the newest first
         self._decoded: set[_Content] = set()  # an earlier command has checked their rows
         self.damaged: set[Path] = set()  # the tables that do not match their checksums
         found = [part for directory in directories for part in self._parts_in(directory)]
         for folder, note, is_draft in sorted(found, key=lambda part: -snapshot_ms(part[1])):
+            checksums.learn(note)
             for name, file in note.get("files", {}).items():
                 if is_table(name) and parts.FILE_NAME.fullmatch(name):
                     content = _content(file)
@@ -70,9 +72,7 @@ class EarlierTables:
             try:
                 if not self._is_own(path.lstat(), stat.S_IFREG):
                     continue
-                if not self._checksums.is_known(path):
-                    drop_from_page_cache(path)  # the cache would hide a bad sector
-                if self._checksums.describe(path) == expected:
+                if self._checksums.matches(path, expected):
                     return path
             except OSError as error:
                 if isinstance(error, FileNotFoundError) or is_machine_fault(error):

@@ -21,11 +21,11 @@ from dynamo.backups import directory as parts
 from dynamo.backups.check import check_files
 from dynamo.backups.coverage import NodeState, absent_members, find_gaps, latest
 from dynamo.backups.sets import read_states, verify_backup
+from dynamo.backups.table_checks import TableChecks
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.core.cluster.items import LEFT
-from dynamo.server.backups.checksums import TableChecksums
 from dynamo.server.backups.manifest import (
     DATA,
     MANIFEST,
@@ -94,7 +94,7 @@ class StoredBackup:
         except (StoreError, DynamoError, BackupError, OSError) as error:
             raise CannotCheck(str(error)) from None
 
-    def find_problems(self, progress: ProgressCallback, checksums: TableChecksums) -> list[str]:
+    def find_problems(self, progress: ProgressCallback, checksums: TableChecks) -> list[str]:
         """Verify a complete backup, except for rows that were read before. Raises CannotCheck."""
         notes = [*self.parts.values()]
         if not is_one_run(notes) or not self.is_decoded:

@@ -10,7 +10,7 @@ import shutil
 
 import pytest
 
-from dynamo.backups import check
+from dynamo.backups import check, table_checks
 from dynamo.backups.node_fetch import NodeFetch
 from dynamo.core.base import spaces
 from dynamo.server.backups import checksums
@@ -41,6 +41,8 @@ def test_unchanged_tables_are_linked_and_not_checked_again(
     job.write(2)
     read = calls_to(monkeypatch, checksums, "describe_file")
     decoded = calls_to(monkeypatch, check, "check_rows")
+    fed, feed = [], table_checks._feed
+    monkeypatch.setattr(table_checks, "_feed", lambda *args: fed.append(args) or feed(*args))
     second = job.fetch("2", "--keep", 2)
 
     assert second["reused_bytes"] == sum(old.values())
@@ -50,11 +52,19 @@ def test_unchanged_tables_are_linked_and_not_checked_again(
     on_nodes = {(x.parts[-3][:2], x.name) for x in read if "backup.fetch" in x.parts}
     assert on_nodes
     assert not on_nodes & old_names
-    assert len(
-        [x for x in read if x.is_relative_to(job.saved / "1") and x.suffix == ".sst"]
-    ) == len(old)
+    hashes_of_old = [len(hashes) for path, *hashes in fed if path.is_relative_to(job.saved / "1")]
+    assert hashes_of_old == [1] * len(old)  # each was read once, without SHA-256
     shutil.rmtree(job.saved / "1")
     job.run("verify", job.saved / "2")
+
+
+def test_a_wrong_recorded_hash_does_not_make_a_table_damaged(job: NightlyJob) -> None:
+    job.fetch("1")
+    note = json.loads((file := job.saved / "1/n1/backup.json").read_text())
+    file.write_text(json.dumps(note | {"table_hashes": dict.fromkeys(note["table_hashes"], "0")}))
+    assert job.fetch("2")["damaged"] == []
+    later = json.loads((job.saved / "2/n1/backup.json").read_text())
+    assert later["table_hashes"].items() >= note["table_hashes"].items() != set()
 
 
 def test_a_full_backup_shares_nothing(job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -694,6 +694,7 @@ class BackupNote(BackupContents):
     # In other backups, because the retention of 0.6.0 deletes those that have "files".
     checksums: NotRequired[dict[str, BackupFile]]
     rows_checked: NotRequired[bool]  # in a backup that 0.8.0 or later has fetched
+    table_hashes: NotRequired[dict[str, str]]  # likewise; see `backups/table_checks`
 
 
 class Backup(BackupNote):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dynamo.core.base import reports
 
-_FileVersion = tuple[int, int, int, int]  # device, inode, size and modification time
+FileVersion = tuple[int, int, int, int]  # device, inode, size and modification time
 
 
 def is_table(name: str) -> bool:
@@ -32,36 +32,31 @@ def drop_from_page_cache(path: Path) -> None:
 
 
 class TableChecksums:
-    """Reads each table once, however many hard links it has. Any thread may use it.
+    """The checksums of a node's tables, so that it reads each only for its first backup.
 
     A bad sector does not change a file's version, so a stored checksum says only what the table
     contained when it was read.
     """
 
     def __init__(self) -> None:
-        self._known: dict[_FileVersion, reports.BackupFile] = {}
+        self._known: dict[FileVersion, reports.BackupFile] = {}
 
     def describe(self, path: Path) -> reports.BackupFile:
         """Like `describe_file`, but without reading a known table. Raises OSError."""
-        return self._known.get(_version_of(path)) or self.read(path)
-
-    def read(self, path: Path) -> reports.BackupFile:
-        """Describe a file from its contents, even if it is a known table. Raises OSError."""
-        version, file = _version_of(path), describe_file(path)
-        if is_table(path.name):
-            self._known[version] = file
-        return file
-
-    def is_known(self, path: Path) -> bool:
-        """Whether a table has been read. Raises OSError."""
-        return _version_of(path) in self._known
+        if not is_table(path.name):
+            return describe_file(path)
+        version = version_of(path)
+        if version not in self._known:
+            self._known[version] = describe_file(path)
+        return self._known[version]
 
     def keep_only(self, paths: Collection[Path]) -> None:
         """Forget all other tables. Raises OSError."""
-        versions = {_version_of(path) for path in paths}
+        versions = {version_of(path) for path in paths}
         self._known = {version: x for version, x in self._known.items() if version in versions}
 
 
-def _version_of(path: Path) -> _FileVersion:
+def version_of(path: Path) -> FileVersion:
+    """Identify a file and its contents, whichever of its links `path` is."""
     status = path.stat()
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
