@@ -73,6 +73,8 @@ class WritePause:
             self._operations.expire(lambda op: isinstance(op, PutOperation))
         else:
             self._cluster.save_heartbeats()
+            if self._marks.awaits_space:  # quarantine the rows before this step's requests (Y5)
+                self._marks.run()
 
     def admit(self, sender: Any, message: m.Message) -> bool:
         """Return whether a paused node may handle a message."""

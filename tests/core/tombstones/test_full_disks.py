@@ -149,9 +149,10 @@ def test_node_without_space_neither_votes_nor_responds_to_sweeps():
     assert {type(x) for src, _, x in hand.sent if src == paused} >= {*promises}
 
 
-def test_outdated_rows_are_not_served_while_there_is_no_space_to_quarantine_them():
+def ring_with_outdated_rows_on_a_paused_node() -> ManualRing:
+    """The last replica of "k" runs on a backup from before that key was deleted and purged."""
     hand = collecting_ring()
-    first, second, restored = hand.owners()
+    first, _, restored = hand.owners()
     hand.put(first, "deleted")
     store, backup = hand.stores[restored], hand.stores[restored].snapshot()
     delete(hand)
@@ -162,6 +163,13 @@ def test_outdated_rows_are_not_served_while_there_is_no_space_to_quarantine_them
     store.disk_exhausted = True
     hand.start(restored)
     hand.run(3 * QUIET_MS)
+    return hand
+
+
+def test_outdated_rows_are_not_served_while_there_is_no_space_to_quarantine_them():
+    hand = ring_with_outdated_rows_on_a_paused_node()
+    first, second, restored = hand.owners()
+    store = hand.stores[restored]
     assert hand.get(restored, r=1).code == m.NOT_READY
     hand.get(second, r=3, ms=QUIET_MS)
     assert hand.read(first, ms=QUIET_MS) == hand.read(second, ms=QUIET_MS) == []
@@ -171,3 +179,10 @@ def test_outdated_rows_are_not_served_while_there_is_no_space_to_quarantine_them
     hand.run(3 * QUIET_MS)
     assert [len(list(store.scan(space))) for space in (OBJECTS, ASIDE)] == [0, 1]
     assert hand.read(restored) == []
+
+
+def test_outdated_rows_are_not_served_in_the_step_that_finds_space_again():
+    hand = ring_with_outdated_rows_on_a_paused_node()
+    restored = hand.owners()[-1]
+    hand.stores[restored].disk_exhausted = False
+    assert hand.read(restored, r=1, ms=QUIET_MS) == []
