@@ -17,7 +17,7 @@ import psutil
 
 import dynamo
 
-BATCH, KEEP = 2_000, 7
+BATCH, KEEP = 500, 7
 
 
 def write(ring: Any, numbers: Sequence[int], size: int) -> None:
