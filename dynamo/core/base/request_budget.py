@@ -11,6 +11,9 @@ may read more only while it holds less than an eighth of what the budget has lef
 therefore leave room for the others, and no queue grows so long that its responses arrive too late.
 A put needs only room in the total.
 
+The reads that a peer forwards have one share, together with the responses to that peer. They do not
+count against the rows that it fetches, or nodes could wait for each other.
+
 Neither test involves the size of the new request, so one that is larger than the budget runs once
 the earlier ones have ended.
 
@@ -49,7 +52,9 @@ class RequestBudget:
     def has_room(self, receiver: Any, own_bytes: int = 0) -> bool:
         """Whether a receiver may take more, for a request that already holds `own_bytes`."""
         free_bytes = self.bytes_max - self.bytes_held + own_bytes
-        other_bytes = self._by_receiver.get(receiver, 0) - own_bytes
+        other_bytes = self._by_receiver.get(_holder(receiver), 0) - own_bytes
+        if type(receiver) is tuple:
+            other_bytes += self._by_receiver.get(receiver[0], 0)
         return free_bytes > 0 and other_bytes * RECEIVER_SHARE < free_bytes
 
     def is_over_share(self, receiver: Any) -> bool:
@@ -60,14 +65,16 @@ class RequestBudget:
         """Count bytes until `release` is called with the same arguments. `receiver` may be None."""
         self.bytes_held += size
         if receiver is not None and size > self.small_bytes:
-            self._by_receiver[receiver] = self._by_receiver.get(receiver, 0) + size
+            holder = _holder(receiver)
+            self._by_receiver[holder] = self._by_receiver.get(holder, 0) + size
 
     def release(self, receiver: Any, size: int) -> None:
         self.bytes_held -= size
         if receiver is not None and size > self.small_bytes:
-            self._by_receiver[receiver] -= size
-            if not self._by_receiver[receiver]:
-                del self._by_receiver[receiver]
+            holder = _holder(receiver)
+            self._by_receiver[holder] -= size
+            if not self._by_receiver[holder]:
+                del self._by_receiver[holder]
 
     def charge_response(self, receiver: Any, size: int, step: int) -> None:
         """Count a response until it can be sent. The size of a step limits the small ones."""
@@ -88,3 +95,8 @@ class RequestBudget:
         for receiver, size in sizes.items():
             self.charge(receiver, size)
         self._queued[queue] = sizes
+
+
+def _holder(receiver: Any) -> Any:
+    """Drop the request number from the (peer, request number) of a forwarded request."""
+    return (receiver[0],) if type(receiver) is tuple else receiver

@@ -110,8 +110,7 @@ class Dispatch:
                     self._shutdown.reject(client, request.req)
                     return
                 raise Rejected(*self._cluster.closed)
-            sender = client[0] if forwarded else client
-            self._admit(None if isinstance(request, m.Put) else sender, request.key)
+            self._admit(None if isinstance(request, m.Put) else client, request.key)
             if (
                 isinstance(request, m.Put)
                 and not paced
@@ -132,7 +131,7 @@ class Dispatch:
             self._stats["refused"] += 1
             self._replies.reply(client, refusal.response(request.req))
 
-    def check_load(self, reader: bytes | str | None) -> None:
+    def check_load(self, reader: Client | None) -> None:
         """Raise `Rejected` if there is no room for a client's or peer's read, or else for a put."""
         pending = len(self._operations.pending)
         if pending >= self._config.pending_ops_max:
@@ -155,7 +154,7 @@ class Dispatch:
                 f"not know the version of {', '.join(unknown)}: start or remove any that are down",
             )
 
-    def _admit(self, reader: bytes | str | None, key: bytes) -> None:
+    def _admit(self, reader: Client | None, key: bytes) -> None:
         self.check_load(reader)
         self._check_key(key)
 

@@ -20,7 +20,7 @@ from dynamo.core.cluster import flow_control
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.reads import GetOperation
-from dynamo.core.coordinator.requests import Operation, Operations
+from dynamo.core.coordinator.requests import Client, Operation, Operations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
@@ -453,7 +453,7 @@ def no_limit_to_operations(patcher: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
-    def admit(self: Dispatch, reader: bytes | str | None, key: bytes) -> None:
+    def admit(self: Dispatch, reader: Client | None, key: bytes) -> None:
         operations = self._operations
         pending, operations.pending = operations.pending, {}
         try:

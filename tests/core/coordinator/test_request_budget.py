@@ -91,6 +91,24 @@ def test_responses_that_arrive_for_forwarded_gets_are_counted() -> None:
     assert hand.held_bytes() == 0
 
 
+def test_forwarded_gets_hold_only_the_share_of_the_node_that_forwards_them() -> None:
+    hand = BudgetRing(4)
+    hand.store()
+    outsider = next(name for name in hand.names if name not in hand.owners())
+    hand.hold = lambda src, dst, message: type(message) is m.Fetched
+    hand.send_gets(outsider, 40)
+    hand.run(3)
+    assert hand.outcomes() == (0, 36)
+    [coordinator] = [name for name in hand.owners() if hand.nodes[name].operations.pending]
+    budget = hand.nodes[coordinator].budget
+    assert budget.has_room(READER)
+    assert not budget.is_over_share(outsider), "it may still fetch rows for its own reads"
+    hand.release()
+    hand.run(10)
+    assert hand.outcomes() == (4, 36)
+    assert hand.held_bytes() == 0
+
+
 def test_rows_that_arrive_from_other_replicas_are_counted() -> None:
     hand = BudgetRing()
     hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Replicate
