@@ -36,16 +36,10 @@ class Replies:
         """Respond to a client, directly or through the node that forwarded its request.
 
         `step` is the latest step whose writes the response depends on, if known (N1). With `key`,
-        it depends only on the writes to that key.
+        it depends only on the writes to that key. The caller counts any values toward the budget.
         """
-        size = 0
-        if isinstance(message, m.WithValues):
-            for value in message.values:
-                size += len(value[m.VALUE_PAYLOAD])
         if type(client) is tuple:
             client, message = client[0], m.Forwarded(client[1], pack(message))
-        if size > self._budget.small_bytes:
-            self._budget.charge_response(client, size, self._turn.step)
         if 0 <= step <= self._syncs.synced_step:
             self.ahead.append((client, message))
         elif step >= 0 and self._store.slow_syncs:
@@ -84,6 +78,8 @@ class Replies:
         """Send an operation's result. It stays open, because replication or repair may continue."""
         if not op.done:
             op.done = True
+            if isinstance(response, m.WithValues) and response.values:
+                self._charge_values(op.client, response)
             self.reply(op.client, response, step, key)
 
     def fail(
@@ -100,4 +96,14 @@ class Replies:
             self._operations.close(op)
         if not op.done:
             op.done = True
+            if isinstance(response, m.Conflict):
+                self._charge_values(op.client, response)
             self.reply(op.client, response, step, key)
+
+    def _charge_values(self, client: Client, response: m.WithValues) -> None:
+        size = 0
+        for value in response.values:
+            size += len(value[m.VALUE_PAYLOAD])
+        if size > self._budget.small_bytes:
+            receiver = client[0] if type(client) is tuple else client
+            self._budget.charge_response(receiver, size, self._turn.step)

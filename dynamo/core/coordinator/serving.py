@@ -193,8 +193,8 @@ class Serving:
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
             if request.flags & m.WITH_DOTS:
                 dots = dvv.dots_of(clock, visible)
-        elif client and len(record) > self._budget.small_bytes:
-            # Count the row, so that this replica admits as many reads as the one that sends it.
+        if client and len(record) > self._budget.small_bytes:
+            # Also for a checksum, so that each replica admits as many reads as the others.
             self._budget.charge_response(client, len(record), self._turn.step)
         checksum = record[:CHECKSUM_BYTES]
         return m.GetOk(
