@@ -8,6 +8,9 @@ that shares it, such as a shell, and would not help with a file on a stalled dis
 While the log keeps up, a caller waits a few milliseconds at most for its line to be written, so
 that even a process that is killed has logged its last line. A full queue drops its oldest lines,
 because the latest ones explain an exit. A line in their place gives their number.
+
+The callers and the thread share no lock. The garbage collector can run a finalizer in the thread at
+any point, and one that logs waits for the lock of a logging handler, which a caller may hold.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
+from queue import Empty, SimpleQueue
 from typing import Any, NoReturn
 
 QUEUE_BYTES_MAX = 1 << 20
@@ -38,6 +43,22 @@ def _plain_notice(count: int) -> str:
     return f"{DROPPED} count={count}"
 
 
+class _Signal:
+    """Wakes one waiting thread, or the next one that waits. Unlike an `Event`, it has no lock."""
+
+    def __init__(self) -> None:
+        self._tokens: SimpleQueue[bool] = SimpleQueue()
+
+    def notify(self) -> None:
+        if self._tokens.empty():
+            self._tokens.put(True)
+
+    def wait(self, timeout_s: float | None) -> bool:
+        with suppress(Empty):
+            return (timeout_s is None or timeout_s > 0) and self._tokens.get(timeout=timeout_s)
+        return False
+
+
 class LogQueue(io.RawIOBase):
     """A binary stream that a thread copies to a descriptor. Each write should be whole lines."""
 
@@ -51,7 +72,7 @@ class LogQueue(io.RawIOBase):
         self._is_writing = False
         self._is_mid_line = False  # the descriptor has taken only the start of a line
         self._blocked_since: float | None = None
-        self._changed = threading.Condition()  # reentrant, because a finalizer may log
+        self._added, self._written = _Signal(), _Signal()
         threading.Thread(target=self._run, name="log writer", daemon=True).start()
 
     @property
@@ -71,50 +92,58 @@ class LogQueue(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         lines = bytes(data)
-        if sys.is_finalizing():  # the thread has been stopped, and may hold the lock
-            return len(lines)
-        with self._changed:
-            keeps_up = self._is_idle()
-            self._queue.append(lines)
-            self._queued_bytes += len(lines)
-            while self._queued_bytes > QUEUE_BYTES_MAX and len(self._queue) > 1:
-                self.dropped_lines += self._take().count(b"\n")
-            self._changed.notify_all()
-            if keeps_up:
-                self._changed.wait_for(self._is_idle, WRITE_WAIT_S)
-        return len(lines)
+        size = len(lines)
+        if sys.is_finalizing():  # the thread has been stopped
+            return size
+        keeps_up = self._is_idle()
+        self._queue.append(lines)
+        self._queued_bytes += size
+        while self._queued_bytes > QUEUE_BYTES_MAX and len(self._queue) > 1:
+            self._drop(self._take())
+        self._added.notify()
+        if keeps_up:
+            self._wait_until_idle(WRITE_WAIT_S, WRITE_WAIT_S)
+        return size
 
     def drain(self) -> None:
         """Wait for the queued lines to be written, unless the reader has stopped or is too slow."""
-        deadline = time.monotonic() + EXIT_WAIT_S
-        with self._changed:
-            while not self._is_idle():
-                if not self._changed.wait(min(EXIT_STALL_S, deadline - time.monotonic())):
-                    return
+        self._wait_until_idle(EXIT_WAIT_S, EXIT_STALL_S)
+
+    def _wait_until_idle(self, total_s: float, stall_s: float) -> None:
+        deadline = time.monotonic() + total_s
+        while not self._is_idle():
+            if not self._written.wait(min(stall_s, deadline - time.monotonic())):
+                return
 
     def _is_idle(self) -> bool:
         return not self._queue and not self._is_writing
 
     def _take(self) -> bytes:
-        lines = self._queue.popleft()
-        self._queued_bytes -= len(lines)
+        """Remove and return the oldest lines, or b"" if there are none."""
+        try:
+            lines = self._queue.popleft()
+        except IndexError:
+            return b""
+        size = len(lines)  # a call within `-=` would let another thread interrupt it
+        self._queued_bytes -= size
         return lines
+
+    def _drop(self, lines: bytes) -> None:
+        count = lines.count(b"\n")
+        self.dropped_lines += count
 
     # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
         while True:
-            with self._changed:
-                has_failed = self._blocked_since is not None
-                self._changed.wait_for(lambda: self._queue, RETRY_S if has_failed else None)
-                lines, dropped = self._take() if self._queue else b"", self.dropped_lines
-                self._is_writing = True
-            is_written = self._report(dropped) and self._send(lines)
-            with self._changed:
-                if not is_written:
-                    self.dropped_lines += lines.count(b"\n")
-                self._is_writing = False
-                self._changed.notify_all()
+            if not self._queue:
+                self._added.wait(None if self._blocked_since is None else RETRY_S)
+            self._is_writing = True
+            dropped, lines = self.dropped_lines, self._take()
+            if not (self._report(dropped) and self._send(lines)):
+                self._drop(lines)
+            self._is_writing = False
+            self._written.notify()
 
     def _report(self, dropped: int) -> bool:
         """Report the lines that were dropped since the last report. Returns False on an error."""

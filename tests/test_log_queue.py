@@ -8,6 +8,7 @@ import select
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -91,6 +92,7 @@ def test_lines_that_a_full_disk_rejects_are_reported_once_it_has_room(
 
 ENDS = """
 import sys
+import threading
 from dynamo import log_queue
 from dynamo.server.monitoring import logs
 log_queue.EXIT_STALL_S = log_queue.EXIT_WAIT_S = 60
@@ -181,3 +183,23 @@ def test_gateway_serves_and_stops_while_its_output_is_blocked(pipe: FullPipe, wo
         assert {send_invalid_http(port) for _ in range(5)} == {b"HTTP/1.1 400"}
         gateway.terminate()
         assert gateway.wait(PATIENCE_S) == 0
+
+
+def test_caller_does_not_wait_for_a_finalizer_that_logs_in_the_writer_thread() -> None:
+    handler_lock = threading.Lock()
+
+    class CollectingQueue(LogQueue):
+        def _take(self) -> bytes:
+            with handler_lock:  # as if the garbage collector ran such a finalizer here
+                return super()._take()
+
+    reader, writer = os.pipe()
+    queue = CollectingQueue(writer)
+    caller = threading.Thread(target=queue.write, args=(b"line\n",), daemon=True)
+    with handler_lock:
+        caller.start()
+        caller.join(5)
+        assert not caller.is_alive()
+    assert os.read(reader, 100) == b"line\n"
+    os.close(reader)
+    os.close(writer)
