@@ -116,8 +116,11 @@ class ShortRing:
         """Return the exit code of `dynamo health`, and its findings and warnings."""
         self._capsys.readouterr()
         code = main(["health", "--json", "--url", self.url])
-        report = json.loads(self._capsys.readouterr().out)
-        return code, report.get("findings", []) + report.get("warnings", [])
+        output, error = self._capsys.readouterr()
+        if code == exits.UNREACHABLE:
+            return code, [{"what": error, "nodes": []}]
+        report = json.loads(output)
+        return code, report["findings"] + report["warnings"]
 
     def nodes_with(self, cause: str) -> set[str]:
         """Return the nodes for which `dynamo health` names this cause."""
