@@ -2,13 +2,15 @@
 
     free space          new values   deletes, purges, votes   cluster state   reads
     above the reserve   yes          yes                      yes             yes
-    in the reserve      no           yes                      yes             yes
+    in the reserve      no           yes (`disk_reserve`)     yes             yes
     none (paused)       no           no                       yes             yes
 
 A paused node still commits every step, so N1 holds as usual. Its steps write only what it must not
 ignore, such as a moved partition or a revoked access key. The store keeps space for that, and if
 the commit fails nevertheless, the node exits before it responds. The heartbeats of its peers would
 use up that space in time, so they stay in memory. A crash loses them, as if the node had been down.
+
+An unsynced partition still compares roots, so that it counts in reads again if it lacks nothing.
 
 A quarantine is too large for that space. A node that needs one serves no rows until it can write.
 
@@ -41,7 +43,6 @@ _IGNORED = frozenset(
         m.Bury,
         m.Buried,
         m.StateIs,
-        m.RootsAre,
         m.Leaves,
         m.KeysAre,
         m.Offer,
@@ -86,4 +87,6 @@ class WritePause:
             return False
         if isinstance(message, m.ReplicateOk):
             return not message.req & OF_HINTS
+        if kind is m.RootsAre:
+            return not self._marks.awaits_space
         return kind not in _IGNORED

@@ -237,6 +237,10 @@ class DiskStore(ABC):
         """Whether `free` bytes cover the reserve and the writes that the engine has deferred."""
 
     @abstractmethod
+    def _deferred_bytes(self) -> int:
+        """Return the space that committed rows will take when they are copied from the log."""
+
+    @abstractmethod
     def disk_bytes(self) -> int:
         """Return the size of the database's files."""
 
@@ -596,6 +600,15 @@ class DiskStore(ABC):
         if has_grown or not (self._free and self._is_dirty()):
             self._free = self._has_space()
         return self._free
+
+    def reserve_left(self) -> float:
+        try:
+            disk = shutil.disk_usage(self._path)
+        except OSError:
+            return 1.0  # see `directory_error`
+        reserve = min(self._reserve(disk.total), default_reserve(disk.total))
+        free = disk.free - BATCH_COPIES * self._batch_bytes - self._deferred_bytes()
+        return min(1.0, max(0, free) / max(1, reserve))
 
     def can_write(self) -> bool:
         if perf_counter() < self._ample_until_s:

@@ -8,7 +8,8 @@ Cost: put 0.3 us, get 0.2 us, scan 0.7 us per row.
 
 The simulator injects faults through `crash`, `snapshot` and `restore` (disk rollback),
 `corrupt_range` (an unreadable range), `disk_fails` (the next commit raises), `disk_full`,
-`disk_exhausted` (the reserve is used up too) and `unclean`.
+`reserve_share` (what a full disk has left of its reserve), `disk_exhausted` (the reserve is used up
+too) and `unclean`.
 """
 
 from __future__ import annotations
@@ -62,6 +63,7 @@ class MemoryStore:
         self.undeleted = False
         self.fresh = True
         self.disk_full = False
+        self.reserve_share = 1.0
         self.disk_exhausted = False
         self.disk_fails = False
         self._open = True
@@ -216,6 +218,9 @@ class MemoryStore:
 
     def has_free_space(self) -> bool:
         return not (self.disk_full or self.disk_exhausted)
+
+    def reserve_left(self) -> float:
+        return 0.0 if self.disk_exhausted else self.reserve_share
 
     def can_write(self) -> bool:
         return not self.disk_exhausted

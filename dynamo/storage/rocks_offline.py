@@ -9,6 +9,7 @@ from pathlib import Path
 
 from rocksdict import AccessType, Rdict
 
+from dynamo.storage.ballast import BALLAST_FILE
 from dynamo.storage.contract import QUARANTINE_DIR, Row, StoreError
 from dynamo.storage.database import (
     TOLERATE_TORN_TAIL,
@@ -197,6 +198,8 @@ def _link_copy(path: Path, draft: Path) -> None:
     for file in path.iterdir():
         if file.suffix == ".sst":
             (draft / file.name).symlink_to(file.resolve())
+        elif file.name == BALLAST_FILE:
+            continue
         elif file.is_file() and not file.name.startswith("LO") and file.suffix not in _LEFT_OUT:
             # The "LO" prefix excludes the lock and RocksDB's informational logs.
             copy_readable(file, draft / file.name)

@@ -13,6 +13,7 @@ import pytest
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.storage import StoreFailed, failures, open_store
 from dynamo.storage.ballast import BALLAST_FILE, Ballast
+from dynamo.storage.disk_store import default_reserve
 from tests.support.engines import on_each_engine
 from tests.support.gateway import until
 from tests.support.small_disks import fill, small_disk
@@ -66,6 +67,29 @@ def test_store_survives_a_disk_that_fills_during_a_commit_and_opens_repeatedly(d
     store = open_on(disk)
     assert (dict(store.scan(OBJECTS)), store.unclean) == (rows | {b"new": b""}, False)
     store.close()
+
+
+@on_each_engine
+def test_store_reports_the_share_of_its_reserve_that_is_left(disk):
+    store = open_on(disk)
+    assert store.reserve_left() == 1
+    other = fill(disk)
+    assert store.reserve_left() == 0
+    os.truncate(other, other.stat().st_size - default_reserve(64 << 20) // 2)
+    left = store.reserve_left()
+    assert 0.35 < left <= 0.5, "RocksDB also counts its memtables"
+    store.put(OBJECTS, b"uncommitted", bytes(400_000))
+    assert store.reserve_left() == pytest.approx(left - 0.24, abs=0.01)
+    store.close()
+
+
+def test_salvage_does_not_copy_the_ballast(tmp_path):
+    rocks_offline = pytest.importorskip("dynamo.storage.rocks_offline", exc_type=ImportError)
+    (draft := tmp_path / "draft").mkdir()
+    for name in BALLAST_FILE, "CURRENT":
+        (tmp_path / name).write_bytes(b"contents")
+    rocks_offline._link_copy(tmp_path, draft)
+    assert os.listdir(draft) == ["CURRENT"]
 
 
 @on_each_engine

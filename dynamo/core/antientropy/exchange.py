@@ -50,6 +50,7 @@ from dynamo.core.safety.paxos import gaining
 from dynamo.core.safety.sync_status import SyncStatus, parse_outdated
 
 UNSYNCED_RETRY_MS = 500
+PAUSED_RETRY_MS = 2_000
 LATE_MS = 2_000
 ROUNDS_MAX = 8
 OWNERSHIPS_SENT_MAX = 64  # maximum ownership records sent in reply to one response
@@ -78,6 +79,7 @@ class Exchange:
         walks = MerkleDiff(context, self.sync_status.buffered_ids)
         self.schedule = WalkSchedule(context, self.copies, walks, self._reqs)
         self._due_ms = 0
+        self._paused_due_ms = 0
         self.ready = True
         self._followed = [UNKNOWN] * context.config.partitions
         for partition, ownership in enumerate(self._table.ownerships):
@@ -104,7 +106,7 @@ class Exchange:
         self._clear_ready()
 
     def _clear_ready(self) -> None:
-        # Only `run` sets `ready`, so that the event is emitted in the step that caused it.
+        # `ready` is set only after a run, so that the event is emitted in the step that caused it.
         if self.sync_status.unsynced:
             self.ready = False
 
@@ -204,10 +206,30 @@ class Exchange:
             self._compare(min(up, key=lambda name: self._peers[name].next_ms), now_ms)
         self.schedule.start(now_ms)
         self._run_copies(now_ms)
+        self._set_ready()
+        self._due_ms = self._next_due_ms(now_ms)
+
+    def run_paused(self, now_ms: int) -> None:
+        """On a node that cannot write, only compare the roots of the unsynced partitions."""
+        self._set_ready()
+        if self.ready or now_ms < self._paused_due_ms:
+            return
+        self._paused_due_ms = now_ms + PAUSED_RETRY_MS
+        # Each comparison of a partition with lost rows would write to the ledger.
+        unsynced = [x for x in self.sync_status.unsynced if x not in self._ledger.losses]
+        for name in self._peers:
+            lacking = [x for x in unsynced if self.sync_status.needs_sync_with(x, name)]
+            if lacking and self._detector.state(name) is UP:
+                self._send_roots(name, lacking, False)
+
+    def paused_due_ms(self) -> int | None:
+        """Return when `run_paused` next has work."""
+        return None if self.ready else self._paused_due_ms
+
+    def _set_ready(self) -> None:
         if not self.ready and not self.sync_status.unsynced:
             self.ready = True
             self._replica.events.append(("ready",))
-        self._due_ms = self._next_due_ms(now_ms)
 
     def _compare(self, name: str, now_ms: int) -> None:
         """Send a peer any comparison that is due: of all, deferred or unsynced partitions."""
@@ -337,7 +359,8 @@ class Exchange:
         missing = {partition: None for partition in message.unknown if type(partition) is int}
         self.sync_status.buffer_ids(sender, message.dead, self.copies.by_partition)
         coverage, outdated = parse_coverage(message.coverage), parse_outdated(message.outdated)
-        for copy in self.copies.answered(message.req, sender):
+        is_paused = self._replica.turn.is_paused  # if so, a transfer asks again after its timeout
+        for copy in () if is_paused else self.copies.answered(message.req, sender):
             known = copy.partition not in missing and self._replica.trees.known(copy.partition)
             equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
             self.copies.on_roots(copy, sender, equal, synced and known, sent_at_ms)  # M3: retried

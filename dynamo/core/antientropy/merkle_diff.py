@@ -291,7 +291,8 @@ class MerkleDiff:
         return others
 
     def _take(self, walk: TreeWalk, storage_key: bytes, obj: bytes) -> None:
-        if not self._replica.has_room(obj, storage_key):
+        blocks_purge = walk.copying or not self._replica.trust.synced(walk.partition)
+        if not self._replica.has_room(obj, storage_key, blocks_purge):
             walk.skipped = True  # retried until there is room
             return
         # Store the row's put ids that the peer reported as superseded with the row. Otherwise their

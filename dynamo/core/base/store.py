@@ -131,6 +131,10 @@ class Store(Protocol):
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...
 
+    def reserve_left(self) -> float:
+        """Return the share of the reserve that is still free, from 0 to 1."""
+        ...
+
     def can_write(self) -> bool:
         """Return False if even the reserve is used up, so that only a few small commits fit."""
         ...

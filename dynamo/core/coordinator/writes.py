@@ -232,6 +232,10 @@ class Writes:
                 raise Rejected(
                     DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
                 )
+            stored = self._replica.obj(ring.storage_key(request.key, self._table.partitions))
+            if not self._replica.reserve.allows_tombstone(len(stored)):
+                text = f"{self._me} has no disk space for tombstones until it has purged others"
+                raise Rejected(DISK_FULL, text)
 
     def _create_operation(
         self,

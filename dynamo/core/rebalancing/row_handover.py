@@ -429,7 +429,7 @@ class RowHandover:
         if not self._read_ahead.has_rows("offer", OBJECTS, keys, timeout_ms=message.timeout_ms):
             self._read_ahead.postpone(sender, message, sent_at_ms)
             return
-        if not all(self._replica.has_room(obj, storage_key) for storage_key, obj in objs):
+        if not all(self._replica.has_room(obj, key, blocks_purge=True) for key, obj in objs):
             self._outbox.append((sender, m.Offered(req=req, store=0, want=[])))
             return
         for storage_key, obj in objs:

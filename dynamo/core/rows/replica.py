@@ -21,6 +21,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
+from dynamo.core.rows.disk_reserve import DiskReserve
 from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.forks import Forks
 from dynamo.core.rows.identity import ReplicaIdentity
@@ -74,6 +75,7 @@ class Replica:
         self.has_old_members = False  # whether any member cannot merge released values
         self.may_renew: Callable[[], bool] = lambda: True  # whether all can merge renewed ones
         self.expiry_index = ExpiryIndex(store, self.identity.boot)
+        self.reserve = DiskReserve(context, self.expiry_index)
         self.trees = MerkleTrees()  # filled by `tree_rebuild`
         # Quarantined rows that have not been repaired from another replica yet.
         self.missing = {
@@ -158,24 +160,20 @@ class Replica:
         self.trust.save()
         self.identity.retire(partition, "corrupt record")
 
-    def has_room(self, obj: bytes, storage_key: bytes = b"") -> bool:
-        """Whether there is space for an object, which is to be merged into the row `storage_key`.
+    def has_room(self, obj: bytes, storage_key: bytes = b"", blocks_purge: bool = False) -> bool:
+        """Whether there is space for an object that is to be merged into the row `storage_key`.
 
-        The reserve of the disk takes only objects that add no value, which a purge depends on.
+        `blocks_purge` means that the whole partition cannot be purged until the object is stored.
         """
+        reserve = self.reserve
         if not self.turn.is_paused and (
-            self._store.has_free_space() or not self._adds_value(obj, storage_key)
+            self._store.has_free_space()
+            or reserve.allows_merge(self.obj(storage_key) if storage_key else b"", obj)
+            or (blocks_purge and reserve.allows_transfer(partition_of_storage_key(storage_key)))
         ):
             return True
         self.refused_ms = self.turn.now_ms
         return False
-
-    def _adds_value(self, obj: bytes, storage_key: bytes) -> bool:
-        """Whether merging an object would add anything but tombstones to a row, or to none."""
-        mine = dvv.decode(self.obj(storage_key)) if storage_key else []
-        stored = dvv.values_of(mine)
-        merged = dvv.values_of(dvv.merge(mine, dvv.decode(obj)))
-        return any(not value[dvv.FLAGS] & dvv.TOMBSTONE and value not in stored for value in merged)
 
     def _write(self, storage_key: bytes, old: bytes, obj: bytes, is_put: bool = False) -> bytes:
         checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]

@@ -148,6 +148,9 @@ class SyncStatus:
         synced_with = self.unsynced.get(partition)
         if synced_with is None or peer not in self._ballots_from[partition]:
             return
+        if self._turn.is_paused and self._lacks_ids(partition, peer):
+            del self._buffered_ids[partition, peer]  # ask again, because they expire
+            return
         if self._is_outdated(partition):
             if freshness != CURRENT or peer not in self._table.owners(partition):
                 return
@@ -262,6 +265,11 @@ class SyncStatus:
     def buffered_ids(self, partition: int, sender: str) -> Collection[bytes]:
         """A peer's buffered put ids, which have not been applied yet."""
         return self._buffered_ids.get((partition, sender), ())
+
+    def _lacks_ids(self, partition: int, sender: str) -> bool:
+        """Return whether `apply_ids` would write anything."""
+        known = self._replica.superseded_ids
+        return any(put_id not in known for put_id in self.buffered_ids(partition, sender))
 
     def apply_ids(self, partition: int, sender: str) -> None:
         """Apply a peer's buffered put ids, now that all its rows have arrived."""

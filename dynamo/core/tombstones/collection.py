@@ -202,6 +202,7 @@ class TombstoneGC:
         self._release = context.component(ValueRelease)
         self._pace = Pace(context)
         self._expiry_index = self._replica.expiry_index
+        self._replica.reserve.are_members_up = self._are_members_up
         self._seq = context.request_id_base | RequestIds.TOMBSTONE_GC
         self._due_ms = 0
         self._next_ms = 0  # when the next sweep may begin
@@ -619,8 +620,11 @@ class TombstoneGC:
             and self._cluster.name in ownership.current
             and self._replica.trust.counts_toward_r(partition)
             and not self._awaits_hints(partition)
-            and all(self._detector.state(name) is UP for name in self._members())  # Y4
+            and self._are_members_up()  # Y4
         )
+
+    def _are_members_up(self) -> bool:
+        return all(self._detector.state(name) is UP for name in self._members())
 
     def _purge_limits(self, leader: str, number: int) -> _Limits | None:
         """Return which rows a sweep covers, or None if this node does not remember it (Y2)."""

@@ -83,7 +83,7 @@ def release_drops_the_clock_of_a_hint(patcher: Patcher) -> None:
 @bug("I32: tombstones free the disk", "I32", trigger=FILLING)
 def full_disk_refuses_tombstones(patcher: Patcher) -> None:
     """A full disk refuses all hints and replicated rows, also those without a payload."""
-    patcher.set(Replica, "has_room", lambda self, *args: self._store.has_free_space())
+    patcher.set(Replica, "has_room", lambda self, *args, **kwargs: self._store.has_free_space())
 
 
 @bug("I38: 0.7.0 used up its reserve", "I38", trigger=FULL_DISKS)
@@ -91,8 +91,8 @@ def full_disk_accepts_small_values(patcher: Patcher) -> None:
     """A full disk stores objects of up to 512 bytes."""
     real = Replica.has_room
 
-    def has_room(self: Replica, obj: bytes, storage_key: bytes = b"") -> bool:
-        return (len(obj) <= 512 and not self.turn.is_paused) or real(self, obj, storage_key)
+    def has_room(self: Replica, obj: bytes, key: bytes = b"", blocks_purge: bool = False) -> bool:
+        return (len(obj) <= 512 and not self.turn.is_paused) or real(self, obj, key, blocks_purge)
 
     patcher.set(Replica, "has_room", has_room)
 

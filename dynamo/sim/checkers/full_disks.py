@@ -1,15 +1,17 @@
 """Checks what a node stores while another program has filled its disk.
 
 I38  A disk that is below its reserve gains no value, except through a put that its own node has
-     accepted. A disk without any space gains no row, vote or sweep mark, and only the hints of
-     those puts (N3).
+     accepted, or through a sync, move or handover that a purge waits for. A disk without any space
+     gains no row, vote or sweep mark, and only the hints of those puts (N3). An unsynced replica,
+     which abstains, may still copy the promises of its peers.
 """
 
 from __future__ import annotations
 
 from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, RING
-from dynamo.core.base.storage_keys import full_key_of
+from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.coordinator.put_state import PutOperation
+from dynamo.core.rows.disk_reserve import AMPLE_SHARE
 from dynamo.core.tombstones import marks
 from dynamo.core.values import dvv
 from dynamo.core.values.records import intact
@@ -37,11 +39,29 @@ class FullDiskChecker(Checker):
                 continue
             if space == HINTS and self._is_being_put(host, key):
                 continue  # a put that ends leaves hints for the replicas that have not responded
+            is_ballot = space == RING and key.startswith(_PAUSED[RING])
+            if is_ballot and _was_unsynced(host, first, int(key[2:])):
+                continue
+            if space == OBJECTS and self._may_unblock_purge(host, first, key):
+                continue
             if disk.disk_exhausted and key.startswith(_PAUSED[space]):
                 text = f"{host.name} has no disk space, but writes {key!r} in space {space}"
                 self.oracle.accuse("I38", b"", text)
             elif space in (OBJECTS, HINTS) and not self._is_being_put(host, key):
                 self._check_values(host, first, space, key)
+
+    def _may_unblock_purge(self, host: Host, first: Changes, storage_key: bytes) -> bool:
+        """Whether a row may be part of a transfer that blocks the purge of its partition."""
+        partition, disk = partition_of_storage_key(storage_key), host.disk
+        if disk.reserve_left() <= AMPLE_SHARE or host.node is None:
+            return False
+        queues = host.node.replica.expiry_index.row_queues(partition)
+        if not any(queue.has_due(host.node.turn.wall_ms) for queue in queues):
+            return False
+        ownership = host.node.table.ownerships[partition]
+        others = [x for name, x in self.world.hosts.items() if name not in ownership.current]
+        is_left_behind = any(x.disk.peek(OBJECTS, storage_key) for x in others)
+        return bool(ownership.next) or is_left_behind or _was_unsynced(host, first, partition)
 
     def _is_being_put(self, host: Host, storage_key: bytes) -> bool:
         operations = host.disk.operations
@@ -57,6 +77,13 @@ class FullDiskChecker(Checker):
             uid = self.world.uids.get(put_id, "a value")
             text = f"{host.name} stores {uid} in the reserve of its disk"
             self.oracle.accuse("I38", full_key_of(storage_key), text)
+
+
+def _was_unsynced(host: Host, first: Changes, partition: int) -> bool:
+    """Return whether a host's replica was unsynced before or after a commit."""
+    after = host.disk.peek(META, b"synced")
+    bitmaps = first.get((META, b"synced"), after), after
+    return not all(int.from_bytes(x or b"", "little") >> partition & 1 for x in bitmaps)
 
 
 def _value_ids(space: int, storage_key: bytes, record: bytes | None) -> set[bytes]:

@@ -207,9 +207,16 @@ class SqliteStore(DiskStore):
 
     def _fits_checkpoint(self) -> bool:
         """Whether the database can take the log's pages without the space of the ballast."""
-        pages: int = self._db.execute("PRAGMA page_count").fetchall()[0][0]
-        growth = pages * database.PAGE_BYTES - (self._path / SQLITE_FILE).stat().st_size
-        return growth <= max(0, shutil.disk_usage(self._path).free - BALLAST_BYTES)
+        return self._deferred_bytes() <= max(0, shutil.disk_usage(self._path).free - BALLAST_BYTES)
+
+    def _deferred_bytes(self) -> int:
+        try:
+            pages: int = self._db.execute("PRAGMA page_count").fetchall()[0][0]
+            return max(0, pages * database.PAGE_BYTES - (self._path / SQLITE_FILE).stat().st_size)
+        except FileNotFoundError:
+            return 0  # see `check_files`
+        except _ERRORS as error:
+            raise self._stop("a read", error) from error
 
     def _log_sync(self) -> Callable[[], None]:
         return partial(self._flush_log, self._commits)

@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.spaces import ASIDE, OBJECTS
+from dynamo.core.base.spaces import ASIDE, DUE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster.releases import PURGE_BESIDE_HINTS
 from tests.core.tombstones.test_release import QUIET_MS, ClockedRing
 from tests.support.manual_ring import ManualRing
+from tests.support.ring_changes import commit, stage
 from tests.support.tombstones import collecting_ring, delete, rows
 
 
@@ -103,6 +104,137 @@ def test_refused_hints_block_their_partition_while_a_member_runs_an_older_releas
     assert all(hand.row(name) for name in hand.owners())
 
 
+# --- the last part of the reserve -----------------------------------------------------------------
+
+
+def test_deletes_stop_before_they_pause_a_node_and_are_purged_when_a_member_returns():
+    hand = ClockedRing(3)
+    first, second, away = hand.owners()
+    keys = keys_beside(hand, 12)
+    for key in keys:
+        hand.put(first, key, key)
+    hand.stop(away)
+
+    def run(ms: int) -> None:
+        """Each entry of the expiry index and each hint takes a tenth of the reserve."""
+        for _ in range(ms // 20):
+            for store in hand.stores.values():
+                used = sum(len(list(store.scan(space))) for space in (DUE, HINTS))
+                store.disk_full, store.reserve_share = True, 1 - used / 10
+                store.disk_exhausted = store.reserve_share < 1 / 8
+            hand.run(20)
+
+    def try_delete(key: str) -> bool:
+        run(100)
+        options = {"key": key, "mode": m.CAUSAL, "context": hand.context(first, key)}
+        return isinstance(hand.delete(first, f"end {hand.now}", ms=100, **options), m.PutOk)
+
+    remaining = [key for key in keys if not try_delete(key)]
+    assert 0 < len(remaining) < len(keys)
+    assert not any(hand.nodes[name].turn.is_paused for name in (first, second))
+    hand.start(away)
+    run(8 * QUIET_MS)
+    assert set(rows(hand).values()) == {len(remaining)}
+    assert try_delete(remaining[0])
+
+
+@pytest.mark.parametrize(
+    ("share", "is_member_down", "size", "is_stored"),
+    [
+        (0.6, True, 1, True),
+        (0.4, True, 1, False),
+        (0.4, False, 1, True),
+        (0.2, False, 1, False),
+        (0.2, True, 2_000, True),
+    ],
+)
+def test_low_reserve_takes_a_tombstone_only_if_it_frees_space_or_can_be_purged(
+    share, is_member_down, size, is_stored
+):
+    hand = ClockedRing(4)
+    first, _, full, other = roles(hand)
+    hand.put(first, "v" * size, put_id="value")
+    if is_member_down:
+        hand.stop(other)
+    hand.stores[full].disk_full, hand.stores[full].reserve_share = True, share
+    before = hand.row(full)
+    delete(hand)
+    assert (hand.row(full) != before) == is_stored
+    reply = hand.delete(full, "another", key=keys_beside(hand, 1)[0])
+    assert isinstance(reply, m.PutOk) == (is_stored and size == 1)
+
+
+def test_refused_tombstone_blocks_the_purge_of_its_own_key_only():
+    hand = ClockedRing(3)
+    first, _, full = hand.owners()
+    (large,) = keys_beside(hand, 1)
+    hand.put(first, "small")
+    hand.put(first, "v" * 2_000, large, put_id="large")
+    hand.stores[full].disk_full, hand.stores[full].reserve_share = True, 0.2
+    delete(hand)
+    delete(hand, large)
+    hand.run(8 * QUIET_MS)
+    assert (set(rows(hand).values()), hand.values(full)) == ({1}, ["small"])
+    hand.stores[full].reserve_share = 0.3
+    hand.run(8 * QUIET_MS)
+    assert set(rows(hand).values()) == {0}
+
+
+# --- transfers that a purge waits for -------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("ttl_ms", "share", "values"), [(700, 1, ["lasting"]), (700, 0.5, []), (0, 1, [])]
+)
+def test_unsynced_replica_uses_half_of_its_reserve_only_if_a_purge_waits(ttl_ms, share, values):
+    hand = ClockedRing(3)
+    first, _, away = hand.owners()
+    hand.put(first, "other", keys_beside(hand, 1)[0], ttl_ms=ttl_ms)
+    hand.stop(away)
+    hand.put(first, "lasting")
+    store = hand.stores[away]
+    store.disk_full, store.reserve_share, store.unclean = True, share, True
+    hand.start(away)
+    hand.run(8 * QUIET_MS)
+    assert (hand.values(away), rows(hand)[first]) == (values, 1 if values else 2)
+
+
+def test_partition_with_expired_values_moves_to_a_full_disk_and_is_purged():
+    hand = ClockedRing(4)
+    first, _, leaving, gaining = roles(hand)
+    hand.put(first, "lasting")
+    hand.stores[gaining].disk_full = True
+    stage(hand, first, "leave", leaving)
+    commit(hand, first)
+    while not hand.nodes[first].table.ownerships[hand.partition()].next:
+        hand.run(100)
+    hand.run(QUIET_MS)
+    assert hand.values(gaining) == []
+
+    hand.put(first, "expiring", keys_beside(hand, 1)[0], ttl_ms=100)
+    for store in hand.stores.values():
+        store.disk_full = True
+    hand.run(15 * QUIET_MS)
+    assert (hand.values(gaining), rows(hand)[first]) == (["lasting"], 1)
+
+
+def test_row_of_a_former_replica_is_handed_over_to_full_disks_so_that_they_can_purge():
+    hand = ClockedRing(4)
+    first, *_, former = roles(hand)
+    hand.put(first, "left behind")
+    row = hand.nodes[first].replica.obj(hand.storage_key())
+    hand.put(first, "expiring", keys_beside(hand, 1)[0], ttl_ms=100)
+    hand.nodes[former].replica.merge(hand.partition(), hand.storage_key(), row)
+    hand.stores[former].commit()
+    for name in hand.owners():
+        hand.forget_row(name)
+        hand.stores[name].disk_full = True
+    hand.kill(former)
+    hand.start(former)
+    hand.run(15 * QUIET_MS)
+    assert (hand.values(first), rows(hand)[first], rows(hand)[former]) == (["left behind"], 1, 0)
+
+
 # --- no space at all ------------------------------------------------------------------------------
 
 
@@ -147,6 +279,42 @@ def test_node_without_space_neither_votes_nor_responds_to_sweeps():
     hand.flying.append((first, paused, prepare))
     hand.run(QUIET_MS)
     assert {type(x) for src, _, x in hand.sent if src == paused} >= {*promises}
+
+
+def restart_unclean_without_space(hand: ManualRing, *names: str) -> None:
+    for name in names:
+        hand.kill(name)
+        hand.stores[name].disk_exhausted = hand.stores[name].unclean = True
+        hand.start(name)
+    hand.run(3_000)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_equal_replicas_serve_reads_after_an_unclean_restart_without_space(nodes):
+    hand = collecting_ring(nodes)
+    hand.put("n1", "v")
+    restart_unclean_without_space(hand, *hand.names)
+    assert all(node.ready for node in hand.nodes.values())
+    assert hand.read("n1") == ["v"]
+
+
+@pytest.mark.parametrize("space", [OBJECTS, IDS])
+def test_replica_without_space_stays_unsynced_while_it_lacks_a_row_or_put_id(space):
+    hand = ManualRing(3)
+    first, _, paused = hand.owners()
+    hand.put(first, "old")
+    hand.put(first, "new", mode=m.CAUSAL, context=hand.context(first))
+    store = hand.stores[paused]
+    store.delete_range(space, b"", None)
+    store.commit()
+    restart_unclean_without_space(hand, paused)
+    assert not hand.nodes[paused].trust.synced(hand.partition())
+    assert not list(store.scan(space))
+    assert hand.nodes[paused].next_due_ms() > hand.now
+
+    store.disk_exhausted = False
+    hand.run(1_500)
+    assert hand.nodes[paused].ready
 
 
 def ring_with_outdated_rows_on_a_paused_node() -> ManualRing:
