@@ -434,7 +434,9 @@ class SimClient(Caller):
                 partition
             ):
                 self.oracle.session_read(self.name, key, uids, had, now_ms)
-        self._note_through(key, op.coordinator, known.seen)
+        host = self.world.hosts.get(op.coordinator)
+        if host is None or host.disk.short_ms < op.started_ms:  # a full disk gets no read repair
+            self._note_through(key, op.coordinator, known.seen)
         return known
 
     def overlaps(self, r: int, copies: int) -> bool:
