@@ -91,8 +91,11 @@ def full_disk_accepts_small_values(patcher: Patcher) -> None:
     """A full disk stores objects of up to 512 bytes."""
     real = Replica.has_room
 
-    def has_room(self: Replica, obj: bytes, key: bytes = b"", blocks_purge: bool = False) -> bool:
-        return (len(obj) <= 512 and not self.turn.is_paused) or real(self, obj, key, blocks_purge)
+    def has_room(
+        self: Replica, obj: bytes, storage_key: bytes = b"", blocks_purge: bool = False
+    ) -> bool:
+        is_small = len(obj) <= 512 and not self.turn.is_paused
+        return is_small or real(self, obj, storage_key, blocks_purge)
 
     patcher.set(Replica, "has_room", has_room)
 
