@@ -165,7 +165,8 @@ class Catalog:
             del self.unfinished[directory]
         is_verified = not is_repeated and not ring.command("verify", directory).code
         if deleted := sorted(path.name for path in existing if not path.exists()):
-            is_allowed = keep and (is_verified or all(x.directory.exists() for x in intact))
+            are_failed_runs = result.code and all(x.directory.exists() for x in intact)
+            is_allowed = keep and (is_verified or are_failed_runs)
             require(is_allowed, RETAINED, f"{deleted} went without a newer good backup")
             self.counts["deleted by retention"] += len(deleted)
         for backup in intact:

@@ -72,21 +72,18 @@ class Scenario(RingEvents):
             self.damage_backup: 3,
             self.recreate_ring: 1,
         }
-        try:
-            for _ in range(ROUNDS):
-                self.write()
-                self._draw(between, self._rng.randint(1, 2))
-                if self._rng.random() < DAMAGE_SHARE:  # last, so that the backup often meets it
-                    self._draw({self.damage_store: 3, self.lose_keys: 2}, 1)
-                self.back_up()
-                if self._rng.random() < 0.6:
-                    self._recover()
-            self._recover()
-            self.back_up(is_calm=True)
-            self._draw({self.damage_shared_table: 2, self.wrong_clock: 2, self.outage: 3}, 2)
-            self._draw({self.damage_backup: 1}, 1)
-        finally:
-            self.ring.close()
+        for _ in range(ROUNDS):
+            self.write()
+            self._draw(between, self._rng.randint(1, 2))
+            if self._rng.random() < DAMAGE_SHARE:  # last, so that the backup often meets it
+                self._draw({self.damage_store: 3, self.lose_keys: 2}, 1)
+            self.back_up()
+            if self._rng.random() < 0.6:
+                self._recover()
+        self._recover()
+        self.back_up(is_calm=True)
+        self._draw({self.damage_shared_table: 2, self.wrong_clock: 2, self.outage: 3}, 2)
+        self._draw({self.damage_backup: 1}, 1)
 
     def _draw(self, weights: dict[Event, int], events: int, when: str = "") -> None:
         for event in self._rng.choices(list(weights), list(weights.values()), k=events):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -40,7 +41,7 @@ def simplify_stores(monkeypatch: pytest.MonkeyPatch, engine: str, folder: str) -
         monkeypatch.setattr("dynamo.storage.database.SMALL_DISK_BYTES", 1 << 62)
 
 
-def run_seed(seed: int) -> Counter[str]:
+def run_seed(seed: int, play: Callable[[Scenario], object] = Scenario.run) -> Counter[str]:
     """Return how often each kind of event happened, and print the events. Raises Violation."""
     with (
         TemporaryDirectory(dir=memory_folder()) as folder,
@@ -50,7 +51,8 @@ def run_seed(seed: int) -> Counter[str]:
         simplify_stores(monkeypatch, engine_of(seed), folder)
         scenario = Scenario(seed, engine_of(seed), Path(folder).resolve(), monkeypatch)
         try:
-            scenario.run()
+            play(scenario)
         finally:
+            scenario.ring.close()
             print(*scenario.story, sep="\n")
     return +scenario.catalog.counts

@@ -23,6 +23,7 @@ from dynamo.core.antientropy.loss_outcome import LossOutcomes
 from dynamo.core.base.turn import Turn
 from dynamo.server.backups.manifest import read_manifest
 from tests.backups import catalog
+from tests.backups.scenario import Scenario
 from tests.backups.seeds import run_seed
 
 pytestmark = [pytest.mark.thorough, pytest.mark.rocksdb, pytest.mark.timeout(900)]
@@ -100,9 +101,6 @@ FAULTS: list[tuple[Fault, str, int]] = [
     (retention_ignores_losses, catalog.RETAINED, 10),
     (restore_ignores_checksums, catalog.DAMAGE_FOUND, 5),
     (any_sync_counts_as_a_repair, catalog.LOSS_REPORTED, 1),
-    (a_linked_table_is_not_checked, catalog.AVAILABLE, 0),
-    (the_latest_clock_dates_a_backup, catalog.UNEXPIRED, 0),
-    (failed_runs_stay, catalog.BOUNDED, 0),
 ]
 
 
@@ -112,10 +110,31 @@ FAULTS: list[tuple[Fault, str, int]] = [
 def test_a_seed_finds_the_fault(
     fault: Fault, invariant: str, named: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    _find(fault, invariant, named, Scenario.run, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("fault", "invariant", "named", "event"),
+    [
+        (a_linked_table_is_not_checked, catalog.AVAILABLE, 0, Scenario.damage_shared_table),
+        (the_latest_clock_dates_a_backup, catalog.UNEXPIRED, 2, Scenario.wrong_clock),
+        (failed_runs_stay, catalog.BOUNDED, 7, Scenario.outage),
+    ],
+    ids=["link", "clock", "outage"],
+)
+def test_one_event_finds_the_fault(
+    fault: Fault, invariant: str, named: int, event: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    _find(fault, invariant, named, event, monkeypatch)
+
+
+def _find(
+    fault: Fault, invariant: str, named: int, play: Callable, monkeypatch: pytest.MonkeyPatch
+) -> None:
     fault(monkeypatch)
     for seed in dict.fromkeys([named, *range(SEEDS_MAX)]):
         try:
-            run_seed(seed)
+            run_seed(seed, play)
         except catalog.Violation as violation:
             if violation.invariant == invariant:
                 print(f"seed {seed} finds {fault.__name__}: {violation}")
