@@ -27,6 +27,8 @@ def with_expiry(
 
     With KEEP_TTL, and in a CRDT update without a TTL, it inherits the latest expiry of the values
     that it replaces, if all of them expire. With NO_TTL, its own expiry is not the default.
+    A node that lacks a version that the client has read uses the TTL that the client copied from
+    it, because its own values may be superseded and have another expiry.
     A TTL starts at `start_ms` if that is after the value's timestamp (see `ringtime`).
     """
     put_id, value_flags, stamp_ms, expires_ms, payload = value
@@ -35,7 +37,7 @@ def with_expiry(
     if flags & UPDATE:
         default_ttl_ms = 0  # it does not apply to CRDTs
         replaced = [] if expires_ms else visible
-    elif flags & KEEP_TTL:
+    elif flags & KEEP_TTL and not (expires_ms and _lacks_versions(clock, context)):
         siblings = dvv.ids_of(dvv.discard(clock, context))
         replaced = [old for old in visible if old[dvv.PUT_ID] not in siblings]
     origin = dvv.KNOWN_TTL
@@ -49,6 +51,10 @@ def with_expiry(
     if expires_ms and not value_flags & dvv.CRDT:
         value_flags |= origin
     return put_id, value_flags, stamp_ms, expires_ms, payload
+
+
+def _lacks_versions(clock: dvv.Clock, context: dvv.Context) -> bool:
+    return any(dvv.counter(clock, actor) < n for actor, n in context.items())
 
 
 def _inherited(old: dvv.Value, start_ms: int, default_ttl_ms: int) -> tuple[int, int]:
