@@ -131,7 +131,7 @@ class Writes:
         self._fanout = context.component(Fanout)
         self._reservations = context.component(Reservations)
         self._failback = context.component(Failback)
-        self.lookup = IdLookup(context, self._store_and_replicate)
+        self.lookup = IdLookup(context, self._store_after_waiting)
         self._choice = CoordinatorChoice(context, self.lookup, self._coordinate_as_fallback)
 
     # --- validation and routing -----------------------------------------------------------------
@@ -229,9 +229,7 @@ class Writes:
             if reason := self._store.directory_error():
                 raise Rejected(NOT_READY, f"{self._me} cannot write, because {reason}")
             if not flags & DELETE:
-                raise Rejected(
-                    DISK_FULL, f"{self._me} is short of disk space; reads and deletes still work"
-                )
+                raise self._short_of_space()
             stored = self._replica.obj(ring.storage_key(request.key, self._table.partitions))
             if not self._replica.reserve.allows_tombstone(len(stored)):
                 text = f"{self._me} has no disk space for tombstones until it has purged others"
@@ -383,6 +381,17 @@ class Writes:
 
     # --- assigning a dot ------------------------------------------------------------------------
 
+    def _store_after_waiting(self, op: PutOperation) -> None:
+        """Check the disk again, because other puts may have been admitted for the same space."""
+        if op.options.flags & DELETE or self._store.has_free_space() or self._copy.has_put(op):
+            self._store_and_replicate(op)
+        else:
+            self._refuse(op, self._short_of_space())
+
+    def _short_of_space(self) -> Rejected:
+        text = f"{self._me} is short of disk space; reads and deletes still work"
+        return Rejected(DISK_FULL, text)
+
     def _store_and_replicate(self, op: PutOperation) -> None:
         """Assign a dot, store and replicate the put, or reject it without side effects."""
         if op.ownership is not self._table.ownerships[op.partition]:
@@ -415,7 +424,7 @@ class Writes:
             self._check_delete(op, clock)
         reservations = self._reservations
         if op.may_wait and reservations.reserved and reservations.must_wait(op, clock):
-            reservations.wait(op, self._store_and_replicate)
+            reservations.wait(op, self._store_after_waiting)
             return False
         if len(op.context) > len(clock) and not self._prune_context(op, clock):
             return False
@@ -585,7 +594,7 @@ class Writes:
         # The put's absence here proves nothing: another fallback node may have stored it.
         if attempt > 0 and self.lookup.ask_quorum(op, others, False):
             return
-        self._store_and_replicate(op)
+        self._store_after_waiting(op)
 
     @staticmethod
     def _check_is_sloppy(op: PutOperation) -> None:

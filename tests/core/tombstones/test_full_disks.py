@@ -36,6 +36,20 @@ def test_full_disks_store_no_small_value_from_a_put_hint_read_or_sync():
     assert hand.values(full) == ["v"]
 
 
+def test_a_put_that_has_waited_for_a_lookup_does_not_use_the_reserve():
+    hand = collecting_ring()
+    first = hand.owners()[0]
+
+    def fill_the_disk(src, dst, message):
+        hand.stores[first].disk_full |= src == first and getattr(message, "key", b"") == hand.full()
+
+    hand.lose = fill_the_disk
+    reply = hand.put(first, "v", attempt=1)
+    assert hand.stores[first].disk_full
+    assert (type(reply), hand.values(first)) == (m.Failed, [])
+    assert (reply.code, reply.maybe_applied) == (m.DISK_FULL, False)
+
+
 @pytest.mark.parametrize("nodes", [3, 4])
 def test_small_expired_values_are_purged_while_full_disks_refuse_the_hints_of_lasting_ones(nodes):
     hand = ClockedRing(nodes)
