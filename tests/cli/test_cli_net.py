@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 
+from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.causality.context import Context
@@ -393,7 +394,8 @@ def test_stop_waits_for_the_process_to_exit(ring: Ring, capsys: Out) -> None:
     process = ring._process("n1")
     result = run_json(capsys, "node", "stop", "-c", str(ring.path / "n1" / "node.toml"))
     assert result == {"node": "n1", "pid": process.pid, "was_running": True}
-    assert not process.running
+    assert not process._file.runs
+    assert wait_until(lambda: not process.running, 30, 0.01)  # a thread of the ring reaps it
     assert process.exit_code == 0
     ring.start("n1")
     assert main(["health", "--wait", "30s"]) == exits.OK

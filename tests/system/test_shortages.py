@@ -163,9 +163,17 @@ def own_data_reaches_the_reserve(ring: ShortRing) -> None:
         stored.update({key: values[key] for key in acknowledged})
         return not acknowledged
 
+    def is_named() -> bool:
+        """Write until `health` names a node. A compaction may then give it room for a moment."""
+        named.update(ring.nodes_with("disk is full"))
+        if not named:
+            is_refused(100_000, 40)
+        return bool(named)
+
+    named = set()
     with ring.shortage("disk is full", dict.fromkeys(PUTS, NO_SPACE)):
-        ring.until(lambda: ring.nodes_with("disk is full") or is_refused(100_000, 40), ring.health)
-        assert ring.nodes_with("disk is full") == {"n3"}
+        ring.until(is_named, ring.health)
+        assert named == {"n3"}
         for _ in range(10):  # with their overhead, these take more than the reserve of n3
             assert not is_refused(SMALL_BYTES, 400)
         ring.until(lambda: is_refused(100_000, 40), ring.health)
