@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from bisect import bisect_left, bisect_right
 from functools import cached_property
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import NamedTuple
 
 from rocksdict import Rdict
@@ -56,11 +56,17 @@ class Levels:
 
     @cached_property
     def job_bytes(self) -> int:
-        """The input of the largest compaction job that RocksDB cannot divide."""
+        """The input of the largest compaction job that RocksDB cannot divide.
+
+        A table moves down one level at a time. RocksDB splits it when it enters an empty level, if
+        it overlaps too much of the level below that.
+        """
+        empty, last = Level([]), max(self._levels, default=0)
         jobs = (
-            table.size + lower.bytes_between(table.first_key, table.last_key)
-            for upper, lower in pairwise(self._levels.values())
-            for table in upper.tables
+            table.size + self._levels.get(number + 1, empty).bytes_between(*table[:2])
+            for number, level in self._levels.items()
+            if number < last
+            for table in level.tables
         )
         return max(self._top_bytes, max(jobs, default=0))
 

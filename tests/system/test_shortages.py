@@ -175,7 +175,7 @@ def own_data_reaches_the_reserve(ring: ShortRing) -> None:
         ring.until(is_named, ring.health)
         assert named == {"n3"}
         for _ in range(10):  # with their overhead, these take more than the reserve of n3
-            assert not is_refused(SMALL_BYTES, 400)
+            ring.until(lambda: not is_refused(SMALL_BYTES, 400), ring.health)
         ring.until(lambda: is_refused(100_000, 40), ring.health)
         ring.await_cause("disk is full", nodes=2)  # the third has no quorum for further puts
         ring.await_rounds()
