@@ -183,7 +183,17 @@ def _ended(settings: Settings, pid: int) -> bool:
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].strip()
     except OSError:
         state = ps_column(pid, "state")
-    return state[0] in "ZX" if state else process_of(settings) != pid
+    if not state:
+        return process_of(settings) != pid
+    # The main thread is a zombie already while the others exit, and those still hold the locks.
+    return state[0] in "ZX" and _count_threads(pid) <= 1
+
+
+def _count_threads(pid: int) -> int:
+    try:
+        return len(os.listdir(f"/proc/{pid}/task"))
+    except OSError:
+        return 0
 
 
 def _await_end(shell: Shell, settings: Settings, pid: int, seconds: float) -> None:
