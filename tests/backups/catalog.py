@@ -103,10 +103,10 @@ def parts_of(directory: Path) -> list[Path]:
     return sorted(note.parent for note in notes if "." not in note.parent.name)
 
 
-def saved_contents(directory: Path) -> Contents:
-    """Return what a rollback would restore."""
+def saved_contents(directory: Path, decode: Callable[[bytes], bytes] = bytes) -> Contents:
+    """Return what a rollback would restore, by full key."""
     keys = BackupReader(directory).read(lambda _: None)
-    return {key: [number_of(x[dvv.PAYLOAD]) for x in values] for key, values in keys}
+    return {key: [number_of(decode(x[dvv.PAYLOAD])) for x in values] for key, values in keys}
 
 
 @dataclass
@@ -129,7 +129,7 @@ class Catalog:
     def __init__(
         self,
         restore: Callable[[Path, Ledger], tuple[Contents, int]],
-        read_saved: Callable[[Path], Contents] = saved_contents,
+        read_saved: Callable[[Path], Contents],
     ) -> None:
         self._read_saved = read_saved
         self.counts: Counter[str] = Counter()

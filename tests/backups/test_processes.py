@@ -18,9 +18,11 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from msgspec import msgpack
 
 import dynamo
 from dynamo.admin.progress import wait_until
+from dynamo.core.cluster.ring import full_key
 from tests.backups.catalog import (
     AVAILABLE,
     COMPLETE,
@@ -30,6 +32,7 @@ from tests.backups.catalog import (
     parts_of,
     require,
     run_command,
+    saved_contents,
 )
 from tests.backups.ledger import Contents, Ledger, number_of
 from tests.support.engines import ENGINES
@@ -50,11 +53,17 @@ def read_all(**options: str) -> Contents:
         return {key: [*map(number_of, kv.read(key).siblings)] for key in KEYS}
 
 
+def read_saved(directory: Path) -> Contents:
+    saved = saved_contents(directory, lambda payload: msgpack.decode(payload[1:]))
+    return {key: saved.get(full_key(b"default", key), []) for key in KEYS}
+
+
 class ProcessScenario:
     """One seed on a ring with authentication. Timing makes each run differ."""
 
     def __init__(self, nodes: SecureRing, seed: int) -> None:
-        self.nodes, self.ledger, self.catalog = nodes, Ledger(), Catalog(self._restore_as_clone)
+        self.nodes, self.ledger = nodes, Ledger()
+        self.catalog = Catalog(self._restore_as_clone, read_saved)
         self.rng = random.Random(f"backups/processes/{seed}")
 
     @property
