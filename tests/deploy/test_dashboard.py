@@ -151,6 +151,7 @@ def test_every_query_returns_data(
     ):
         for value in 1, 2:
             kv.put("conflict", value, context=None)
+        run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
         missing = [*expected_series(), ("max(dynamo_conflicted_keys) == 1", set())]
 
         def has_all_data() -> bool:
@@ -159,7 +160,7 @@ def test_every_query_returns_data(
             missing[:] = dropwhile(lambda expected: prometheus.has(*expected), missing)
             return not missing
 
-        assert wait_until(has_all_data, 120, 0.5), missing[0]
+        assert wait_until(has_all_data, 100, 0.5), missing[0]
         assert "dynamo top --by conflicts" in run_text(capsys, "status", "--url", ring.url)[1]
         nodes = run_json(capsys, "status", "--url", ring.url)["nodes"]
         assert max(node["conflicts"] for node in nodes) == 1
