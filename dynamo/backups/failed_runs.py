@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import shutil
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,19 +27,25 @@ from dynamo.backups.stored import (
 )
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
-from dynamo.server.backups.manifest import BackupError
+from dynamo.server.backups.manifest import BackupError, CannotCheck
 
 
 class FailedRuns:
     """The failed runs of a ring next to the directory `current`, as they are now.
 
     `snapshots` describes the ring's latest ones, by node. The methods record what they delete and
-    keep in `retention`. Raises OSError.
+    keep in `retention`. `check` returns the problems of a part's files. Raises OSError.
     """
 
     def __init__(
-        self, current: Path, snapshots: Mapping[str, reports.BackupNote], retention: Retention
+        self,
+        current: Path,
+        snapshots: Mapping[str, reports.BackupNote],
+        retention: Retention,
+        check: Callable[[Path, reports.BackupNote], list[str]],
     ) -> None:
+        self._check = check
+        self._intact: dict[Path, bool] = {}  # by part
         self._current, self._snapshots, self._retention = current, snapshots, retention
         cluster = next(iter(snapshots.values()))["cluster"]
         backups = find_backups(current.parent, retention)
@@ -64,9 +70,19 @@ class FailedRuns:
         return [x for x in newer if x is newer[0] or x in firsts]
 
     def _newest_parts(self, run: StoredBackup) -> set[str]:
-        """The members of which no later backup has a part."""
+        """The members of which no later backup has an intact part."""
         members = {name for note in self._snapshots.values() for name in note.get("members", ())}
-        return (members & {*run.parts}).difference(*(x.parts for x in self._newer(run)))
+        newer = self._newer(run)[::-1]
+        return {x for x in members & {*run.parts} if not any(self._has_part(y, x) for y in newer)}
+
+    def _has_part(self, backup: StoredBackup, name: str) -> bool:
+        """Whether a backup has a node's part, whose files still match their checksums."""
+        folder = backup.path / name
+        if name in backup.parts and folder not in self._intact:
+            self._intact[folder] = False
+            with suppress(CannotCheck):
+                self._intact[folder] = not self._check(folder, backup.parts[name])
+        return self._intact.get(folder, False)
 
     def new_bytes(self, is_full: bool) -> int:
         """The size of the snapshots' files, except those that a complete backup can supply."""

@@ -303,7 +303,8 @@ class RunFetch:
         return 0 if is_own_volume else describe_disk(directory, directory, 0)["keep_bytes"]
 
     def _failed_runs(self) -> FailedRuns:
-        return FailedRuns(self._directory.resolve(), self._snapshots, self.result.retention)
+        check = partial(check_files, progress=self._progress, checksums=self._checksums)
+        return FailedRuns(self._directory.resolve(), self._snapshots, self.result.retention, check)
 
     def _prune(self) -> None:
         """Apply `--keep`. Whatever goes wrong here, the new backup is as good as it was."""

@@ -44,6 +44,15 @@ def test_failed_runs_are_bounded_and_the_newest_part_of_each_node_stays(job: Nig
     assert job.fetch("7", "--keep", 1)["deleted"] == ["0", "4", "6"]
 
 
+def test_a_damaged_later_run_does_not_replace_a_failed_run(job: NightlyJob) -> None:
+    job.ring.stop(["n3"])
+    for name in "12":
+        fail(job, name, keep=5)
+    job.largest_table("2", "n2").write_bytes(b"damaged")
+    job.ring.stop(["n2"])
+    assert "1" not in fail(job, "3")["deleted"]
+
+
 def test_failed_runs_make_room_oldest_first(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -196,6 +205,19 @@ def test_a_fault_of_this_machine_is_not_corruption(
     refusal = job.run("restore", job.saved / "1/n1", "-c", file, "--force", code=8).err
     assert "could not be checked" in refusal
     assert "corrupt" not in refusal
+
+
+def test_a_brief_lack_of_descriptors_does_not_start_a_repair(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail_once(*args: object) -> None:
+        monkeypatch.setattr(rocks_offline, "rows_between", real)
+        raise Exception("IO error: While open a file: 000007.sst: Too many open files")
+
+    job.fetch("1")
+    real = rocks_offline.rows_between
+    monkeypatch.setattr(rocks_offline, "rows_between", fail_once)
+    assert job.run("verify", job.saved / "1", code=1).json["problems"] == []
 
 
 def test_a_store_that_cannot_be_repaired_is_corrupt(
