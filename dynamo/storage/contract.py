@@ -53,12 +53,12 @@ Page = tuple[list[Row], bytes | None]
 
 
 # System errors that say nothing about the stored data.
-_MACHINE_ERRORS = (
+MACHINE_ERRORS = (
     *(errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EACCES, errno.EPERM),
     *(errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EFBIG, errno.ENOLCK),
 )
 _MACHINE_TEXTS = (
-    *map(os.strerror, _MACHINE_ERRORS),
+    *map(os.strerror, MACHINE_ERRORS),
     *("disk is full", "out of memory", "unable to open database file"),
 )
 
@@ -66,7 +66,7 @@ _MACHINE_TEXTS = (
 def is_machine_fault(error: BaseException) -> bool:
     """Whether an error is due to this machine's limits or permissions, and not to the data."""
     if isinstance(error, OSError) and error.errno:
-        return error.errno in _MACHINE_ERRORS
+        return error.errno in MACHINE_ERRORS
     if isinstance(error, StoreUnusable | MemoryError):
         return not isinstance(error, StoreDamaged)
     # The engines report system errors only as text.

@@ -17,7 +17,6 @@ Corrupt table blocks are found later, when they are read, and handled by `blocks
 
 from __future__ import annotations
 
-import errno
 import logging
 import os
 import shlex
@@ -29,6 +28,7 @@ from rocksdict import DBRecoveryMode, Rdict
 
 from dynamo.fsync import replace_synced
 from dynamo.storage.contract import (
+    MACHINE_ERRORS,
     StoreDamaged,
     StoreError,
     StoreMismatch,
@@ -47,17 +47,6 @@ from dynamo.storage.repair.bit_flips import repair_log
 from dynamo.storage.repair.blocks import BLOCKS_MAX, fix_bit_flips
 
 log = logging.getLogger("dynamo.storage")
-
-# System errors that say nothing about the data, even if they interrupt a repair or taking the lock.
-_ENVIRONMENT_ERRORS = (
-    errno.ENOSPC,
-    errno.EDQUOT,
-    errno.EROFS,
-    errno.EACCES,
-    errno.EMFILE,
-    errno.ENOMEM,
-    errno.ENOLCK,
-)
 
 
 class Opened(NamedTuple):
@@ -184,7 +173,7 @@ def opening_error(path: Path, error: str) -> StoreError:
     """Classify the RocksDB error text `error`, and add advice."""
     words = error.replace(f"{path}/", "")  # the path itself could contain any of the phrases
     locked_here = "lock hold by current process" in words  # RocksDB reports this as ENOLCK
-    if not locked_here and any(os.strerror(number) in words for number in _ENVIRONMENT_ERRORS):
+    if not locked_here and any(os.strerror(number) in words for number in MACHINE_ERRORS):
         return StoreError(f"cannot open the data directory {path}: {error}")
     if locked_here or "While lock file" in words:
         return locked_error(path)
