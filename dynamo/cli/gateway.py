@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import sys
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +18,7 @@ from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 
 if TYPE_CHECKING:
     from dynamo.gateway.access import Tokens
+    from dynamo.gateway.metrics import WorkerMetrics
 
 DEFAULT_PORT = 8098
 WORKERS_MAX = 64
@@ -40,6 +43,7 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
     dynamo gateway --url dynamo://db1:7001 --port 8098
     dynamo gateway --host 0.0.0.0 --tokens tokens.txt --tls-cert kv.pem --workers 4
     dynamo gateway --redis-port 6379 --redis-db 0=sessions
+    dynamo gateway --metrics 127.0.0.1:9102
     """
 )
 @click.option(
@@ -103,6 +107,16 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
 )
 @click.option("--tls-cert", type=FILE, help="Require TLS, with this PEM certificate chain.")
 @click.option("--tls-key", type=FILE, help="PEM private key, unless it is in --tls-cert.")
+@click.option(
+    "--metrics",
+    metavar="ADDRESS:PORT",
+    help="Serve Prometheus metrics at this address. Requires dynamo-ring[metrics].",
+)
+@click.option(
+    "--open-metrics",
+    is_flag=True,
+    help="Allow a non-loopback --metrics address. Metrics are served without authentication.",
+)
 @ALWAYS_AVAILABLE
 def gateway(
     shell: Shell,
@@ -117,6 +131,8 @@ def gateway(
     redis_port: int | None = None,
     redis_db: tuple[str, ...] = (),
     redis_allow_nx: bool = False,
+    metrics: str | None = None,
+    open_metrics: bool = False,
 ) -> None:
     """Serve the ring over HTTP, for programs in any language.
 
@@ -127,6 +143,7 @@ def gateway(
     web.require("dynamo gateway")
     from dynamo.gateway.access import read_tokens
     from dynamo.gateway.app import GatewaySettings
+    from dynamo.gateway.metrics import WorkerMetrics
     from dynamo.gateway.redis.listener import RedisSettings
     from dynamo.web.guard import is_loopback
     from dynamo.web.serving import listen, url_of
@@ -143,6 +160,8 @@ def gateway(
         raise click.UsageError(
             "the ring uses authentication, so Redis clients need a password: add --tokens FILE"
         )
+    if open_metrics and not metrics:
+        raise click.UsageError("--open-metrics requires --metrics")
     buckets = _redis_buckets(redis_db)
     log_queue.install()
     with ExitStack() as sockets, suppress(KeyboardInterrupt):
@@ -152,21 +171,53 @@ def gateway(
             redis_listener = sockets.enter_context(listen(host, redis_port, "--redis-port"))
             redis = RedisSettings(redis_listener, buckets, redis_allow_nx, tls)
             urls["redis_url"] = url_of(redis_listener, "rediss" if tls else "redis")
+        counters = [WorkerMetrics(shared=True) for _ in range(workers)] if metrics else []
+        if metrics:
+            urls["metrics_url"] = sockets.enter_context(_metrics(metrics, open_metrics, counters))
         _check_ring(shell, tokens)
-        if not tls and not is_loopback(host):
-            shell.notify(
-                "Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy."
-            )
-        shell.notify(f"The API is described at {urls['url']}/openapi.json. Press Ctrl-C to stop.")
-        if shell.json:
-            shell.emit({**urls, "workers": workers})
-        else:
-            shell.print("\n".join(urls.values()))
-            sys.stdout.flush()
+        _announce(shell, urls, workers, is_exposed=not tls and not is_loopback(host))
         settings = GatewaySettings(
             shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
         )
-        run_workers(settings.run, listener, workers, [redis.listener] if redis else [])
+        serves = [replace(settings, metrics=own).run for own in counters or [None] * workers]
+        run_workers(serves, listener, [redis.listener] if redis else [])
+
+
+def _announce(shell: Shell, urls: dict[str, str], workers: int, is_exposed: bool) -> None:
+    if is_exposed:
+        shell.notify("Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
+    shell.notify(f"The API is described at {urls['url']}/openapi.json. Press Ctrl-C to stop.")
+    if shell.json:
+        shell.emit({**urls, "workers": workers})
+    else:
+        shell.print("\n".join(urls.values()))
+        sys.stdout.flush()
+
+
+@contextmanager
+def _metrics(address: str, is_open: bool, workers: list[WorkerMetrics]) -> Iterator[str]:
+    """Serve the workers' metrics from a thread of this process, and yield their URL."""
+    from dynamo.gateway.metrics import PATH, families, metrics_application
+    from dynamo.server.monitoring import exposition
+    from dynamo.web.guard import ANY_HOST, is_loopback
+    from dynamo.web.serving import listen, serve_in_thread
+
+    host, _, port = address.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65_535:
+        raise click.UsageError(f"--metrics takes ADDRESS:PORT, as in 127.0.0.1:9102: {address!r}")
+    if not is_open and not is_loopback(host):
+        raise click.UsageError(
+            f"--metrics {address} serves other machines without authentication: add --open-metrics"
+        )
+    if problem := exposition.missing_dependency():
+        raise web.MissingExtra(problem)
+    app = metrics_application(
+        lambda: exposition.format_metrics(families(workers)),
+        exposition.CONTENT_TYPE,
+        [ANY_HOST] if is_open else [],
+    )
+    with serve_in_thread(app, listen(host, int(port), "--metrics")) as url:
+        yield url + PATH
 
 
 def _redis_buckets(assignments: tuple[str, ...]) -> dict[int, str]:

@@ -1,4 +1,5 @@
 # Prometheus alerting rules for one ring, whose nodes are all scraped by the job "dynamo".
+# Gateways must be scraped by another job.
 # The thresholds assume the default settings.
 # Each runbook is the command that prints its section of the manual. See `dynamo docs metrics#alerts`.
 groups:
@@ -96,6 +97,17 @@ groups:
           summary: "more than 1 % of requests are failing"
           action: "check the outcome label: unavailable and timed_out indicate node failures, overloaded too much load"
           runbook: "dynamo docs monitoring#other-problems"
+      # A gateway that cannot reach the ring fails requests that no node counts.
+      - alert: DynamoGatewayErrorRateHigh
+        expr: >
+          sum by (instance, protocol) (rate(dynamo_gateway_requests_total{outcome=~"unavailable|maybe_applied|internal_error"}[5m]))
+          / sum by (instance, protocol) (rate(dynamo_gateway_requests_total[5m])) > 0.01
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "more than 1 % of the {{ $labels.protocol }} requests of the gateway {{ $labels.instance }} are failing"
+          action: "run dynamo health on the gateway's machine, and read the gateway's log"
+          runbook: "dynamo docs metrics#gateway-errors"
       - alert: DynamoRequestLatencyHigh
         expr: histogram_quantile(0.99, sum by (le, kind) (rate(dynamo_request_duration_seconds_bucket[5m]))) > 0.5
         for: 10m

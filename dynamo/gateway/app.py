@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import dataclass
@@ -23,6 +24,7 @@ from dynamo.gateway import fields, health, offload, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
+from dynamo.gateway.metrics import HTTP, WorkerMetrics, counting
 from dynamo.gateway.redis.listener import RedisSettings, serve_redis
 from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.web.application import application, bearer_token
@@ -44,8 +46,10 @@ class Gateway(BaseRoute):
         tokens: Tokens | None = None,
         hosts: Collection[str] = (),
         redis: RedisSettings | None = None,
+        metrics: WorkerMetrics | None = None,
     ) -> None:
-        self.worker = WorkerState()
+        self.worker = WorkerState(metrics)
+        self.worker.metrics.count_start()
         self._redis = redis
         self._clients = Clients(connect, tokens)
         self._authenticated = tokens is not None
@@ -55,13 +59,14 @@ class Gateway(BaseRoute):
             health.LIVE: health.live,
             health.READY: health.Readiness(self._clients.all()).respond,
         }
-        self.app = application(
+        app = application(
             [self],
             hosts=hosts,
             lifespan=self._lifespan,
             host_hint=HOST_HINT,
             public_paths=(health.LIVE, health.READY),  # probes send an address as Host, or none
         )
+        self.app = counting(app, self.worker.metrics, ignored_paths=self._public)
 
     async def _describe(self) -> Response:
         return json_response(self._document)
@@ -98,6 +103,7 @@ class Gateway(BaseRoute):
         client = self._clients.authenticate(token)
         operation, query = routes.match(method, scope["raw_path"], scope["query_string"])
         call = Call(self.worker, client, query, headers, receive)
+        started_s = time.monotonic()
         try:
             with request_scope():  # one caller's reads must not affect another's writes
                 response = await operation.handler(call)
@@ -107,6 +113,8 @@ class Gateway(BaseRoute):
             response = http_error(error).response()
         finally:
             self.worker.buffered.release(call.buffered)
+            if not query.get("wait"):
+                self.worker.metrics.record_duration(HTTP, time.monotonic() - started_s)
         if call.degraded:
             response.raw_headers.append((b"dynamo-degraded", b"true"))
         return response
@@ -124,6 +132,7 @@ class GatewaySettings:
     always_available: bool | None = None
     keep_alive: float = 5
     redis: RedisSettings | None = None
+    metrics: WorkerMetrics | None = None
 
     def run(self, listener: socket) -> None:
         """Serve until SIGINT or SIGTERM."""
@@ -133,6 +142,7 @@ class GatewaySettings:
             self.tokens,
             self.hosts,
             self.redis,
+            self.metrics,
         )
         raise_descriptor_limit(1 << 20)  # each waiting request holds one
         # Requests free what they allocate, so frequent collections would find almost nothing.

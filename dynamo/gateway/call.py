@@ -13,6 +13,7 @@ from dynamo.core.base.sort_keys import SortKey
 from dynamo.gateway import fields, json_text, limits, parameters, values
 from dynamo.gateway.conditions import Conditions
 from dynamo.gateway.limits import Budget
+from dynamo.gateway.metrics import WorkerMetrics
 from dynamo.gateway.rights import RightsCache
 from dynamo.web.responses import HttpError
 
@@ -22,7 +23,8 @@ T = TypeVar("T")
 class WorkerState:
     """The state that the requests of one process share."""
 
-    def __init__(self) -> None:
+    def __init__(self, metrics: WorkerMetrics | None = None) -> None:
+        self.metrics = metrics or WorkerMetrics()
         self.requests = Budget(limits.REQUESTS_MAX, "requests in flight")
         self.waits = Budget(limits.WAITS_MAX, "waiting requests")
         self.buffered = Budget(limits.BUFFERED_BYTES_MAX, "buffered bytes")

@@ -43,9 +43,10 @@ def listen(host: str, port: int, option: str = "--port") -> socket.socket:
     except OSError as error:
         listener.close()
         taken = error.errno in (errno.EADDRINUSE, errno.EACCES)
+        any_port = 0 if option.endswith("port") else f"{host}:0"
         raise ServerError(
             f"cannot listen on {host}:{port}: {(error.strerror or str(error)).lower()}",
-            hint=f"Choose another port with {option}, or any free one with {option} 0"
+            hint=f"Choose another port with {option}, or any free one with {option} {any_port}"
             if taken
             else None,
         ) from error

@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from socket import socket
@@ -29,18 +29,18 @@ Serve = Callable[[socket], None]
 log = logging.getLogger("dynamo.web")
 
 
-def run_workers(serve: Serve, listener: socket, count: int, others: Iterable[socket] = ()) -> None:
-    """Run `serve(listener)` in `count` processes until SIGINT or SIGTERM, restarting any that exit.
+def run_workers(serves: Sequence[Serve], listener: socket, others: Iterable[socket] = ()) -> None:
+    """Run each `serve(listener)` in a process until SIGINT or SIGTERM, restarting any that exit.
 
-    `serve` must be picklable. It may contain `others`, further listening sockets. A single worker
-    runs in this process.
+    `serves` must be picklable. They may contain `others`, further listening sockets. A single
+    worker runs in this process.
     """
-    if count == 1:
-        serve(listener)
+    if len(serves) == 1:
+        serves[0](listener)
         return
     signals: list[int] = []
     previous = {n: signal.signal(n, lambda n, _: signals.append(n)) for n in STOP_SIGNALS}
-    workers = [_Worker(serve, listener) for _ in range(count)]
+    workers = [_Worker(serve, listener) for serve in serves]
     try:
         while not signals:
             for worker in workers:

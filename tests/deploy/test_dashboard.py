@@ -24,6 +24,8 @@ from dynamo.admin.progress import wait_until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text
+from tests.support.gateway import Api
+from tests.support.serving import served
 
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 
@@ -32,6 +34,7 @@ DASHBOARD = json.loads((DEPLOY / "dashboard.json").read_text("utf-8"))
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 RULES = yaml.safe_load((DEPLOY / "alerts.yaml").read_text("utf-8"))["groups"][0]["rules"]
 VARIABLES = {"$job": "dynamo", "$instance": ".*", "$__rate_interval": "5m"}
+VARIABLES |= {"$gateway_job": "dynamo-gateway", "$gateway_instance": ".*"}
 SELECTOR = re.compile(r"\b(?:(?:dynamo|process)_\w+|up(?=\{))(?:\{[^}]*\})?")
 GROUPING = re.compile(r"\b(?:by|on) \(([^)]*)\)")
 COMPARISON = re.compile(r" (>|<|==) ")
@@ -49,7 +52,8 @@ def test_every_panel_is_described_and_uses_the_selected_data_source() -> None:
         assert all(each["datasource"] == source for each in (panel, *panel["targets"]))
         for target in panel["targets"]:
             for selector in SELECTOR.findall(target["expr"]):
-                assert '{job="$job", instance=~"$instance"' in selector
+                kind = "gateway_" if selector.startswith("dynamo_gateway_") else ""
+                assert f'{{job="${kind}job", instance=~"${kind}instance"' in selector
 
 
 def test_panels_have_distinct_ids_and_do_not_overlap() -> None:
@@ -93,12 +97,15 @@ class Prometheus:
 
 
 @contextmanager
-def scraping(ports: list[int], port: int, folder: Path) -> Iterator[Prometheus]:
-    targets = [{"targets": [f"127.0.0.1:{each}" for each in ports]}]
+def scraping(jobs: dict[str, list[int]], port: int, folder: Path) -> Iterator[Prometheus]:
+    scrapes = [
+        {"job_name": job, "static_configs": [{"targets": [f"127.0.0.1:{x}" for x in ports]}]}
+        for job, ports in jobs.items()
+    ]
     config = {
         "global": {"scrape_interval": "1s"},
         "rule_files": [str(DEPLOY / "alerts.yaml")],
-        "scrape_configs": [{"job_name": "dynamo", "static_configs": targets}],
+        "scrape_configs": scrapes,
     }
     (folder / "prometheus.yaml").write_text(yaml.safe_dump(config), "utf-8")
     options = [f"--web.listen-address=127.0.0.1:{port}", "--storage.tsdb.path=series"]
@@ -144,10 +151,17 @@ def test_every_query_returns_data(
         launch(process, sections | {"node": node}, *more, **named)
 
     monkeypatch.setattr(NodeProcess, "launch", launch_with_metrics)
+    gateway_ports = free_ports(1)
+    gateway = ("gateway", "--port", "0", "--metrics", f"127.0.0.1:{gateway_ports[0]}")
     with (
         dynamo.local(sites={"eu": 2, "us": 1}, n=1, r=1, w=1, partitions=4) as ring,
         ring.client(timeout=60) as kv,
-        scraping([*ports.values()], free_ports(1)[0], tmp_path) as prometheus,
+        served(*gateway, "--url", ring.url) as url,
+        scraping(
+            {"dynamo": [*ports.values()], "dynamo-gateway": gateway_ports},
+            free_ports(1)[0],
+            tmp_path,
+        ) as prometheus,
     ):
         for value in 1, 2:
             kv.put("conflict", value, context=None)
@@ -157,6 +171,7 @@ def test_every_query_returns_data(
         def has_all_data() -> bool:
             for _ in range(16):  # latency is sampled
                 kv.read("conflict")
+            Api(url, "default").get("/keys/missing")
             missing[:] = dropwhile(lambda expected: prometheus.has(*expected), missing)
             return not missing
 

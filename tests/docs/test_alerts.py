@@ -78,6 +78,11 @@ WELL = {
     "dynamo_log_lines_dropped_total{": "0x100",
     'process_open_fds{job="dynamo"': "500x100",  # mostly tables
     'process_max_fds{job="dynamo"': "1024x100",
+    'dynamo_gateway_requests_total{protocol="http",outcome="ok"': "0+600000x100",
+    'dynamo_gateway_requests_total{protocol="http",outcome="not_found"': "0+600000x100",
+    'dynamo_gateway_requests_total{protocol="redis",outcome="ok"': "0+6000x100",
+    'dynamo_gateway_requests_total{protocol="redis",outcome="unsupported"': "0+600x100",
+    'dynamo_gateway_requests_total{protocol="redis",outcome="unavailable"': "0+6x100",
 }
 # Alert -> the series that n1 reports instead.
 ILL = {
@@ -89,6 +94,9 @@ ILL = {
     "DynamoLinkPacketLoss": {'dynamo_probes_lost_ratio{peer="n4"': "0.2x100"},
     "DynamoClockSkew": {"dynamo_clock_ahead_seconds{": "-3x100"},
     "DynamoErrorRateHigh": {'dynamo_requests_total{kind="get",outcome="timed_out"': "0+600x100"},
+    "DynamoGatewayErrorRateHigh": {  # below 1 % of all gateways, and of this one's two protocols
+        'dynamo_gateway_requests_total{protocol="redis",outcome="unavailable"': "0+100x100"
+    },
     "DynamoRequestLatencyHigh": {
         'dynamo_request_duration_seconds_bucket{kind="get",le="0.1"': "0+5000x100"
     },
@@ -182,9 +190,9 @@ def test_the_manual_names_only_existing_alerts() -> None:
 
 
 def test_the_configurations_in_the_manual_are_valid(tmp_path: Path) -> None:
-    static, kubernetes = (yaml.safe_load(x.text) for x in blocks(PAGE) if "scrape_" in x.text)
-    del kubernetes["scrape_configs"][0]["kubernetes_sd_configs"]  # not in Debian's build
-    for config in static, kubernetes:
+    configs = [yaml.safe_load(x.text) for x in blocks(PAGE) if "scrape_" in x.text]
+    del configs[1]["scrape_configs"][0]["kubernetes_sd_configs"]  # not in Debian's build
+    for config in configs:
         (tmp_path / "prometheus.yaml").write_text(yaml.safe_dump(config), "utf-8")
         assert promtool(tmp_path, "check", "config", "prometheus.yaml") == ""
 

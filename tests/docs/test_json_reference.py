@@ -293,7 +293,7 @@ def test_real_output_matches_the_reference(
         run("health --wait 60s")
         Path("tokens").touch(0o600)
         Path("tokens").write_text(f"{'t' * 32} ring/admin.key")
-        gateway = "gateway --port 0 --redis-port 0 --tokens tokens"
+        gateway = "gateway --port 0 --redis-port 0 --tokens tokens --metrics 127.0.0.1:0"
         for process in session.start("console", gateway, "watch -g g --mark-initial"):
             process.terminate()
         use_keys(run)

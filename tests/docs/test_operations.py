@@ -18,6 +18,7 @@ import pytest
 from dynamo.core.base.messages import SERVING, Site
 from dynamo.core.node import Node
 from dynamo.embedded.processes import free_ports
+from dynamo.gateway import metrics as gateway_metrics
 from dynamo.server import main
 from dynamo.server.backups import last_backup
 from dynamo.server.monitoring.exposition import aged, format_metrics
@@ -57,7 +58,7 @@ def exported(node_metrics: NodeMetrics) -> dict[str, str]:
 def test_the_page_has_every_metric_that_a_node_exports_and_no_other(
     node_metrics: NodeMetrics,
 ) -> None:
-    listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE, re.MULTILINE)
+    listed = re.findall(r"^\| `([a-z_]+)` \|", PAGE.partition("## Gateway m")[0], re.MULTILINE)
     assert len(listed) == len(set(listed))
     assert sorted(listed) == sorted(exported(node_metrics))
 
@@ -85,7 +86,7 @@ def test_names_follow_the_conventions(node_metrics: NodeMetrics) -> None:
 
 def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics) -> None:
     rules = yaml.safe_load(ALERTS.read_text("utf-8"))["groups"][0]["rules"]
-    names = exported(node_metrics)
+    names = {*exported(node_metrics), *(name for name, *_ in gateway_metrics.families([]))}
     assert len(rules) > 10
     for rule in rules:
         assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}
@@ -94,7 +95,9 @@ def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics
         assert used <= set(names), rule["alert"]
         assert used or 'up{job="dynamo"}' in rule["expr"]
         for outcomes in re.findall(r'outcome=~"([^"]+)"', rule["expr"]):
-            assert set(outcomes.split("|")) <= set(OUTCOMES)
+            is_gateway = "dynamo_gateway_" in rule["expr"]
+            known = gateway_metrics.OUTCOMES["http"] if is_gateway else OUTCOMES
+            assert set(outcomes.split("|")) <= set(known)
 
 
 def test_label_cardinality_is_bounded_and_the_rest_is_summed(node_metrics: NodeMetrics) -> None:

@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import cast
 
 from dynamo.client.errors import DynamoError
-from dynamo.gateway import limits
+from dynamo.gateway import limits, metrics
 from dynamo.gateway.call import WorkerState
 from dynamo.gateway.redis import replies
 from dynamo.gateway.redis.parser import InvalidRequest, Parser
@@ -73,6 +74,7 @@ class Connection(asyncio.Protocol):
         self._stats.total_connections_received += 1
         if len(self._connections) >= limits.CONNECTIONS_MAX or self._worker.stopping.is_set():
             self._stats.rejected_connections += 1
+            self._worker.metrics.count_redis(replies.UNAVAILABLE)
             self._transport.write(b"-ERR max number of clients reached\r\n")
             self._is_closed = True
             self._transport.close()
@@ -222,6 +224,7 @@ class Connection(asyncio.Protocol):
         new timeout, and could overwrite a newer value long after its client has given up.
         """
         reply: Reply
+        started_s = time.monotonic()
         try:
             if earlier and (not all([await task for task in earlier]) or self._is_closed):
                 text = "this command was not run, because an earlier one in its pipeline failed"
@@ -236,6 +239,7 @@ class Connection(asyncio.Protocol):
             reply = ReplyError("internal error: see the gateway's log", replies.MAYBE_APPLIED)
         finally:
             self._worker.requests.release()
+            self._worker.metrics.record_duration(metrics.REDIS, time.monotonic() - started_s)
         for key in slot.keys:
             if self._last.get(key) is slot:
                 del self._last[key]
@@ -249,6 +253,7 @@ class Connection(asyncio.Protocol):
 
     def _set_reply(self, slot: _Slot, reply: Reply) -> None:
         self._stats.total_commands_processed += 1
+        self._worker.metrics.count_redis(reply.code if isinstance(reply, ReplyError) else None)
         if isinstance(reply, ReplyError):
             self._stats.errors[reply.code] += 1
         slot.reply = replies.encode(reply, slot.version)

@@ -64,6 +64,7 @@ async def _supervise(
             await asyncio.wait_for(worker.stopping.wait(), 1)
         for connection in [*connections]:
             connection.check_progress()
+        worker.metrics.set_redis_connections(len(connections))
     server.close()
     for connection in [*connections]:
         connection.finish()
