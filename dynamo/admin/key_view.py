@@ -40,6 +40,7 @@ class Value:
     payload: bytes
     number: int = 0  # as `siblings` counts, 0 for a deletion or an expired value
     coordinated_by: list[str] = field(default_factory=list)
+    written_ms: int = 0  # for an expiry change, when its payload was written
 
     @property
     def truncated(self) -> bool:
@@ -252,7 +253,7 @@ def _current(objects: list[reports.StoredObject]) -> list[Value]:
         else:
             by_put_id[value["put_id"]] = _value(dot, value)
     # The order in which a get shows them, so that numbers are those of `resolve --pick`.
-    return sorted(by_put_id.values(), key=lambda value: (-value.stamp_ms, value.put_id))
+    return sorted(by_put_id.values(), key=lambda value: dvv.by_age(_as_stored(value)))
 
 
 def _value(dot: Dot, value: reports.Value) -> Value:
@@ -264,17 +265,21 @@ def _value(dot: Dot, value: reports.Value) -> Value:
         value["tombstone"],
         value["bytes"],
         b64decode(value["payload"]),
+        written_ms=value.get("written_ms", 0),
     )
+
+
+def _as_stored(value: Value) -> dvv.Value:
+    is_state = value.payload[:1] == CRDT_TAG
+    flags = dvv.TOMBSTONE if value.tombstone else dvv.CRDT if is_state else 0
+    flags |= value.written_ms << dvv.WRITTEN_SHIFT
+    return value.put_id.encode(), flags, value.stamp_ms, value.expires_ms, value.payload
 
 
 def _visible(values: list[Value], is_last_write_wins: bool, now_ms: int) -> list[Value]:
     """Return the values that a get would show."""
     by_put_id = {value.put_id.encode(): value for value in values}
-    stored: list[dvv.Value] = []
-    for put_id, value in by_put_id.items():
-        is_state = value.payload[:1] == CRDT_TAG
-        flags = dvv.TOMBSTONE if value.tombstone else dvv.CRDT if is_state else 0
-        stored.append((put_id, flags, value.stamp_ms, value.expires_ms, value.payload))
+    stored = [_as_stored(value) for value in by_put_id.values()]
     visible = visible_values([(b"", len(stored), stored)], is_last_write_wins, now_ms)
     return [by_put_id[value[dvv.PUT_ID]] for value in visible]
 

@@ -74,8 +74,13 @@ FILE = _File(exists=True, dir_okay=False, path_type=Path)
 @click.option(
     "--redis-allow-nx",
     is_flag=True,
-    help="Accept SET NX and SETNX, although several clients can succeed during failures or in "
-    "different sites.",
+    help="Accept SET NX and SETNX even with several sites or --always-available, although a client "
+    "in each site or on each side of a network partition can succeed.",
+)
+@click.option(
+    "--redis-refuse-nx",
+    is_flag=True,
+    help="Refuse SET NX and SETNX even with one site, so that no application uses them as a lock.",
 )
 @click.option(
     "--workers",
@@ -133,6 +138,7 @@ def gateway(
     redis_allow_nx: bool = False,
     metrics: str | None = None,
     open_metrics: bool = False,
+    redis_refuse_nx: bool = False,
 ) -> None:
     """Serve the ring over HTTP, for programs in any language.
 
@@ -154,8 +160,11 @@ def gateway(
         raise click.UsageError(f"{flag} exposes the gateway to other machines: add --tokens FILE")
     tokens = None if tokens_file is None else read_tokens(tokens_file)
     hosts, tls = _hosts(host, allow_host), _tls(tls_cert, tls_key)
-    if redis_port is None and (redis_db or redis_allow_nx):
-        raise click.UsageError("--redis-db and --redis-allow-nx require --redis-port")
+    allows_nx = _allows_nx(redis_allow_nx, redis_refuse_nx)
+    if redis_port is None and (redis_db or allows_nx is not None):
+        raise click.UsageError(
+            "--redis-db, --redis-allow-nx and --redis-refuse-nx require --redis-port"
+        )
     if redis_port is not None and tokens is None and shell.connection.options().key:
         raise click.UsageError(
             "the ring uses authentication, so Redis clients need a password: add --tokens FILE"
@@ -169,7 +178,7 @@ def gateway(
         urls = {"url": url_of(listener, "https" if tls else "http")}
         if redis_port is not None:
             redis_listener = sockets.enter_context(listen(host, redis_port, "--redis-port"))
-            redis = RedisSettings(redis_listener, buckets, redis_allow_nx, tls)
+            redis = RedisSettings(redis_listener, buckets, allows_nx, tls)
             urls["redis_url"] = url_of(redis_listener, "rediss" if tls else "redis")
         counters = [WorkerMetrics(shared=True) for _ in range(workers)] if metrics else []
         if metrics:
@@ -218,6 +227,13 @@ def _metrics(address: str, is_open: bool, workers: list[WorkerMetrics]) -> Itera
     )
     with serve_in_thread(app, listen(host, int(port), "--metrics")) as url:
         yield url + PATH
+
+
+def _allows_nx(allow: bool, refuse: bool) -> bool | None:
+    """Return whether SET NX is accepted, or None if that depends on the ring."""
+    if allow and refuse:
+        raise click.UsageError("--redis-allow-nx cannot be combined with --redis-refuse-nx")
+    return allow if allow or refuse else None
 
 
 def _redis_buckets(assignments: tuple[str, ...]) -> dict[int, str]:

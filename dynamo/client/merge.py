@@ -1,7 +1,8 @@
 """Merge functions, which resolve concurrent values (siblings) into one value.
 
 Any function `merge(siblings: list) -> value` works. Siblings are ordered newest first, by their
-coordinators' timestamps; a value that is being put counts as the newest.
+coordinators' timestamps; a value that is being put counts as the newest, and `touch` does not
+make a value newer.
 
 The function should be commutative, associative and idempotent. Otherwise, clients that merge the
 same siblings concurrently or in a different order get different results.

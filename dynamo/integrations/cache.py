@@ -172,6 +172,10 @@ class Cache:
             return False
         if degraded:
             _warn_degraded_delete()
+        if data is None and calls.has_several_sites():
+            self.delete_many(
+                [key]
+            )  # under last write wins, this removes a value that is in transit
         return data is not None
 
     def increment(

@@ -28,7 +28,7 @@ from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plai
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
-from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.expiry import as_expiry_change, with_expiry
 from dynamo.core.values.visible import visible_values
 
 NAMES = ("n1", "n2", "n3")
@@ -113,6 +113,8 @@ class FakeStore:
             acked=list(NAMES[:count]),
             identical=identical,
             dots=dvv.dots_of(clock, shown) if request.flags & m.WITH_DOTS else None,
+            written_ms=dvv.written_ms(shown[0]) if shown else 0,
+            last_write_wins=self._keeps_newest(key),
         )
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
@@ -154,6 +156,8 @@ class FakeStore:
             kind = dvv.CRDT if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
             value = with_expiry(value, flags, clock, given, visible, default_ms)
+            if request.stamp_ms > 0 and not flags & (m.DELETE | m.UPDATE):
+                value = as_expiry_change(value, clock, request.stamp_ms)
             refuse_plain(value, visible)
             if builder is None:
                 context = self._covered(mode, flags, clock, given, wall_ms)

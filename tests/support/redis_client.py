@@ -23,7 +23,7 @@ class Listening(NamedTuple):
 def redis_listener(
     ring: Any,
     buckets: dict[int, str] | None = None,
-    allows_nx: bool = False,
+    allows_nx: bool | None = False,
     tokens: Any = None,
     **options: Any,
 ) -> Iterator[Listening]:

@@ -56,6 +56,18 @@ def _warning_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
     return [(("warn", "yellow"), suggest.from_node(text)) for text in plan["warnings"]]
 
 
+def _second_site_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
+    """Return the note for a change that gives replicas to a second site."""
+    sites = plan.get("sites", [])
+    now, after = sum(x["n_now"] > 0 for x in sites), sum(x["n_after"] > 0 for x in sites)
+    text = (
+        "With a second site, gateways refuse the Redis commands SET NX and SETNX, because a client "
+        "in each site can succeed. If applications use them and can accept that, first restart the "
+        "gateways with --redis-allow-nx."
+    )
+    return [(("note", "yellow"), text)] if now == 1 < after else []
+
+
 def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
     """Yield the styled label and text of each risk, warning and violation."""
     notes = [(("risk", "yellow"), suggest.from_node(text)) for text in plan["risks"]]
@@ -67,6 +79,7 @@ def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
         yield ("LOSS", "bold red"), str(plan["loss"])
     elif not notes:
         yield ("ok", "green"), "No single node failure during the change would break a quorum."
+    yield from _second_site_notes(plan)
 
 
 def _node_table(plan: reports.Plan) -> Any:

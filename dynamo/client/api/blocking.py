@@ -220,7 +220,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         """Make a key expire `ttl` from now, or never if None. Returns False if it has no value.
 
         This writes a new version of the value, which can survive a concurrent delete during
-        failures. Siblings are merged, or raise ConflictError if there is no merge function.
+        failures, except under last write wins. Siblings are merged, or raise ConflictError if there
+        is no merge function.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
         return self._driver.run(conditional.touch(self._calls, key, options))

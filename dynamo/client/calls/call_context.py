@@ -172,6 +172,12 @@ class CallContext:
         engine = self.driver.engine  # a fake client has none
         return engine is not None and engine.discovery.switches > 0
 
+    def has_several_sites(self) -> bool:
+        """Whether several sites have replicas or are getting them, as far as this client knows."""
+        engine = self.driver.engine
+        ring = None if engine is None else engine.discovery.ring
+        return ring is not None and sum(site.state != m.EMPTY for site in ring.sites) > 1
+
     def use_one_coordinator(self) -> None:
         """Make a `via` node forward this view's writes to the replica that other clients use."""
         if self.options.via:

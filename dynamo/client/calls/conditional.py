@@ -137,14 +137,17 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
         seen = contexts.get(full, calls.clock.now_ms())
         return seen is not None and _covers_values(seen.context, reads[-1])
 
-    def current(read: m.GetOk) -> bytes | None:
+    def current(read: m.GetOk) -> PutParams | None:
         reads[:] = [read]
         values = read.values
-        if len(values) < 2:
-            return next((payload for _, payload, *_ in values), None)
-        merge = calls.merge_function()
-        merged = writing.single_value(calls, key, values, read.context, merge, None, False)
-        return bytes(calls.coder.encode(key, merged))
+        if not values:
+            return None
+        payload = values[0][m.VALUE_PAYLOAD]
+        if len(values) > 1:
+            merge = calls.merge_function()
+            merged = writing.single_value(calls, key, values, read.context, merge, None, False)
+            payload = bytes(calls.coder.encode(key, merged))
+        return as_expiry_change(structs.replace(params, payload=payload), read)
 
     op = yield from write_if(calls, target, current, is_own)
     if op is None:
@@ -162,6 +165,11 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
     if not params.ttl_ms:
         yield from _check_no_expiry(calls, key, target, own)
     return True
+
+
+def as_expiry_change(params: PutParams, read: m.GetOk) -> PutParams:
+    """Return a put that is no newer than the value that was read (see `core.values.expiry`)."""
+    return structs.replace(params, stamp_ms=read.written_ms or read.values[0][m.VALUE_STAMP_MS])
 
 
 def _covers_values(context: bytes, read: m.GetOk) -> bool:

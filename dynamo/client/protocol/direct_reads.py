@@ -131,4 +131,6 @@ def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:
         acked=acked,
         identical=whole.identical,
         dots=whole.dots,
+        written_ms=whole.written_ms,
+        last_write_wins=whole.last_write_wins,
     )

@@ -442,6 +442,7 @@ def _value(n: int, value: dvv.Value) -> reports.Value:
         "n": n,
         "put_id": put_id.hex(),
         "stamp_ms": stamp_ms,
+        "written_ms": flags >> dvv.WRITTEN_SHIFT,
         "expires_ms": 0 if is_deleted else expires_ms,
         "tombstone": is_deleted,
         "bytes": len(payload),

@@ -147,7 +147,8 @@ class Put(Request, tag=1):
     # An exact Unix time that overrides a nonzero `ttl_ms`. Nodes before 0.4.0 ignore it.
     expires_ms: int = 0
     # For a delete in a last-write-wins bucket: the timestamp of the version that it removes, so
-    # that later writes win. Nodes before 0.5.0 ignore it.
+    # that later writes win. Nodes before 0.5.0 ignore it. For a put that only changes the expiry:
+    # the `GetOk.written_ms` of its read. Nodes before 0.8.0 ignore that.
     stamp_ms: int = 0
     reservation: int = 0  # from the `Conflict` that ended the previous round
     sites: int = 0  # the sites that must meet W, including the local one. Ignored before 0.5.0
@@ -309,6 +310,8 @@ class GetOk(WithValues, tag=17):
     degraded: int = 0  # 1: fewer than R responses counted
     no_replica: int = 0  # 1: no synced replica responded; 0 before 0.6.0
     dots: list[dict[bytes, int]] | None = None  # of each value, with WITH_DOTS (`dvv.dots_of`)
+    written_ms: int = 0  # of the first value (`dvv.written_ms`); 0 before 0.8.0
+    last_write_wins: bool | None = None  # the mode of the key's bucket; None before 0.8.0
 
 
 class Conflict(WithValues, tag=18):

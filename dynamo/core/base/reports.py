@@ -753,6 +753,7 @@ class Value(TypedDict):
     n: int
     put_id: str
     stamp_ms: int
+    written_ms: NotRequired[int]  # for an expiry change, when its payload was written; otherwise 0
     expires_ms: int
     tombstone: bool
     bytes: int

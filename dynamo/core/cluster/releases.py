@@ -46,6 +46,7 @@ CONTEXT_KEY = 6  # contexts keep their sealing key when the secret is rotated
 CHUNKS = 6  # a node reassembles large messages, and knows IN_PROGRESS and ASK_ID_UNLESS_SAME
 RENEWED_STATES = 7  # a merge prefers the later expiry of a CRDT state
 PURGE_BESIDE_HINTS = 7  # a member with refused hints confirms each key of a purge
+EXPIRY_CHANGES = 7  # an expiry change is ordered by the time at which its payload was written
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

@@ -13,7 +13,7 @@ NOT_COMPARED = (
     *("req", "timeout_ms", "ver", "phase", "attempt", "reservation", "routing"),  # its delivery
     "key",  # only puts of the same key are compared
     *("context", "put_id", "value", "ttl_ms", "expires_ms"),  # the version that is overwritten
-    "stamp_ms",  # only for last write wins, where no delete waits
+    "stamp_ms",  # only for puts that are never overwritten: backdated deletes and expiry changes
 )
 
 

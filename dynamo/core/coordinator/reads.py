@@ -679,5 +679,7 @@ class Reads:
             degraded=int(degraded),
             no_replica=int(no_replica),
             dots=dvv.dots_of(op.result, visible) if op.flags & m.WITH_DOTS else None,
+            written_ms=dvv.written_ms(visible[0]) if visible else 0,
+            last_write_wins=op.last_write_wins,
         )
         self.replies.succeed(op, reply, op.step, op.key)

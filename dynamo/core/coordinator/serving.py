@@ -182,13 +182,13 @@ class Serving:
             needed = resolve_level(request.r, local.default_r, len(local.readers))
         part = (ownership.ver << 2 | ownership.phase) << 8 | needed
         context, values = b"", []
-        identical, dots = 0, None
+        identical, dots, written_ms, last_write_wins = 0, None, 0, False
         if not request.flags & BRIEF:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
             context = self._visibility.seal_context(request.key, clock)
-            visible = self._visibility.visible_values(
-                clock, self._visibility.is_last_write_wins(request.key)
-            )
+            last_write_wins = self._visibility.is_last_write_wins(request.key)
+            visible = self._visibility.visible_values(clock, last_write_wins)
+            written_ms = dvv.written_ms(visible[0]) if visible else 0
             values = response_values(visible)
             identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
             if request.flags & m.WITH_DOTS:
@@ -206,4 +206,6 @@ class Serving:
             check=checksum,
             identical=identical,
             dots=dots,
+            written_ms=written_ms,
+            last_write_wins=last_write_wins,
         )

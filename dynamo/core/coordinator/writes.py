@@ -21,7 +21,8 @@ IF_SAME, it replaces only what its context covers.
 
 A retry first asks R replicas whether they know its put id (see `id_lookup`). D5 handles any
 duplicate dots that remain. Non-idempotent CRDT updates are instead deduplicated by a single node
-(see `updates`).
+(see `updates`). A conditional put that a replica may have stored is not stored again beside a
+delete that it has not seen. Its outcome is reported as unknown.
 
 A context may name local actors whose rows were purged too long ago to resume them (see
 `retired_actors`). They are removed from it if no replica has them, so that it does not grow. A
@@ -70,6 +71,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.releases import EXPIRY_CHANGES
 from dynamo.core.cluster.ring import Ownership, OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.coordinator_choice import CoordinatorChoice
@@ -98,7 +101,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import unseal
 from dynamo.core.values.crdt_siblings import tombstone_payload
-from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.expiry import as_expiry_change, with_expiry
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.core.values.records import CHECKSUM_BYTES
 
@@ -120,6 +123,7 @@ class Writes:
         self._turn = context.turn
         self._stats = context.stats
         self._cluster = context.component(ClusterState)
+        self._releases = context.component(Gossip).releases
         self._replica = context.component(Replica)
         self._detector = context.component(FailureDetector)
         self._routing = context.component(Routing)
@@ -434,12 +438,18 @@ class Writes:
         op.context = context
         if op.options.flags & DELETE:
             op.value = *op.value[: dvv.PAYLOAD], tombstone_payload(clock, context)
+        elif op.request.stamp_ms > 0 and self._is_expiry_change(op):
+            op.value = as_expiry_change(op.value, clock, op.request.stamp_ms)
         is_new = not ((clock or not op.is_owner) and self._is_applied(op, clock))
         stored = self._copy.store_put(op, record, clock) if is_new else (clock, obj, b"", 0, [])
         op.replication = Replication(stored, self._turn.now_ms, op.is_owner)
         if reservations.waiting and is_new:
             op.replication.overwritten = reservations.take_overwritten(op)
         return True
+
+    def _is_expiry_change(self, op: PutOperation) -> bool:
+        """Whether a put keeps its payload's time. Older members would disagree on the order."""
+        return not op.options.flags & UPDATE and not self._releases.behind(EXPIRY_CHANGES)
 
     def _check_delete(self, op: PutOperation, clock: dvv.Clock) -> None:
         """Reject a delete of the current value unless a synced replica has provided that value."""
@@ -523,6 +533,8 @@ class Writes:
             return {}
         # If a replica may also have the put, CONFLICT would be wrong: store it as a sibling.
         if op.maybe_applied or is_covered:
+            if flags & (IF_SAME | DELETE) == IF_SAME and dvv.has_unseen_delete(clock, op.context):
+                raise Rejected(TIMED_OUT, "the key was deleted while the write was being resent")
             return self._context_to_supersede(op, clock)
         self._stats["conflicts"] += 1
         visible = self._visibility.visible_values(clock, op.last_write_wins)

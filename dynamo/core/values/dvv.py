@@ -16,7 +16,9 @@ such as TOMBSTONE, the coordinator's wall clock, the expiry time (0 for none) an
 bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `last_write_wins`).
 A value that has expired may be *released*: it becomes a tombstone without a payload, and keeps its
 dot and all other fields. A merge prefers that form (see `release`). A CRDT state may be *renewed*
-by a sibling, and a merge prefers its later expiry (see `crdt_siblings`).
+by a sibling, and a merge prefers its later expiry (see `crdt_siblings`). A put that only changes
+the expiry has, in the high bits of its flags, the time at which its payload was written (see
+`expiry`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -80,6 +82,7 @@ PLAIN = 8  # not based on a read of the key; nodes before 0.4.0 store the flag a
 DEFAULT_TTL = 16  # the expiry is from the bucket's default TTL; ignored before 0.5.0
 KNOWN_TTL = 32  # DEFAULT_TTL, set or not, was not inferred from the expiry; ignored before 0.6.0
 RELEASED = 64  # a tombstone that was an expired value; not written while a member is before 0.7.0
+WRITTEN_SHIFT = 16  # the flags from this bit on hold `written_ms`; 0 while a member is before 0.8.0
 ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
@@ -234,6 +237,12 @@ def with_flags(value: Value, added: int) -> Value:
     return put_id, flags | added, stamp_ms, expires_ms, payload
 
 
+def has_unseen_delete(clock: Clock, context: Context) -> bool:
+    """Return whether the clock holds the tombstone of a delete that `context` does not cover."""
+    unseen = values_of(discard(clock, context))
+    return any(value[FLAGS] & (TOMBSTONE | RELEASED) == TOMBSTONE for value in unseen)
+
+
 def context_of(clock: Clock) -> Context:
     """Return the clock's version vector."""
     return {actor: n for actor, n, _ in clock}
@@ -381,9 +390,19 @@ def not_superseded(values: list[Value], superseded: Iterable[bytes]) -> list[Val
     return [v for v in values if v[PUT_ID] not in superseded or v[FLAGS] & CRDT] or values
 
 
-def by_age(value: Value) -> tuple[int, bytes]:
-    """A deterministic sort key that puts the newest timestamp first."""
-    return -value[STAMP_MS], value[PUT_ID]
+def written_ms(value: Value) -> int:
+    """When a value's payload was written. That is its timestamp, unless its expiry was changed."""
+    return value[FLAGS] >> WRITTEN_SHIFT or value[STAMP_MS]
+
+
+def by_age(value: Value) -> tuple[int, bool, int, bytes]:
+    """A deterministic sort key that puts the most recently written payload first.
+
+    An expiry change loses a tie with any other write, such as the backdated delete of its payload.
+    Of two changes of one payload, the later one comes first.
+    """
+    is_expiry_change = value[FLAGS] >> WRITTEN_SHIFT != 0
+    return -written_ms(value), is_expiry_change, -value[STAMP_MS], value[PUT_ID]
 
 
 def expiry_times(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, int] | None:

@@ -6,6 +6,14 @@ therefore record the origin of its expiry:
     KNOWN_TTL                the client's own TTL, even if it equals the default
     KNOWN_TTL | DEFAULT_TTL  the default
     no KNOWN_TTL             from a node before 0.6.0. A TTL that equals the default counts as it
+
+An *expiry change*, such as a `touch`, writes the payload that it has read under a new dot. It
+supersedes that version, and takes its place in the order of concurrent values (`dvv.by_age`):
+
+    site A    put v at 10:00      delete at 10:05
+    site B                                           touch at 10:06, ordered at 10:00
+
+Its timestamp is still the time of the change, on which TTLs, purges and quarantine depend.
 """
 
 from __future__ import annotations
@@ -51,6 +59,15 @@ def with_expiry(
     if expires_ms and not value_flags & dvv.CRDT:
         value_flags |= origin
     return put_id, value_flags, stamp_ms, expires_ms, payload
+
+
+def as_expiry_change(value: dvv.Value, clock: dvv.Clock, written_ms: int) -> dvv.Value:
+    """Return a value that is ordered at `written_ms`, the time that its client has read.
+
+    That time is limited to the newest timestamp here, so that the next write always wins.
+    """
+    newest_ms = max(x[dvv.STAMP_MS] for x in (value, *dvv.values_of(clock)))
+    return dvv.with_flags(value, max(1, min(written_ms, newest_ms)) << dvv.WRITTEN_SHIFT)
 
 
 def _lacks_versions(clock: dvv.Clock, context: dvv.Context) -> bool:

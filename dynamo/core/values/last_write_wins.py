@@ -16,6 +16,8 @@ writes. It can hide them temporarily, but is dropped as a duplicate when replica
 A delete from `delete_all` removes only the version that its scan read. Its tombstone takes that
 version's timestamp, so that any later write wins, even one that the coordinator has not received.
 
+An expiry change competes with the timestamp of the write whose payload it keeps (see `expiry`).
+
 If the last write is a CRDT value, all CRDT siblings are returned.
 
 Sources: Kulkarni et al., Logical Physical Clocks, 2014.

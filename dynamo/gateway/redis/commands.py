@@ -109,6 +109,8 @@ async def set_(database: Database, key: bytes, value: bytes, *arguments: bytes) 
         return OK
 
     def change(item: Item | None) -> Outcome:
+        if b"NX" in options:
+            database.check_nx()  # again, because the ring's sites are known after a read
         is_declined = (b"XX" if item is None else b"NX") in options
         reply: Reply = None if is_declined else OK
         if b"GET" in options:
@@ -142,7 +144,7 @@ async def getdel(database: Database, key: bytes) -> Reply:
     def change(item: Item | None) -> Outcome:
         return item and strings.required(item.payload), None
 
-    return await database.update(key, change, is_exclusive=True)
+    return await database.update(key, change, is_exclusive=True, deletes=True)
 
 
 async def getex(database: Database, key: bytes, *arguments: bytes) -> Reply:
@@ -298,7 +300,7 @@ async def exists(database: Database, *keys: bytes) -> Reply:
 
 
 async def delete(database: Database, *keys: bytes) -> Reply:
-    remove = partial(database.update, change=lambda item: (item is not None, None))
+    remove = partial(database.update, change=lambda item: (item is not None, None), deletes=True)
     return sum(map(bool, (await _for_each(database, keys, remove, writes=True)).values()))
 
 

@@ -6,6 +6,9 @@ progress share the next read and write, so a counter does not slow down under co
 
 The Python client's `modify` does not fit. When it cannot tell whether its put was stored, it writes
 a sibling, which would lose an increment without an error.
+
+An update that keeps the payload that it was given is an expiry change. It does not make the value
+newer than a concurrent write or delete (see `core.values.expiry`).
 """
 
 from __future__ import annotations
@@ -30,6 +33,7 @@ from dynamo.client.errors import DynamoError, Overtaken
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.gateway import limits
+from dynamo.gateway.redis import refusals
 from dynamo.gateway.redis.replies import Reply, ReplyError
 
 REPEATS_MAX = 3
@@ -76,9 +80,16 @@ class Item(NamedTuple):
 Change = Callable[[Item | None], tuple[Reply, Item | None]]
 
 
+class _StoredPayload(bytes):
+    """A payload that was read from the ring, as opposed to an equal one that a command has set."""
+
+    __slots__ = ()
+
+
 class _Update(NamedTuple):
     change: Change
     is_exclusive: bool  # whether a concurrent write or a repeat would make its reply wrong
+    deletes: bool  # whether it must also remove a value that has not arrived here yet
     reply: asyncio.Future[Reply]
 
 
@@ -96,7 +107,9 @@ class _WithoutReads:
 class Database:
     """One bucket, accessed with the rights of one ring client."""
 
-    def __init__(self, client: AsyncClient, bucket: str) -> None:
+    def __init__(self, client: AsyncClient, bucket: str, allows_nx: bool | None = None) -> None:
+        """By default, NX is allowed in a ring with one site, unless writes are always available."""
+        self._allows_nx = allows_nx
         self.view: AsyncBucket[bytes] = client._derived(merge=merge.newest, name=bucket)
         self._calls = calls = self.view._calls
         calls.callers = _WithoutReads(calls.callers.shared)
@@ -105,6 +118,16 @@ class Database:
         self._run = self.view._driver.run
         self._waiting: dict[bytes, list[_Update]] = {}  # for the keys with an update in progress
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def check_nx(self) -> None:
+        """Raise if NX is refused. The ring's sites are unknown until the client's first request."""
+        if self._allows_nx is not None:
+            if not self._allows_nx:
+                raise refusals.nx_turned_off()
+        elif self._calls.availability:
+            raise refusals.not_a_lock("with --always-available")
+        elif self._calls.has_several_sites():
+            raise refusals.not_a_lock("in a ring with several sites")
 
     async def get(self, key: bytes) -> Item | None:
         calls = self._calls
@@ -122,9 +145,14 @@ class Database:
         full, params, until = calls.full_key(key), _put_params(calls, item), calls.deadline_ms()
         await self._run(writing.put(calls, key, full, item.payload, AUTO, params, until))
 
-    async def update(self, key: bytes, change: Change, is_exclusive: bool = False) -> Reply:
-        """Apply `change` to a key and return its reply. It may be called several times."""
-        update = _Update(change, is_exclusive, asyncio.get_running_loop().create_future())
+    async def update(
+        self, key: bytes, change: Change, is_exclusive: bool = False, deletes: bool = False
+    ) -> Reply:
+        """Apply `change` to a key and return its reply. It may be called several times.
+
+        With `deletes`, a last-write-wins bucket gets a tombstone even if the key has no value.
+        """
+        update = _Update(change, is_exclusive, deletes, asyncio.get_running_loop().create_future())
         if key not in self._waiting:
             self._waiting[key] = []
             task = asyncio.create_task(self._apply_waiting(key))
@@ -181,7 +209,7 @@ def _apply(
     """Apply updates in order with one conditional write, and put their replies into `replies`."""
 
     def decide(read: m.GetOk) -> PutParams | None:
-        item = stored = _item(read.values[0]) if read.values else None
+        item = stored = _stored_item(read)
         replies.clear()
         for update in updates:
             try:
@@ -189,7 +217,16 @@ def _apply(
             except ReplyError as error:
                 reply = error
             replies.append(reply)
-        return None if item is stored else _put_params(calls, item).with_flags(m.RESERVE)
+        # Nodes before 0.8.0 do not report the bucket's mode.
+        is_ordered = read.last_write_wins is not False
+        needs_tombstone = item is None and is_ordered and any(x.deletes for x in updates)
+        if item is stored and not needs_tombstone:
+            return None
+        params = _put_params(calls, item).with_flags(m.RESERVE)
+        if isinstance(params.payload, _StoredPayload):
+            params = replace(params, payload=read.values[0][m.VALUE_PAYLOAD])
+            return conditional.as_expiry_change(params, read)
+        return params
 
     op = yield from conditional.write_if(calls, target, decide)
     if op is None:
@@ -209,6 +246,14 @@ def _item(value: list[Any]) -> Item:
     """Convert one value of a response."""
     stamp_ms, payload, *ends = value
     return Item(payload, Expiry(max(1, ends[0] - stamp_ms), ends[0]) if any(ends) else NEVER)
+
+
+def _stored_item(read: m.GetOk) -> Item | None:
+    """Return the state to which updates apply."""
+    if not read.values:
+        return None
+    payload, expiry = _item(read.values[0])
+    return Item(_StoredPayload(payload), expiry)
 
 
 def _hides_longer_lived(values: list[Any]) -> bool:

@@ -26,7 +26,7 @@ class RedisSettings:
 
     listener: socket
     buckets: Mapping[int, str] = field(default_factory=dict)
-    allows_nx: bool = False
+    allows_nx: bool | None = None  # see `Database` for the default
     tls: Mapping[str, Any] = field(default_factory=dict)
 
 

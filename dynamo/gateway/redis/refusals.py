@@ -49,12 +49,16 @@ def refusal(request: list[bytes]) -> ReplyError:
     return ReplyError(f"{name.decode().upper()} is not supported: {REASONS[name]}", code)
 
 
-def not_a_lock() -> ReplyError:
+def not_a_lock(condition: str) -> ReplyError:
     return ReplyError(
-        "SET NX is not a lock: during failures or between sites, several clients can succeed. "
+        f"SET NX is not a lock: {condition}, several clients can succeed. "
         "If that is acceptable, start the gateway with --redis-allow-nx",
         UNSUPPORTED,
     )
+
+
+def nx_turned_off() -> ReplyError:
+    return ReplyError("SET NX is not a lock, and this gateway has --redis-refuse-nx", UNSUPPORTED)
 
 
 def in_transaction() -> ReplyError:

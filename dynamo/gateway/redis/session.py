@@ -47,13 +47,16 @@ class Stats:
 class Shared:
     """What the sessions of one worker have in common."""
 
-    def __init__(self, clients: Clients, buckets: Mapping[int, str], allows_nx: bool) -> None:
+    def __init__(
+        self, clients: Clients, buckets: Mapping[int, str], allows_nx: bool | None
+    ) -> None:
         self.clients = clients
-        self.allows_nx = allows_nx
         self.stats = Stats()
         self.ids = count(1)
         self.database: Callable[[AsyncClient, int], Database] = cache(
-            lambda client, number: Database(client, buckets.get(number, f"redis{number}"))
+            lambda client, number: Database(
+                client, buckets.get(number, f"redis{number}"), allows_nx
+            )
         )
 
 
@@ -92,9 +95,10 @@ class Session:
         if command is None or self.client is None:
             raise refusals.refusal(request)
         _check_arity(name, command.arity, len(request))
-        if not self._shared.allows_nx and commands.sets_if_absent(name, request):
-            raise refusals.not_a_lock()
-        return RingCall(command, self._shared.database(self.client, self._database_number))
+        database = self._shared.database(self.client, self._database_number)
+        if commands.sets_if_absent(name, request):
+            database.check_nx()
+        return RingCall(command, database)
 
     def reset(self) -> Reply:
         self.client = self._shared.clients.find(b"")

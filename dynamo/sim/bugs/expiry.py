@@ -31,6 +31,7 @@ CLEARING = scenario_with(
 UNREADABLE = ("I1", "I5", "I6", "I7", "I8", "I18", "I19", "I36")
 SYNCHRONISED: dict[str, Any] = {"weights": {"expire": 1}, "wall_spread_ms": 10, "think_ms": 50}
 EXPIRING = scenario_with(lanes=4, **SYNCHRONISED)
+TOUCHING = scenario_with(nodes=3, lanes=8, **SYNCHRONISED)
 SLOW_CLOCK = scenario_with("restart", nodes=3, wrong_clock=(("n2", -HOUR_MS),), **SYNCHRONISED)
 SAVING = scenario_with(weights={"session": 1}, think_ms=100)
 SHORT_DEADLINES: dict[str, Any] = {"timeout_ms_max": 100, "load_ms": 3_000, "clients": 2}
@@ -123,3 +124,9 @@ def missing_version_reported_as_purged(patcher: Patcher) -> None:
         "purged",
         lambda self, partition, clock, actors: dict.fromkeys(actors, dvv.COUNTER_MAX),
     )
+
+
+@bug("I4: an expiry change does not make a value newer", "I4", trigger=TOUCHING, rare=True)
+def touch_counts_as_a_new_write(patcher: Patcher) -> None:
+    """Under last write wins, a `touch` wins over a concurrent delete."""
+    patcher.set(writes, "as_expiry_change", lambda value, clock, written_ms: value)

@@ -80,6 +80,7 @@ class Write:
         "plain",
         "requests",
         "scope",
+        "source",
         "status",
         "stored_ms",
         "strict",
@@ -106,6 +107,7 @@ class Write:
         self.frail = False  # it requested or reached too few disks to survive the loss of one
         self.exemption: Exemption | None = None  # permits its absence at rest
         self.lifetime: Lifetime | None = None  # None if it never expires
+        self.source: Write | None = None  # for an expiry change, the put of its payload
         self.stored_ms = -1  # when a node last gave it a new dot, if the simulator saw one
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it

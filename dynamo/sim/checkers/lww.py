@@ -5,6 +5,7 @@ By design, only one of several concurrent writes survives. These guarantees rema
 - A read returns at most one value, which was written to that key.
 - It never returns a value that an acknowledged write observed and replaced (I4).
 - Nor does it return one that was stored well before an acknowledged write began (I4).
+- An expiry change does not make a value newer: it counts as stored when that value was (I4).
 - A key is absent only if a delete or an expired put may be its last write (I1).
 - All nodes return the same value after convergence (I5).
 

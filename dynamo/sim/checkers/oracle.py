@@ -381,7 +381,11 @@ class Oracle:
         return history.uncovered(among, seen | bits_of(self.removals(key)))
 
     def is_later(self, write: Write, other: Write) -> bool:
-        """Whether a write must have a higher timestamp than another, whichever clocks were used."""
+        """Whether a write must have a higher timestamp than another, whichever clocks were used.
+
+        An expiry change has the time of the put whose payload it keeps.
+        """
+        write, other = write.source or write, other.source or other
         is_stored = other.stored_ms >= 0
         return is_stored and write.begun_ms > other.stored_ms + self.expiry.disagreement_ms
 
@@ -394,7 +398,7 @@ class Oracle:
         if any(write.opaque for write in removals):
             return []  # what they have removed is unknown
         if self._properties(key).conflicts == NEWEST:
-            last = max(removals, key=lambda write: write.stored_ms)
+            last = max(removals, key=lambda write: (write.source or write).stored_ms)
             return [write for write in puts if self.is_later(write, last)]
         return history.uncovered(sum(write.bit for write in puts), bits_of(removals))
 

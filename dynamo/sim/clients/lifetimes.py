@@ -1,7 +1,8 @@
 """Follows one key through its lifetime, so that the oracle sees reads on both sides of its expiry.
 
 expire  write a key with a TTL or its bucket's default, and read it several times. In between,
-        `touch` extends, shortens or removes the expiry, and `modify` keeps it
+        `touch` extends, shortens or removes the expiry, and `modify` keeps it. With last write
+        wins, a `touch` also races with a delete on another node
 
 The key is a plain one, or is in a group or a last-write-wins bucket. Some TTLs outlast the run.
 """
@@ -13,9 +14,11 @@ from contextlib import suppress
 from dynamo.client.calls import conditional
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Op
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import NO_PROPERTIES
 from dynamo.sim.checkers import lww
+from dynamo.sim.checkers.history import Write
 from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls
 from dynamo.sim.clients.calls import ObservedCall
@@ -33,6 +36,20 @@ TTLS_MS = (100, 700, 2_000, 600_000, 600_000)
 ONE_NODE = Levels(w=1)  # sent to any running node, so that puts continue during an outage
 STEPS = 3
 PAUSE_MS_MAX = 600
+
+
+class LastWriteTouch(LastWriteCall):
+    """A `touch` in the last-write-wins bucket."""
+
+    races_delete = False  # whether a delete is sent to any node along with its first put
+
+    def begin_write(self, op: Op) -> Write:
+        client, write = self._client, super().begin_write(op)
+        read = client.oracle.of(op.key).newest(write.past)
+        write.source = max((x.source or x for x in read), key=lambda x: x.stored_ms, default=None)
+        if self.races_delete and not self.writes:
+            client.fork(_delete(client, op.key), 0)
+        return write
 
 
 def expire(client: SimClient) -> Lane:
@@ -56,18 +73,32 @@ def _running_node(client: SimClient) -> str:
 
 
 def _follow(client: SimClient, key: bytes) -> Lane:
-    kind = LastWriteCall if key.startswith(lww.PREFIX) else ObservedCall
+    is_last_write_wins = key.startswith(lww.PREFIX)
+    kind = LastWriteCall if is_last_write_wins else ObservedCall
     for _ in range(STEPS):
         pause_ms, roll = 1 + client.rng.randrange(PAUSE_MS_MAX), client.rng.random()
         if client.world.now_ms + pause_ms >= client.until_ms:
             return
         yield pause_ms
-        if roll < 0.25:
+        if roll < 0.4 and is_last_write_wins:
+            call = LastWriteTouch(client, None, STRICT, True, StrictReadCalls)
+            call.races_delete = roll >= 0.25
+            yield from _touch(client, key, call)
+        elif roll < 0.25:
             yield from _touch(client, key, kind(client, None, STRICT, True, StrictReadCalls))
-        elif roll < 0.4 and kind is ObservedCall:
+        elif roll < 0.4:
             yield from add_by_modify(client, key, ModifyCall(client, kind=StrictReadCalls))
         else:
             yield from get(client, key, call=kind.new(client, STRICT, is_separate=True))
+
+
+def _delete(client: SimClient, key: bytes) -> Lane:
+    lww.lww_checker(client.world).look()
+    call = ObservedCall.new(client, STRICT, is_separate=True)
+    call.is_queued = False
+    if not client.habit.via:
+        call.pin = _running_node(client)
+    yield from put(client, key, None, delete=True, call=call)
 
 
 def _touch(client: SimClient, key: bytes, call: ObservedCall) -> Lane:

@@ -31,6 +31,8 @@ def port_of(url):
     ("arguments", "message"),
     [
         ("--redis-allow-nx", "require --redis-port"),
+        ("--redis-refuse-nx", "require --redis-port"),
+        ("--redis-port 0 --redis-allow-nx --redis-refuse-nx", "cannot be combined"),
         ("--redis-db 0=a", "require --redis-port"),
         ("--redis-port 0 --host 0.0.0.0", "add --tokens"),
         ("--redis-port 0 --url dynamo://127.0.0.1:1?key=app.key", "need a password"),

@@ -120,9 +120,9 @@ def test_an_abandoned_transaction_closes_its_connection(redis, monkeypatch):
     assert redis.is_closed()
 
 
-def test_writing_if_absent_needs_its_option(redis, ring, kv):
+def test_writing_if_absent_can_be_refused(redis, ring, kv):
     commands = [("SET", "a", 1, "px", 100_000, "nx"), ("SETNX", "b", 1), ("SET", "b", 2, "NX")]
-    assert all("--redis-allow-nx" in error.text for error in redis.pipeline(*commands))
+    assert all("--redis-refuse-nx" in error.text for error in redis.pipeline(*commands))
     assert redis.pipeline(("SET", "nx", "nx"), ("EXPIRE", "nx", 100, "NX")) == ["OK", 1]
     with redis_listener(ring.url, {0: kv.name}, True) as other, RedisClient(other.port) as allowed:
         assert allowed.pipeline(*commands) == ["OK", 1, None]

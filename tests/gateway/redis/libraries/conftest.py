@@ -23,7 +23,7 @@ FLAGS = ("--timeout", "10", "--redis-db", "0=libraries/0", "--redis-db", "1=libr
 
 @pytest.fixture(scope="package")
 def shared_port(ring):
-    with gateway_process(ring.url, *FLAGS) as gateway:
+    with gateway_process(ring.url, *FLAGS, "--redis-refuse-nx") as gateway:
         yield gateway.port
 
 
@@ -43,7 +43,8 @@ def port(shared_port, redis):
 
 @pytest.fixture
 def nx_port(ring, redis):
-    with gateway_process(ring.url, *FLAGS, "--redis-allow-nx") as gateway:
+    """A gateway that accepts NX, which is the default."""
+    with gateway_process(ring.url, *FLAGS) as gateway:
         yield gateway.port
 
 

@@ -220,7 +220,7 @@ def test_django_creates_a_session_only_with_nx_allowed(
     from django.contrib.sessions.backends import cache as sessions
 
     monkeypatch.setattr(sessions, "caches", {"default": open_cache(backend, port)})
-    with pytest.raises(redis_py.ResponseError, match="--redis-allow-nx"):
+    with pytest.raises(redis_py.ResponseError, match="--redis-refuse-nx"):
         sessions.SessionStore().create()
     monkeypatch.setattr(sessions, "caches", {"default": open_cache(backend, nx_port)})
     session = sessions.SessionStore()

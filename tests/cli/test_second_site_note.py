@@ -1,0 +1,19 @@
+"""`cluster plan` says that a second site changes which Redis commands the gateways accept."""
+
+from dynamo.cli.change import planview
+from tests.support.ring_changes import commit, done
+from tests.support.site_ring import SiteRing
+
+
+def mentions_nx(ring):
+    plan = done(ring, "n1", "plan")
+    return any("--redis-allow-nx" in text for _, text in planview._notes(plan))
+
+
+def test_only_the_plan_that_adds_the_second_site_mentions_nx():
+    ring = SiteRing(1, n=1)
+    ring.stage_site("us", nodes=1, replicas=1)
+    assert mentions_nx(ring)
+    commit(ring, "n1")
+    ring.stage_site("asia", nodes=1, replicas=1)
+    assert not mentions_nx(ring)
