@@ -11,12 +11,15 @@ from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.core.values import dvv
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.bugs.triggers import LOSSY, scenario_with
+from dynamo.sim.bugs.triggers import LATE, LOSSY, scenario_with
 
 bug = BugRegistry("conditions")
 
 RACING = scenario_with(weights={"race": 1}, clients=2, load_ms=600)
+# Forwarded puts often get no response in time, so the node that forwarded them stores them.
+RESENDING = scenario_with(weights={"race": 1}, via="n1", weather=LATE, timeout_ms=900, lanes=8)
 CLEARING = scenario_with(weights={"clear": 1}, clients=2, load_ms=600)
 
 
@@ -56,6 +59,12 @@ def missing_value_matches(patcher: Patcher) -> None:
 def unknown_outcome_reported_as_failed_condition(patcher: Patcher) -> None:
     """A conflict counts as a failed condition although an earlier attempt may have been applied."""
     patcher.set(conditional, "_is_stored", lambda op: isinstance(response_of(op), m.PutOk))
+
+
+@bug("I17: a resent write does not undo a delete", "I17", trigger=RESENDING, rare=True)
+def resent_conditional_put_stored_beside_a_delete(patcher: Patcher) -> None:
+    """A fallback node stores a conditional put although it has a delete that the put lacks."""
+    patcher.set(dvv, "has_unseen_delete", lambda clock, context: False)
 
 
 @bug("I1: concurrent writes survive delete_all", "I1", "I6", trigger=CLEARING)

@@ -17,6 +17,7 @@ in `oracle`.
     EditChecker          I24        see `edits`
     ReleaseChecker       I33        see `released_values`
     FullDiskChecker      I38        see `full_disks`
+    ConditionalPutChecker  I17      see `conditional_puts`
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, int
 from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
 from dynamo.sim.checkers.convergence import is_synced
+from dynamo.sim.checkers.conditional_puts import ConditionalPutChecker
 from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
@@ -607,4 +609,5 @@ CHECKERS: tuple[type[Checker], ...] = (
     EditChecker,
     ReleaseChecker,
     FullDiskChecker,
+    ConditionalPutChecker,
 )
