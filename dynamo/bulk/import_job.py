@@ -29,7 +29,15 @@ from dynamo.bulk.records import EXPIRED
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
 from dynamo.core.base import groups
-from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, find_field, open_records
+from dynamo.datafiles import (
+    DataFileError,
+    ReadOptions,
+    Records,
+    Row,
+    dialects,
+    find_field,
+    open_records,
+)
 
 PROGRESS_ROWS = 500
 READ_STEP = "records read"
@@ -100,6 +108,11 @@ class ImportJob:
     def dialect(self) -> str:
         """The dialect of the file, or "" before its first record."""
         return self._mapper.dialect
+
+    @property
+    def redis_database(self) -> int | None:
+        """The database that a Redis dump is from, or None for any other file."""
+        return self._mapper.redis_database if self.dialect == dialects.REDIS else None
 
     def preview(self, limit: int, progress: ProgressCallback) -> list[ImportItem]:
         """Check the whole file without writing, and return its first items."""

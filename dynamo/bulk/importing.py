@@ -188,23 +188,27 @@ class Importer:
                 outcome = yield from self._store(item)
                 self.outcomes[outcome] += 1
             except SkippedRecord as error:
-                self.skips.add(str(error), *item.position)
+                self._skip(item, str(error))
             except Exception as error:
                 self._is_wrong_ring |= isinstance(error, WrongRing)
                 if getattr(error, "retryable", False) or isinstance(error, WrongRing):
                     self._failed[item.position] = error
                     return
-                self.skips.add(_reason(error), *item.position, str(error))
+                self._skip(item, _reason(error), str(error))
             del self._pending[item.position]
         del self._queues[full]
 
+    def _skip(self, item: ImportItem, reason: str, advice: str = "") -> None:
+        self.skips.add(reason, *item.position, advice)
+
+    def _pending_text(self) -> str:
+        return f"line {min(self._failed).line:,} and {len(self._pending) - 1:,} more"
+
     def _stalled_error(self) -> ImportStalled:
         failed = self._failed
-        position = min(failed)
         within = "" if self._is_wrong_ring else f" within {RETRY_S:g} s"
         return ImportStalled(
-            f"could not store line {position.line:,} and {len(self._pending) - 1:,} more{within}: "
-            f"{failed[position]}",
+            f"could not store {self._pending_text()}{within}: {failed[min(failed)]}",
             maybe_applied=any(getattr(e, "maybe_applied", False) for e in failed.values()),
         )
 
@@ -223,7 +227,12 @@ class Importer:
         self._trend = max(-TREND_MAX, min(self._trend + (-1 if current.values else 1), TREND_MAX))
         if not record.plain:
             return (yield from self._merge(item, payloads, current))
-        wanted = Stored(payloads[0], record.ends_ms.get(payloads[0], 0))
+        return (yield from self._replace(item, payloads[0], current))
+
+    def _replace(self, item: ImportItem, payload: bytes, current: StoredKey) -> Flow[str]:
+        """Make a plain record the key's value, unless the key has siblings."""
+        record = item.record
+        wanted = Stored(payload, record.ends_ms.get(payload, 0))
         by_default = not wanted.expires_ms and split_key(record.full)[0] in self._ttl_buckets
         if not item.ttl_ms and (
             wanted in current.values or (by_default and wanted.payload in current.payloads)
@@ -231,7 +240,7 @@ class Importer:
             return PRESENT
         if len(current.values) > 1 and not current.identical:
             raise SkippedRecord("several values are there already")
-        yield from self._write(item, payloads[0], current.context)
+        yield from self._write(item, payload, current.context)
         return WRITTEN
 
     def _may_write_first(self, record: Record) -> bool:

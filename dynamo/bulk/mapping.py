@@ -34,6 +34,7 @@ _EXPORTED = frozenset(
 )
 _REDIS = frozenset(("key", "value", "ttl", "db", "type", "size"))
 _EXPIRY_NAME = re.compile("ttl$|expir|time_?to_?live", re.IGNORECASE)
+_REPLACEMENT = "\N{REPLACEMENT CHARACTER}".encode()
 _ROUNDED = re.compile(r"[0-9]([.,][0-9]+)?E\+[0-9]+")
 
 
@@ -98,6 +99,13 @@ class RecordMapper:
         is_mongo = cell is not None and (not has_key or dialects.from_mongo_cell(cell) != cell)
         return dialects.MONGO if is_mongo else dialects.PLAIN
 
+    @property
+    def redis_database(self) -> int:
+        """The chosen database of a Redis dump, or that of its first record."""
+        if self._options.redis_db is not None:
+            return self._options.redis_db
+        return self._first_db if type(self._first_db) is int else 0
+
     def selects(self, fields: Any) -> bool:
         """Whether a record is in the chosen Redis database."""
         wanted = self._options.redis_db
@@ -134,6 +142,12 @@ class RecordMapper:
                     ttl = fields.get("ttl")
                 elif not options.expires_field:
                     expires = self._dynamodb_ttl(fields, warn)
+        if self.dialect == dialects.REDIS and _REPLACEMENT in record.full + record.payloads[0]:
+            advice = (
+                "the dump tool has probably corrupted binary data, such as pickled or compressed "
+                "values. Import from the server instead: dynamo import redis://HOST:PORT/DB"
+            )
+            warn("replacement characters (U+FFFD)", advice)
         if expires not in (None, "", 0, "0") and (end_ms := self._end_ms(expires, warn)):
             record = record._replace(ends_ms=dict.fromkeys(record.payloads, end_ms))
         return record, 0 if ttl is None or record.ends_ms else self._ttl_ms(ttl, warn)

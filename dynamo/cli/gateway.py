@@ -188,8 +188,8 @@ def gateway(
         settings = GatewaySettings(
             shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
         )
-        serves = [replace(settings, metrics=own).run for own in counters or [None] * workers]
-        run_workers(serves, listener, [redis.listener] if redis else [])
+        serves = [replace(settings, metrics=own).run for own in counters]
+        run_workers(serves or [settings.run] * workers, listener, [redis.listener] if redis else [])
 
 
 def _announce(shell: Shell, urls: dict[str, str], workers: int, is_exposed: bool) -> None:

@@ -20,7 +20,7 @@ _OTHER_FORMATS = (
     (rb"\x28\xb5\x2f\xfd", "compressed with zstd: pipe it through zstdcat"),
     (rb"\x1f\x8b", "compressed with gzip twice: pipe it through zcat"),
     (rb"(?s).{257}ustar( +)?\x00", "a tar archive: unpack it"),
-    (rb"REDIS\d{4}", "a Redis RDB snapshot: export the data with redis-dump"),
+    (rb"REDIS\d{4}", "a Redis RDB snapshot: load it into Redis, and import from redis://HOST"),
     (rb"\*\d+\r\n\$\d+\r\n", "a list of Redis commands: export the data with the redis-dump gem"),
     (rb"(DEL|SET) {5}\S", "a list of Redis commands: export the data with redis-dump --json"),
     (rb"\$ion_1_0|\xe0\x01\x00\xea", "Amazon Ion: export the table as DynamoDB JSON"),

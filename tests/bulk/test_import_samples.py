@@ -188,11 +188,11 @@ def test_the_npm_package_redis_dump_is_recognized(kv, sample):
 @pytest.mark.parametrize(
     ("name", "options"), [("redis-dump-npm.json", ""), ("dynamodb-page.json", "--key pk")]
 )
-def test_the_order_of_fields_does_not_matter(load, name, options, reverse):
+def test_the_order_of_fields_does_not_matter(kv, load, name, options, reverse):
     text = (SAMPLES / name).read_text("utf-8")
     reordered = json.loads(text, object_pairs_hook=lambda x: dict(sorted(x, reverse=reverse)))
     expected = load(json.dumps(json.loads(text)), f"{options} -b original{reverse}")
-    assert load(json.dumps(reordered), options) == expected
+    assert load(json.dumps(reordered), options) == expected.replace(f"original{reverse}", kv.name)
 
 
 def test_a_record_that_starts_like_a_redis_dump_stays_a_record(kv, load):

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
@@ -15,6 +16,8 @@ from dynamo.bulk import records
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
 from dynamo.bulk.import_job import READ_STEP, ImportJob, open_import
 from dynamo.bulk.mapping import TTL_S_MAX, FieldOptions
+from dynamo.bulk.redis_source import TlsFiles, is_redis_url
+from dynamo.cli.bulk.import_redis import import_redis, where_clients_look
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.file_options import file_options
@@ -38,6 +41,10 @@ from dynamo.datafiles import (
 )
 
 PREVIEWED = 5
+PEM_FILE = click.Path(exists=True, dir_okay=False)
+# The parameters that apply to an import from a Redis server.
+FOR_REDIS = {"file", "bucket", "dry_run", "redis_ca", "redis_cert", "redis_key"}
+FOR_REDIS |= {"as_json", "url", "timeout"}
 
 
 @command(
@@ -45,6 +52,7 @@ PREVIEWED = 5
     examples="""
     dynamo import shop.jsonl.gz              a file from `dynamo export`
     dynamo import users.csv --key id --types age=int --dry-run
+    dynamo import redis://localhost:6379/0   for the gateway's Redis clients
     mongoexport -c users | dynamo import - -b users
     echo '{"key": "user:1", "value": {"name": "Ada"}}' | dynamo import -
     """,
@@ -54,7 +62,8 @@ PREVIEWED = 5
     "-b",
     "--bucket",
     metavar="NAME",
-    help="Bucket for records that do not specify one. Default: the URL's bucket.",
+    help="Bucket for records that do not specify one. Default: the URL's bucket, or redisN for "
+    "database N of a Redis server.",
 )
 @click.option("--dry-run", is_flag=True, help="Check the file and show the first records only.")
 @click.option(
@@ -88,7 +97,14 @@ PREVIEWED = 5
     metavar="NAME",
     help="mongoexport, dynamodb, redis-dump, or plain for untyped JSON. Default: detected.",
 )
-@click.option("--redis-db", type=int, metavar="N", help="Import only this Redis database.")
+@click.option(
+    "--redis-db", type=int, metavar="N", help="Import only this database of a Redis dump."
+)
+@click.option("--redis-ca", type=PEM_FILE, help="rediss: also trust this certificate authority.")
+@click.option("--redis-cert", type=PEM_FILE, help="rediss: present this client certificate.")
+@click.option(
+    "--redis-key", type=PEM_FILE, help="rediss: private key, unless it is in --redis-cert."
+)
 @click.option("--from-line", type=click.IntRange(min=1), metavar="N", help="Start at line N.")
 @click.option("--from-record", type=click.IntRange(min=1), metavar="N", help="Start at record N.")
 @file_options
@@ -100,6 +116,9 @@ def import_(
     from_line: int | None,
     from_record: int | None,
     key_prefix: str | None,
+    redis_ca: str | None,
+    redis_cert: str | None,
+    redis_key: str | None,
     reading: ReadOptions,
     **fields: Any,
 ) -> int:
@@ -111,7 +130,17 @@ def import_(
 
     Lines from `dynamo export` never replace newer data: they become siblings of it, or are left out
     in a last-write-wins bucket. To undo writes, use `dynamo rollback`.
+
+    If FILE is a URL of the form redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS, copies the
+    strings of that Redis database with their TTLs. The password is read from REDISCLI_AUTH or the
+    URL. Requires dynamo-ring[redis]; see `dynamo docs moving-from-redis`.
     """
+    tls = TlsFiles(redis_ca, redis_cert, redis_key)
+    if is_redis_url(file):
+        _reject_file_options()
+        return import_redis(shell, file, bucket, tls, dry_run)
+    if any(tls):
+        raise click.UsageError("--redis-ca, --redis-cert and --redis-key require a rediss:// URL")
     name = shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
     options = FieldOptions(key_prefix=key_prefix or "", bucket_given=bucket is not None, **fields)
     if options.ttl_field and options.expires_field:
@@ -129,7 +158,21 @@ def import_(
     start = RecordPosition(from_line or 1, from_record or 1)
     with open_import(file, name, reading, options, start) as job:
         _check_format(shell, job.source, reading)
-        return _preview(shell, file, job) if dry_run else _store(shell, file, job)
+        code = _preview(shell, file, job) if dry_run else _store(shell, file, job)
+        if job.redis_database is not None:
+            shell.notify(where_clients_look(job.redis_database, name))
+        return code
+
+
+def _reject_file_options() -> None:
+    context = click.get_current_context()
+    for parameter in context.command.params:
+        name = parameter.name or ""
+        if (
+            name not in FOR_REDIS
+            and context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        ):
+            raise click.UsageError(f"{parameter.opts[-1]} applies to files, not to a Redis server")
 
 
 def _check_format(shell: Shell, source: Records, reading: ReadOptions) -> None:

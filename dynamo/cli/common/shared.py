@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
 import textwrap
 from collections.abc import Callable, Mapping
@@ -194,12 +195,14 @@ def error_json(error: Exception) -> dict[str, Any]:
 
 
 def error_text(error: Exception) -> str:
-    """Return a readable message for an error."""
+    """Return a readable message for an error, without the password of a misplaced Redis URL."""
     if isinstance(error, click.ClickException):
         text = error.format_message()
         first, _, rest = text.partition(" ")
-        return f"{first.lower()} {rest}" if first.istitle() else text
-    return suggest.error_message(error)
+        text = f"{first.lower()} {rest}" if first.istitle() else text
+    else:
+        text = suggest.error_message(error)
+    return re.sub(r"(rediss?://[^\s:\[]*:)\S*@", r"\1***@", text)
 
 
 def repeat_command(**changes: object) -> str:

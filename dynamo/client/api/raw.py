@@ -237,6 +237,12 @@ class Raw:
         response_of(self._driver.run_op(Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())))
         return self._driver.engine.tag.hex()
 
+    def size_limits(self) -> tuple[int, int]:
+        """Return the ring's `key_bytes_max` and `value_bytes_max`."""
+        op = Op(m.Ring, b"", self._calls.deadline_ms(), RingParams())
+        key_bytes_max, value_bytes_max, *_ = response_of(self._driver.run_op(op)).limits
+        return key_bytes_max, value_bytes_max
+
     # --- many ---------------------------------------------------------------------------------
 
     def stream(

@@ -10,6 +10,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from functools import cache
@@ -36,7 +37,7 @@ def _succeeds(*command: str) -> bool:
 
 
 def example(language: str, port: int) -> str:
-    """Return the manual's only example in a language, with another port."""
+    """Return the Redis page's only example in a language, with another port."""
     page = (DOCS / "developing/redis.md").read_text("utf-8")
     (text,) = (block.text for block in blocks(page) if block.language == language)
     assert ":6379" in text
@@ -56,6 +57,12 @@ def php(directory: Path, port: int, *settings: str) -> list[Any]:
         pytest.skip("needs PHP with the phpredis extension")
     (directory / "php.ini").write_text("\n".join([example("ini", port), *settings, ""]))
     return ["php", "-c", directory / "php.ini"]
+
+
+def django(directory: Path, *settings: str) -> list[Any]:
+    """Return the command that runs the Django site. `settings` are lines of settings.py."""
+    pytest.importorskip("django", reason="needs the django extra")
+    return [sys.executable, _copy_with("\n".join([*settings, ""]), "django_site.py", directory)]
 
 
 def node(name: str, directory: Path, port: int) -> list[Any]:
@@ -89,12 +96,14 @@ def run(*command: Any, **options: Any) -> str:
 
 
 @contextmanager
-def web_application(name: str, directory: Path, redis_port: int, *php_ini: str) -> Iterator[int]:
-    """Serve "php", "express" or "rails", and yield its port. Its output goes to NAME.log."""
+def web_application(name: str, directory: Path, redis_port: int, *settings: str) -> Iterator[int]:
+    """Serve "php", "django", "express" or "rails", and yield its port. It logs to NAME.log."""
     (port,) = free_ports(1)
     if name == "php":
         address = f"{LOOPBACK}:{port}"
-        command = [*php(directory, redis_port, *php_ini), "-S", address, PROGRAMS / "index.php"]
+        command = [*php(directory, redis_port, *settings), "-S", address, PROGRAMS / "index.php"]
+    elif name == "django":
+        command = [*django(directory, *settings), str(port)]
     elif name == "express":
         command = [*node("express.mjs", directory, redis_port), str(port)]
     else:

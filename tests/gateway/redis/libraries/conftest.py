@@ -2,7 +2,7 @@
 
 The slow tests need these, and skip what is missing:
 
-    apt-get install php-cli php-redis redis-tools nodejs
+    apt-get install php-cli php-redis redis-server redis-tools nodejs
     apt-get install ruby-actionpack ruby-railties ruby-redis ruby-webrick
     npm install --prefix DIR @keyv/redis connect-redis express express-session ioredis keyv redis
     pip install flask-session
