@@ -42,7 +42,7 @@ class _BatchOutline(msgspec.Struct):
 async def post(call: Call) -> Response:
     batch = await call.json(schemas.Batch, outline=_BatchOutline)
     steps = await _steps(call.view, batch.operations)
-    run = _BatchRun(call.view, steps)
+    run = _BatchRun(call, steps)
     with deadline(limits.WORK_S_MAX):
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
     results = [run.outcomes[index] for index in range(len(steps))]
@@ -98,9 +98,10 @@ def _given(field: T | UnsetType) -> T | None:
 class _BatchRun:
     """Executes steps in concurrent lanes, and limits the size of the values that it returns."""
 
-    def __init__(self, view: AsyncBucket[bytes], steps: list[Step]) -> None:
+    def __init__(self, call: Call, steps: list[Step]) -> None:
         self.outcomes: dict[int, Outcome] = {}
-        self._view = view
+        self._call = call
+        self._view = call.view
         self._remaining = enumerate(steps)
         self._bytes = 0
 
@@ -125,7 +126,9 @@ class _BatchRun:
         self._check_size()
         entry = await self._view.read(key)
         self._check_size()
-        self._bytes += sum(map(len, entry.siblings))
+        size = sum(map(len, entry.siblings))
+        self._call.hold(size)
+        self._bytes += size
         status = 409 if entry.conflict else 200 if entry.exists else 404
         described = await convert(entry.siblings, partial(values.entry_json, entry))
         return Outcome(status=status, entry=described, degraded=entry.degraded or UNSET)

@@ -82,6 +82,11 @@ class Call:
             raise HttpError(415, message, headers={"Accept-Encoding": "identity"})
         return values.media_type(self.header(b"content-type") or "")
 
+    def hold(self, size: int) -> None:
+        """Count bytes against the worker's memory budget until the request ends, or raise."""
+        self.worker.buffered.take(size)
+        self.buffered += size
+
     async def json(self, kind: type[T], items_max: int | None = None, outline: Any = None) -> T:
         """Read the JSON body of a POST. Headers that only PUT and DELETE obey are rejected.
 
@@ -114,8 +119,7 @@ class Call:
                         raise HttpError(400, "the connection closed before the end of the body")
                     chunk, more = message.get("body", b""), message.get("more_body", False)
                     _check_size(self.buffered + len(chunk))
-                    self.worker.buffered.take(len(chunk))
-                    self.buffered += len(chunk)
+                    self.hold(len(chunk))
                     body += chunk
         except TimeoutError:
             text = f"the body did not arrive within {limits.BODY_S_MAX} seconds"

@@ -25,12 +25,16 @@ DATABASES = 16
 CONNECTIONS_MAX = 10_000
 ANONYMOUS_BYTES_MAX = 16 << 10  # of a request before AUTH
 PIPELINE_MAX = 32  # commands in flight per connection, and keys in flight per command
+SHARING_PIPELINE_MAX = 256  # including the commands that share the get or write of another one
 PIPELINED_REQUESTS_MAX = 256  # with more requests in flight, connections run one command at a time
 OUTPUT_BYTES_MAX = 64 << 20  # of one reply, and of the unsent replies of a connection
 CONVERTED_BYTES_MAX = 256 << 10  # of a Python list or dict that is served as JSON
 LOCAL_ARGUMENTS_MAX = 100  # of a command that does not use the ring
 PATTERN_BYTES_MAX = 4_096
 REFUSED_TRANSACTION_S_MAX = 5
+TRANSACTION_COMMANDS_MAX = 1_000  # on one key, because they are applied without a pause
+SMALL_REPLY_BYTES_MAX = 128 << 10
+LARGE_REPLIES_SHARE = 0.75  # of BUFFERED_BYTES_MAX, beyond which only small replies are built
 
 
 class Budget:

@@ -111,3 +111,11 @@ def test_requests_and_buffers_are_bounded_and_a_partial_body_is_not_stored(api, 
             assert [fetch(api.url, path).status for path in ("/livez", "/readyz")] == [200, 429]
     until(lambda: worker.requests.used == worker.buffered.used == 0)
     assert api.get("/keys/k").status == 404
+
+
+def test_the_values_of_a_batch_count_against_the_memory_budget(api, gateway):
+    for key in "ab":
+        assert api.batch({"op": "put", "key": key, "text": "x" * 600})[0]["status"] == 204
+    results = api.batch({"op": "get", "key": "a"}, {"op": "get", "key": "b"})
+    assert sorted(result["status"] for result in results) == [200, 429]
+    assert gateway.worker.buffered.used == 0

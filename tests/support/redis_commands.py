@@ -65,6 +65,7 @@ class RandomCommands:
             self._unknown: 1,
         }
         sequences = [self._switch, self._auth, self._counter, self._floats, self._extreme_expiry]
+        sequences += [self.transaction]
         weights = singles | dict.fromkeys(sequences, 2)
         requests: list[Request] = []
         while len(requests) < least:
@@ -75,6 +76,20 @@ class RandomCommands:
             else:
                 requests += step()
         return requests
+
+    def runs_on_one_key(self, count: int) -> Iterator[Request]:
+        """Yield runs of reads and of increments, which the listener combines, between writes."""
+        for _ in range(count):
+            yield self._one([b"DEL", b"a"], [b"SET", b"a", self._value()])
+            for _ in range(self._one(1, 3, 12)):
+                yield self._one(
+                    [self._one(b"INCR", b"DECR"), b"a"],
+                    [self._one(b"INCRBY", b"DECRBY"), b"a", self._integer()],
+                    [b"INCRBY", b"a", self._integer()],
+                    [b"EXPIRE", b"a", self._time(b"EX")],
+                )
+            for name in self._some([b"GET", b"STRLEN", b"TTL", b"EXISTS", b"MGET"], 0, 4):
+                yield [name, b"a", *self._some([b"b"], 0, name == b"MGET")]
 
     def pattern(self) -> bytes:
         return b"".join(self._some(PATTERN_PARTS, 0, 4)) + self._one(b"", b"*")
@@ -117,6 +132,9 @@ class RandomCommands:
             return self._one(*NOT_INTEGERS)
         if self._rarely():
             return self._one(b"0", b"-1", b"-100000", b"1" if option.endswith(b"AT") else b"0")
+        return self._valid_time(option)
+
+    def _valid_time(self, option: bytes) -> bytes:
         if option.endswith(b"AT"):
             time_ms = 1000 * ABSOLUTE_S_MIN + self._one(0, 1, 499, 500, 1000, 7_000_000)
         else:
@@ -229,6 +247,48 @@ class RandomCommands:
         yield self._one([b"DEL", key], *[[b"SET", key, self._one(*numbers), b"KEEPTTL"]] * 3)
         yield [b"INCRBYFLOAT", *self._any_length([key, self._one(*numbers)])]
         yield [b"GET", key] if is_exact else [b"SET", key, self._value(), b"XX", b"KEEPTTL"]
+
+    def transaction(self) -> Iterator[Request]:
+        """A transaction in a form that the listener accepts."""
+        form = self._one(self._on_one_key, self._on_one_key, self._plain_sets, self._deletes)
+        yield [self._any_case(b"MULTI")]
+        for request in form():
+            if self._rarely() and self._rarely():
+                yield self._one([b"MULTI"], [b"GET"], [b"DISCARD", b"x"])
+            yield request
+        yield [b"DISCARD"] if self._rarely() else [self._any_case(b"EXEC")]
+        if self._rarely():
+            yield self._one([b"EXEC"], [b"DISCARD"], [b"EXEC", b"x"])
+
+    def _on_one_key(self) -> Iterator[Request]:
+        key = self._key()
+        for step in self._some([self._simple] * 3 + [self._set, self._getex, self._expire], 0, 6):
+            name, *arguments = step()
+            if name in (b"MGET", b"EXISTS", b"DEL", b"UNLINK"):
+                yield [name, *[key] * len(arguments)]
+            else:
+                yield [name, key, *(arguments[1:2] if name == b"MSET" else arguments[1:])]
+
+    def _plain_sets(self) -> Iterator[Request]:
+        keys: list[bytes] = []
+        for key in self._some(KEYS[:5], 1, 5):
+            other, option = self._key(), self._one(*EXPIRY_OPTIONS)
+            request = self._one(
+                [b"SET", key, self._value()],
+                [b"SET", key, self._value(), option, self._valid_time(option)],
+                [b"SETEX", key, self._valid_time(b"EX"), self._value()],
+                [b"PSETEX", key, self._valid_time(b"PX"), self._value()],
+                [b"MSET", key, self._value(), other, self._value()],
+            )
+            keys += [key, other] if request[0] == b"MSET" else [key]
+            yield request
+            for name in self._some([*EXPIRE_COMMANDS], 0, 2):
+                time = b"0" if self._rarely() else self._valid_time(EXPIRE_COMMANDS[name])
+                yield [name, self._one(*keys), time]
+
+    def _deletes(self) -> Iterator[Request]:
+        for name in self._some([b"DEL", b"UNLINK"], 1, 3):
+            yield [name, *self._some(KEYS, 1, 3)]
 
     def _extreme_expiry(self) -> Iterator[Request]:
         """The expiry is then removed, because the listener shortens the longest ones."""

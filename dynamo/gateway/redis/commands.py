@@ -11,7 +11,9 @@ from typing import NamedTuple, TypeVar
 from dynamo.client.errors import DynamoError
 from dynamo.gateway import limits
 from dynamo.gateway.redis import scanning, strings
+from dynamo.gateway.redis.calls import Sharing
 from dynamo.gateway.redis.database import DEFAULT_EXPIRY, NEVER, Database, Expiry, Item, wall_ms
+from dynamo.gateway.redis.memory import Reservation
 from dynamo.gateway.redis.parser import ARGUMENT_OVERHEAD
 from dynamo.gateway.redis.replies import (
     OK,
@@ -21,6 +23,7 @@ from dynamo.gateway.redis.replies import (
     syntax_error,
     wrong_arity,
 )
+from dynamo.gateway.redis.stores import Reader, Store
 
 T = TypeVar("T")
 Outcome = tuple[Reply, Item | None]  # see `database.Change`
@@ -82,17 +85,17 @@ def _with_expiry(payload: bytes, expiry: Expiry) -> Item | None:
 # --- strings --------------------------------------------------------------------------------------
 
 
-async def get(database: Database, key: bytes) -> Reply:
+async def get(database: Reader, key: bytes) -> Reply:
     item = await database.get(key)
     return item and strings.required(item.payload)
 
 
-async def strlen(database: Database, key: bytes) -> Reply:
+async def strlen(database: Reader, key: bytes) -> Reply:
     string = await get(database, key)
     return len(string) if isinstance(string, bytes) else 0
 
 
-async def type_(database: Database, key: bytes) -> Reply:
+async def type_(database: Reader, key: bytes) -> Reply:
     item = await database.get(key)
     return "none" if item is None else _type_name(item.payload)
 
@@ -101,7 +104,7 @@ def _type_name(payload: bytes) -> str:
     return "dynamo" if strings.from_payload(payload) is None else "string"
 
 
-async def set_(database: Database, key: bytes, value: bytes, *arguments: bytes) -> Reply:
+async def set_(database: Store, key: bytes, value: bytes, *arguments: bytes) -> Reply:
     options = _options(arguments, SET_FLAGS)
     payload, expiry = strings.to_payload(value), _expiry("set", options) or DEFAULT_EXPIRY
     if not options.keys() & SET_FLAGS:
@@ -125,29 +128,29 @@ async def set_(database: Database, key: bytes, value: bytes, *arguments: bytes) 
 
 
 async def setex(
-    name: str, option: bytes, database: Database, key: bytes, time: bytes, value: bytes
+    name: str, option: bytes, database: Store, key: bytes, time: bytes, value: bytes
 ) -> Reply:
     expiry = Expiry.after(_milliseconds(name, option, time, is_positive=True))
     await database.set(key, Item(strings.to_payload(value), expiry))
     return OK
 
 
-async def setnx(database: Database, key: bytes, value: bytes) -> Reply:
+async def setnx(database: Store, key: bytes, value: bytes) -> Reply:
     return await set_(database, key, value, b"NX") == OK
 
 
-async def getset(database: Database, key: bytes, value: bytes) -> Reply:
+async def getset(database: Store, key: bytes, value: bytes) -> Reply:
     return await set_(database, key, value, b"GET")
 
 
-async def getdel(database: Database, key: bytes) -> Reply:
+async def getdel(database: Store, key: bytes) -> Reply:
     def change(item: Item | None) -> Outcome:
         return item and strings.required(item.payload), None
 
     return await database.update(key, change, is_exclusive=True, deletes=True)
 
 
-async def getex(database: Database, key: bytes, *arguments: bytes) -> Reply:
+async def getex(database: Store, key: bytes, *arguments: bytes) -> Reply:
     options = _options(arguments, {b"PERSIST"})
 
     def change(item: Item | None) -> Outcome:
@@ -162,7 +165,7 @@ async def getex(database: Database, key: bytes, *arguments: bytes) -> Reply:
 # --- numbers --------------------------------------------------------------------------------------
 
 
-async def _add(database: Database, key: bytes, add: Callable[[bytes], int | bytes]) -> Reply:
+async def _add(database: Store, key: bytes, add: Callable[[bytes], int | bytes]) -> Reply:
     def change(item: Item | None) -> Outcome:
         payload, expiry = item or (strings.to_payload(b"0"), DEFAULT_EXPIRY)
         total = add(strings.required(payload))
@@ -172,14 +175,14 @@ async def _add(database: Database, key: bytes, add: Callable[[bytes], int | byte
     return await database.update(key, change, is_exclusive=True)
 
 
-async def incrby(sign: int, database: Database, key: bytes, amount: bytes = b"1") -> Reply:
+async def incrby(sign: int, database: Store, key: bytes, amount: bytes = b"1") -> Reply:
     delta = sign * strings.integer(amount)
     if delta > strings.INTEGER_MAX:
         raise ReplyError("decrement would overflow")
     return await _add(database, key, lambda string: strings.add_integers(string, delta))
 
 
-async def incrbyfloat(database: Database, key: bytes, amount: bytes) -> Reply:
+async def incrbyfloat(database: Store, key: bytes, amount: bytes) -> Reply:
     return await _add(database, key, lambda string: strings.add_floats(string, amount))
 
 
@@ -187,7 +190,7 @@ async def incrbyfloat(database: Database, key: bytes, amount: bytes) -> Reply:
 
 
 async def expire(
-    name: str, option: bytes, database: Database, key: bytes, time: bytes, *arguments: bytes
+    name: str, option: bytes, database: Store, key: bytes, time: bytes, *arguments: bytes
 ) -> Reply:
     conditions = {*map(bytes.upper, arguments)}
     for argument in arguments:
@@ -216,33 +219,31 @@ async def expire(
     return await database.update(key, change)
 
 
-async def persist(database: Database, key: bytes) -> Reply:
+async def persist(database: Store, key: bytes) -> Reply:
     def change(item: Item | None) -> Outcome:
         return (1, Item(item.payload, NEVER)) if item and item.expiry.ttl_ms else (0, item)
 
     return await database.update(key, change)
 
 
-async def ttl(option: bytes, database: Database, key: bytes) -> Reply:
+async def ttl(option: bytes, database: Reader, key: bytes) -> Reply:
     """Return the expiry in the form that an option of SET has."""
     item = await database.get(key)
     if item is None or not item.expiry.ttl_ms:
         return -2 if item is None else -1
     unit_ms, is_absolute = EXPIRY_OPTIONS[option]
-    time_ms = item.expiry.expires_ms if is_absolute else item.expiry.left_ms()
+    time_ms = (item.expiry.end_ms() or 0) if is_absolute else item.expiry.left_ms()
     return (time_ms + unit_ms // 2) // unit_ms
 
 
 # --- several keys ---------------------------------------------------------------------------------
 
 
-async def _for_each(
-    database: Database, keys: Iterable[bytes], action: Callable[[bytes], Awaitable[T]], writes: bool
+async def for_each(
+    keys: Iterable[bytes], action: Callable[[bytes], Awaitable[T]], writes: bool
 ) -> dict[bytes, T]:
     """Run an action once for each key, several at a time, and stop after the first failure."""
     unique = [*dict.fromkeys(keys)]
-    for key in unique:
-        database.view._calls.full_key(key)  # rejects an empty key before anything is written
     if len(unique) == 1:
         return {unique[0]: await action(unique[0])}
     results: dict[bytes, T] = {}
@@ -263,45 +264,40 @@ async def _for_each(
     return results
 
 
-def _check_reply_size(size: int, advice: str) -> None:
-    if size > limits.OUTPUT_BYTES_MAX:
-        raise ReplyError(f"the reply would exceed {limits.OUTPUT_BYTES_MAX:,} bytes: {advice}")
-
-
-async def mget(database: Database, *keys: bytes) -> Reply:
-    size, repeats = 0, Counter(keys)
+async def mget(database: Reader, *keys: bytes) -> Reply:
+    size, repeats, memory = 0, Counter(keys), Reservation.current()
 
     async def read(key: bytes) -> bytes | None:
         nonlocal size
         item = await database.get(key)
         string = item and strings.from_payload(item.payload)
         size += repeats[key] * len(string or b"")
-        _check_reply_size(size, "ask for fewer keys")
+        memory.grow_to(size, "ask for fewer keys")
         return string
 
-    found = await _for_each(database, keys, read, writes=False)
+    found = await for_each(keys, read, writes=False)
     return [found[key] for key in keys]
 
 
-async def mset(database: Database, *pairs: bytes) -> Reply:
+async def mset(database: Store, *pairs: bytes) -> Reply:
     if len(pairs) % 2:
         raise wrong_arity("mset")
     values = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    await _for_each(database, values, lambda key: set_(database, key, values[key]), writes=True)
+    await for_each(values, lambda key: set_(database, key, values[key]), writes=True)
     return OK
 
 
-async def exists(database: Database, *keys: bytes) -> Reply:
+async def exists(database: Reader, *keys: bytes) -> Reply:
     async def has_value(key: bytes) -> bool:
         return await database.get(key) is not None
 
-    found = await _for_each(database, keys, has_value, writes=False)
+    found = await for_each(keys, has_value, writes=False)
     return sum(found[key] for key in keys)
 
 
-async def delete(database: Database, *keys: bytes) -> Reply:
+async def delete(database: Store, *keys: bytes) -> Reply:
     remove = partial(database.update, change=lambda item: (item is not None, None), deletes=True)
-    return sum(map(bool, (await _for_each(database, keys, remove, writes=True)).values()))
+    return sum(map(bool, (await for_each(keys, remove, writes=True)).values()))
 
 
 # --- the whole database ---------------------------------------------------------------------------
@@ -335,7 +331,7 @@ async def keys(database: Database, pattern: bytes) -> Reply:
         cursor, found = await scanning.page(database, cursor, pattern, scanning.PAGE_KEYS_MAX)
         matches += found
         size += sum(len(key) + ARGUMENT_OVERHEAD for key in found)
-        _check_reply_size(size, "use SCAN")
+        Reservation.current().grow_to(size, "use SCAN")
         if not cursor:
             return matches
 
@@ -395,3 +391,32 @@ COMMANDS = {
     b"keys": Command(keys, 2, None, writes=False),
     b"flushdb": Command(flushdb, -1, None),
 }
+INCREMENTS = {b"incr", b"decr", b"incrby", b"decrby", b"incrbyfloat"}
+EXPIRES = {b"expire", b"pexpire", b"expireat", b"pexpireat"}
+
+# Where refused commands have their keys, if that is not the first argument.
+_SCRIPTS = [b"eval", b"eval_ro", b"evalsha", b"evalsha_ro", b"fcall", b"fcall_ro"]
+_REFUSED_KEYS = {
+    **dict.fromkeys(_SCRIPTS, slice(3, None)),
+    **dict.fromkeys([b"rename", b"renamenx", b"copy"], slice(1, 3)),
+    b"msetnx": KEY_VALUE_PAIRS,
+}
+
+
+def keys_of(request: list[bytes]) -> list[bytes]:
+    """Return the keys of a request. For a refused command, other arguments can be among them."""
+    name = request[0].lower()
+    positions = COMMANDS[name].keys if name in COMMANDS else _REFUSED_KEYS.get(name, ONE_KEY)
+    return [] if positions is None else request[positions]
+
+
+def sharing(request: list[bytes]) -> Sharing:
+    """Return what a valid request can share with its neighbours, without changing any reply.
+
+    A condition of EXPIRE cannot be checked before the write, which can add a bucket's default TTL.
+    """
+    name = request[0].lower()
+    if name in INCREMENTS or (name in EXPIRES and len(request) == 3):
+        return Sharing.WRITE
+    is_read = not COMMANDS[name].writes and len(keys_of(request)) == 1
+    return Sharing.GET if is_read else Sharing.NONE

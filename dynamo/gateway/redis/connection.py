@@ -1,11 +1,8 @@
-"""One connection: its pipeline of commands, and the limits on its memory.
-
-Commands run concurrently unless they have a key in common, and their replies are sent in order. The
-replies are therefore those of running the commands one at a time. Node.js clients need this,
-because they send all of an application's commands over one connection.
+"""One connection: its input, the order of its replies, and the limits on its memory.
 
 Many clients write a whole pipeline before they read any reply. The connection therefore keeps
-reading while replies wait, up to `OUTPUT_BYTES_MAX`.
+reading while replies wait, up to `OUTPUT_BYTES_MAX`. Others close without reading any reply. Their
+complete commands still run, if they can start within the ring's timeout of their arrival.
 """
 
 from __future__ import annotations
@@ -15,38 +12,44 @@ import logging
 import socket
 import time
 from collections import deque
-from collections.abc import Sequence
 from contextlib import suppress
 from typing import cast
 
-from dynamo.client.errors import DynamoError
+from dynamo.client.deadlines import now_ms
 from dynamo.gateway import limits, metrics
 from dynamo.gateway.call import WorkerState
 from dynamo.gateway.redis import replies
-from dynamo.gateway.redis.parser import InvalidRequest, Parser
+from dynamo.gateway.redis.calls import Rejection, RingCall
+from dynamo.gateway.redis.output import CHUNK_BYTES, Output
+from dynamo.gateway.redis.parser import InvalidRequest, OversizedRequest, Parser, request_size
+from dynamo.gateway.redis.pipeline import Pipeline, Slot
 from dynamo.gateway.redis.replies import Reply, ReplyError
-from dynamo.gateway.redis.session import RingCall, Session, Shared
+from dynamo.gateway.redis.session import Session, Shared
 
-CHUNK_BYTES = 128 << 10  # per write. A connection can always hold this much
+ARRIVALS_MAX = 64
 
 log = logging.getLogger("dynamo.gateway")
 
 
-class _Slot:
-    """A command's place in the order of replies. `size` is that of its request, then its reply."""
+class _Arrivals:
+    """When the input that has not been parsed yet arrived. If in doubt, a time is too early."""
 
-    __slots__ = ("keys", "reply", "size", "task", "version")
+    def __init__(self) -> None:
+        self._chunks: deque[tuple[int, int]] = deque()  # the offset of each, and its time
 
-    def __init__(self, version: int) -> None:
-        self.version = version
-        self.size = 0
-        self.keys: Sequence[bytes | None] = ()  # None stands for the whole database
-        self.task: asyncio.Task[bool] | None = None
-        self.reply: bytes | None = None
+    def add(self, offset: int) -> None:
+        if len(self._chunks) < ARRIVALS_MAX:
+            self._chunks.append((offset, now_ms()))
+
+    def time_ms(self, end: int) -> int:
+        """Return when the input up to `end` was complete, and forget earlier times."""
+        while len(self._chunks) > 1 and self._chunks[1][0] < end:
+            self._chunks.popleft()
+        return self._chunks[0][1] if self._chunks else 0
 
 
 class Connection(asyncio.Protocol):
-    """Adds itself to `connections` while it is open."""
+    """Adds itself to `connections` until it is closed and its commands have finished."""
 
     def __init__(self, worker: WorkerState, shared: Shared, connections: set[Connection]) -> None:
         self._worker = worker
@@ -55,16 +58,20 @@ class Connection(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._session = Session(shared)
         self._parser = Parser()
-        self._slots: deque[_Slot] = deque()
+        self._arrivals = _Arrivals()
+        self._pipeline = Pipeline(worker.buffered, self._on_reply, self._is_late)
+        self._slots: deque[Slot] = deque()
         self._slot_bytes = 0
-        self._last: dict[bytes | None, _Slot] = {}  # the last unfinished command on each key
-        self._output = bytearray()  # replies that the transport has no room for yet
+        self._shared_slots = 0
+        self._output = Output()
         self.held_bytes = 0  # its share of the worker's budget
         self._stalled_s = 0
         self._can_write = True
         self._is_scheduled = False
+        self._is_starting = False  # whether `_start_commands` is running
         self._is_at_eof = False
         self._is_finishing = False  # it starts no further command
+        self._is_lost = False  # the socket is closed, so replies are discarded
         self._is_closed = False
 
     # --- asyncio's callbacks --------------------------------------------------------------------
@@ -86,6 +93,7 @@ class Connection(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         if not (self._is_finishing and not self._parser.is_empty):
+            self._arrivals.add(self._parser.received)
             self._parser.feed(data)
             self._advance()
 
@@ -102,13 +110,31 @@ class Connection(asyncio.Protocol):
         self._schedule()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Commands that have reached the ring still finish."""
+        if self._is_closed:
+            self._release()
+            return
+        if not self._is_finishing and not self._is_at_eof:
+            self._read_remaining_input()
+        self._is_lost = self._is_at_eof = True
+        self._output = Output()
+        self._advance()
+
+    def _read_remaining_input(self) -> None:
+        """The kernel can still have input that arrived before the connection was reset."""
+        if self._transport.get_extra_info("sslcontext") is None:
+            with suppress(OSError), self._transport.get_extra_info("socket").dup() as duplicate:
+                duplicate.setblocking(False)
+                end = self._parser.received + limits.BODY_BYTES_MAX
+                while self._parser.received < end and (data := duplicate.recv(CHUNK_BYTES)):
+                    self._parser.feed(data)
+
+    def _release(self) -> None:
+        """Start no further command. Those that have reached the ring still finish."""
         self._is_closed = True
         self._connections.discard(self)
         self._stats.connected_clients = len(self._connections)
-        self._parser, self._output = Parser(), bytearray()
-        for slot in self._slots:
-            slot.reply = None
+        self._parser, self._output, self._session.transaction = Parser(), Output(), None
+        self._slots.clear()
         self._worker.buffered.release(self.held_bytes)
         self.held_bytes = 0
 
@@ -121,19 +147,19 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         self._transport.abort()
-        self.connection_lost(None)
+        self._release()
 
     def check_progress(self) -> None:
         """Called every second, to close a connection that waits too long for its client."""
         session = self._session
-        is_waiting = self._output or not self._can_write or self._is_finishing
+        is_waiting = self._output.size or not self._can_write or self._is_finishing
         if not self._slots and (is_waiting or not self._parser.is_empty or session.client is None):
             self._stalled_s += 1
             if self._stalled_s > limits.BODY_S_MAX:
                 self.abort()
-        if session.transaction_age_s is not None:
-            session.transaction_age_s += 1
-            if session.transaction_age_s > limits.REFUSED_TRANSACTION_S_MAX:
+        if session.transaction is not None and session.transaction.is_refused:
+            session.transaction.refused_s += 1
+            if session.transaction.refused_s > limits.REFUSED_TRANSACTION_S_MAX:
                 self.finish()  # otherwise a pool could reuse the connection in that state
 
     # --- the pipeline ---------------------------------------------------------------------------
@@ -149,131 +175,150 @@ class Connection(asyncio.Protocol):
         if self._is_closed:
             return
         self._send_replies()
+        self._is_starting = True
         needs_input = self._start_commands()
+        self._is_starting = False
         if self._slots and self._slots[0].reply is not None:
             self._send_replies()
             if not needs_input:
                 self._schedule()  # other connections run first
+        self._pipeline.forget_failures(self._parser.offset)
+        if needs_input:
+            self._arrivals.time_ms(self._parser.received)
         self._is_finishing |= needs_input and self._is_at_eof
-        if self._is_finishing and not self._slots and not self._output:
+        if self._is_finishing and not self._slots and not self._output.size:
             self._close()
-        elif needs_input or self._is_finishing:
+        elif not self._is_lost:
+            self._control_input(needs_input or self._is_finishing)
+        if not self._is_closed:
+            self._update_budget()
+
+    def _control_input(self, is_wanted: bool) -> None:
+        if is_wanted:
             self._transport.resume_reading()
         elif self._parser.size > CHUNK_BYTES:
             self._transport.pause_reading()
-        self._update_budget()
 
     def _has_room(self) -> bool:
         is_trusted = self._session.client is not None
-        if len(self._output) >= (limits.OUTPUT_BYTES_MAX if is_trusted else CHUNK_BYTES):
+        if self._output.size >= (limits.OUTPUT_BYTES_MAX if is_trusted else CHUNK_BYTES):
             return False
         return not self._slots or (
-            len(self._slots) < limits.PIPELINE_MAX
+            len(self._slots) - self._shared_slots < limits.PIPELINE_MAX
+            and len(self._slots) < limits.SHARING_PIPELINE_MAX
             and self._slot_bytes < limits.BODY_BYTES_MAX
             and self._worker.requests.used < limits.PIPELINED_REQUESTS_MAX
         )
 
     def _start_commands(self) -> bool:
         """Return whether every complete request has been started."""
-        session = self._session
+        session, parser = self._session, self._parser
         while not self._is_finishing and self._has_room():
             is_anonymous = session.client is None
             bytes_max = limits.ANONYMOUS_BYTES_MAX if is_anonymous else limits.BODY_BYTES_MAX
-            outcome: Reply | RingCall
+            outcome: Reply | RingCall | Rejection
             try:
-                request = self._parser.next_request(bytes_max)
+                request = parser.next_request(bytes_max)
                 if request is None:
                     return True
                 outcome = session.execute(request)
-            except ReplyError as error:
-                request, outcome = [], error
+            except OversizedRequest as error:
+                outcome = session.reject_oversized(error)
+            except InvalidRequest as error:
+                outcome = error
             self._is_finishing = session.has_quit or isinstance(outcome, InvalidRequest)
             if session.client is not None:
                 self._stalled_s = 0
-            self._slots.append(slot := _Slot(session.version))
-            if not isinstance(outcome, RingCall):
-                self._set_reply(slot, outcome)
-            elif self._worker.requests.is_exhausted:
-                text = self._worker.requests.exhausted_message
-                self._set_reply(slot, ReplyError(text, replies.UNAVAILABLE))
+            slot = Slot(session.version, parser.start, self._arrivals.time_ms(parser.offset))
+            self._slots.append(slot)
+            if isinstance(outcome, RingCall):
+                self._start(slot, outcome)
+            elif isinstance(outcome, Rejection):
+                self._pipeline.fail(slot, *outcome)
+                self._set_reply(slot, outcome.error)
             else:
-                self._start(slot, outcome, request)
+                self._set_reply(slot, outcome)
         return False
 
-    def _start(self, slot: _Slot, call: RingCall, request: list[bytes]) -> None:
-        """Run a command after the earlier ones on its keys."""
-        self._worker.requests.take()
-        slot.size = sum(map(len, request))
+    def _start(self, slot: Slot, call: RingCall) -> None:
+        requests = self._worker.requests
+        if requests.is_exhausted:
+            error = ReplyError(requests.exhausted_message, replies.UNAVAILABLE)
+            self._pipeline.fail(slot, error, call.keys)
+            self._set_reply(slot, error, call)
+            return
+        requests.take()
+        slot.started_s = time.monotonic()
+        slot.size = sum(map(request_size, call.requests))
         self._slot_bytes += slot.size
-        last = self._last
-        if call.command.keys is None:
-            slot.keys, earlier = [None], {*last.values()}
-        else:
-            slot.keys = request[call.command.keys]
-            earlier = {last[key] for key in (None, *slot.keys) if key in last}
-        last.update(dict.fromkeys(slot.keys, slot))
-        tasks = [other.task for other in earlier if other.task is not None]
-        slot.task = self._loop.create_task(self._run(slot, call, request, tasks))
+        self._pipeline.submit(slot, call)
+        if slot.is_shared:
+            self._shared_slots += 1
+            requests.release()
 
-    async def _run(
-        self, slot: _Slot, call: RingCall, request: list[bytes], earlier: list[asyncio.Task[bool]]
-    ) -> bool:
-        """Return whether the ring has responded.
+    def _is_late(self, slot: Slot, call: RingCall) -> bool:
+        """Whether a command must not start, because its client has left and it has waited long."""
+        if self._is_closed or not self._is_at_eof:
+            return self._is_closed
+        return now_ms() - slot.arrived_ms > call.timeout_ms and self._has_client_left()
 
-        If it has not, the commands that wait for this one fail at once. Otherwise each would get a
-        new timeout, and could overwrite a newer value long after its client has given up.
-        """
-        reply: Reply
-        started_s = time.monotonic()
-        try:
-            if earlier and (not all([await task for task in earlier]) or self._is_closed):
-                text = "this command was not run, because an earlier one in its pipeline failed"
-                raise ReplyError(text, replies.UNAVAILABLE)
-            reply = await call.command.run(call.database, *request[1:])
-        except ReplyError as error:
-            reply = error
-        except DynamoError as error:
-            reply = replies.from_client_error(error)
-        except Exception:
-            log.exception("the Redis command %r failed", request[0])
-            reply = ReplyError("internal error: see the gateway's log", replies.MAYBE_APPLIED)
-        finally:
+    def _has_client_left(self) -> bool:
+        """A client can end its input and still read. Only sending it a reply shows if it does."""
+        self._send_replies()
+        if not self._is_lost and not self._transport.is_closing():
+            connection = self._transport.get_extra_info("socket")
+            if not connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                return False
+            self._transport.abort()
+        return True
+
+    def _on_reply(self, slot: Slot, call: RingCall, reply: Reply) -> None:
+        self._worker.metrics.record_duration(metrics.REDIS, time.monotonic() - slot.started_s)
+        if not slot.is_shared:
             self._worker.requests.release()
-            self._worker.metrics.record_duration(metrics.REDIS, time.monotonic() - started_s)
-        for key in slot.keys:
-            if self._last.get(key) is slot:
-                del self._last[key]
-        if not self._is_closed:
-            self._set_reply(slot, reply)
-            if len(self._slots) == 1 or slot.size > CHUNK_BYTES:
-                self._advance()
-            else:
-                self._schedule()  # small replies that are ready together share a write
-        return not isinstance(reply, ReplyError) or reply.code not in replies.RING_FAILURES
+        if self._is_closed:
+            return
+        self._set_reply(slot, reply, call)
+        if self._is_starting:
+            return
+        if len(self._slots) == 1 or slot.size > CHUNK_BYTES:
+            self._advance()
+        else:
+            self._schedule()  # small replies that are ready together share a write
 
-    def _set_reply(self, slot: _Slot, reply: Reply) -> None:
+    def _set_reply(self, slot: Slot, reply: Reply, call: RingCall | None = None) -> None:
         self._stats.total_commands_processed += 1
         self._worker.metrics.count_redis(reply.code if isinstance(reply, ReplyError) else None)
         if isinstance(reply, ReplyError):
             self._stats.errors[reply.code] += 1
-        slot.reply = replies.encode(reply, slot.version)
-        self._slot_bytes += len(slot.reply) - slot.size
-        slot.size = len(slot.reply)
+            if call is not None and call.is_transaction:
+                reply = replies.for_each_command(reply, len(call.requests))
+        slot.reply = [] if self._is_lost else replies.encode_parts(reply, slot.version)
+        size = sum(map(len, slot.reply))
+        self._slot_bytes += size - slot.size
+        slot.size = size
 
     def _send_replies(self) -> None:
         slots, output = self._slots, self._output
         while slots and (reply := slots[0].reply) is not None:
-            self._slot_bytes -= slots.popleft().size
-            output += reply
-        while output and self._can_write and not self._transport.is_closing():
-            self._transport.write(output[:CHUNK_BYTES])
-            del output[:CHUNK_BYTES]
+            slot = slots.popleft()
+            self._slot_bytes -= slot.size
+            self._shared_slots -= slot.is_shared
+            if slot.failure is not None:
+                self._pipeline.report(slot.failure, self._parser.received)
+            reply.reverse()
+            while reply and not self._is_lost:
+                output.add(reply.pop())  # one part at a time, so that it is not in memory twice
+        while output.size and self._can_write and not self._transport.is_closing():
+            self._transport.write(output.take())
             if self._session.client is not None:
                 self._stalled_s = 0
 
     def _close(self) -> None:
         """With unread input, closing would reset the connection, which can discard replies."""
-        if self._is_at_eof or self._parser.is_empty or not self._transport.can_write_eof():
+        if self._is_lost:
+            self._release()
+        elif self._is_at_eof or self._parser.is_empty or not self._transport.can_write_eof():
             self._is_closed = True
             self._transport.close()
         else:
@@ -284,7 +329,9 @@ class Connection(asyncio.Protocol):
     def _update_budget(self) -> None:
         """Account for this connection's memory. Beyond the budget, close the largest one."""
         budget = self._worker.buffered
-        held_bytes = self._parser.size + self._slot_bytes + len(self._output)
+        held_bytes = self._parser.size + self._slot_bytes + self._output.size
+        if self._session.transaction is not None:
+            held_bytes += self._session.transaction.size
         budget.used += held_bytes - self.held_bytes
         self.held_bytes = held_bytes
         if held_bytes > CHUNK_BYTES and budget.is_exhausted:

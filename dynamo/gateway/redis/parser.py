@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import re
 
-from dynamo.gateway.redis.replies import ReplyError, shown
+from dynamo.gateway.redis.replies import UNSUPPORTED, ReplyError, shown
 
 INLINE_BYTES_MAX = 64 << 10
 HEADER_BYTES_MAX = 24
 # An oversized request within these limits is skipped, so that its connection remains usable.
 SKIPPED_ARGUMENTS_MAX, SKIPPED_BYTES_MAX = 1 << 20, 512 << 20
+KEPT_BYTES_MAX = 2_048  # of the name and the key of a skipped request
 ARGUMENT_OVERHEAD = 40  # the memory of an empty argument
 
 _ARRAY = re.compile(rb"\*(0|-?[1-9]\d*)\r\n")
@@ -35,15 +36,26 @@ class InvalidRequest(ReplyError):
         super().__init__(f"Protocol error: {message}")
 
 
+class OversizedRequest(ReplyError):
+    """A request that was skipped. `start` has its name and first argument, if they were read."""
+
+    def __init__(self, bytes_max: int, start: list[bytes]) -> None:
+        message = f"the request is larger than the limit of {bytes_max:,} bytes"
+        super().__init__(message, UNSUPPORTED)
+        self.start = start
+
+
 class Parser:
-    """Splits a connection's bytes into requests."""
+    """Splits a connection's bytes into requests. Offsets count all bytes that it was fed."""
 
     def __init__(self) -> None:
+        self.received = 0
+        self.start = 0  # the offset of the current request, or of the one that was just returned
         self._buffer = bytearray()
         self._arguments: list[bytes] = []  # of the current request
         self._size = 0  # their memory
         self._missing = 0  # the number of arguments still to come
-        self._is_skipping = False  # whether the current request has been rejected
+        self._rejection: OversizedRequest | None = None  # of the current request
         self._skipped_bytes = 0  # the rest of its current argument
 
     @property
@@ -56,24 +68,35 @@ class Parser:
         """Whether the input ends with the last request that was returned or skipped."""
         return not (self._buffer or self._missing or self._skipped_bytes)
 
+    @property
+    def offset(self) -> int:
+        """The offset of the first request that has not been returned or skipped."""
+        is_partial = self._missing or self._skipped_bytes
+        return self.start if is_partial else self.received - len(self._buffer)
+
     def feed(self, data: bytes) -> None:
+        self.received += len(data)
         self._buffer += data
 
     def next_request(self, bytes_max: int) -> list[bytes] | None:
         """Return the next request, or None if it is incomplete.
 
-        Raises InvalidRequest, or ReplyError as soon as a request is known to exceed `bytes_max`.
+        Raises InvalidRequest, or OversizedRequest at the end of a request that exceeds `bytes_max`.
         """
         buffer = self._buffer
         while buffer:
+            self.start = self.offset
             if self._skipped_bytes:
                 count = min(self._skipped_bytes, len(buffer))
                 del buffer[:count]
                 self._skipped_bytes -= count
+                if self._rejection and not self._skipped_bytes and not self._missing:
+                    rejection, self._rejection = self._rejection, None
+                    raise rejection
             elif self._missing:
                 if not self._read_argument(bytes_max):
                     return None
-                if not self._missing and not self._is_skipping:
+                if not self._missing and self._rejection is None:
                     request, self._arguments, self._size = self._arguments, [], 0
                     return request
             elif buffer.startswith(b"*"):
@@ -96,9 +119,9 @@ class Parser:
             return False
         count, end = header
         del self._buffer[:end]
-        self._missing, self._is_skipping = max(count, 0), False
+        self._missing = max(count, 0)
         if count * ARGUMENT_OVERHEAD > bytes_max:
-            raise self._reject(bytes_max)
+            self._reject(bytes_max)
         return True
 
     def _read_argument(self, bytes_max: int) -> bool:
@@ -110,10 +133,10 @@ class Parser:
             return False
         length, start = header
         end, size = start + length, self._size + length + ARGUMENT_OVERHEAD
-        if self._is_skipping:
+        if self._rejection is None and size > bytes_max:
+            self._reject(bytes_max)
+        if self._rejection is not None:
             self._skipped_bytes = end + 2
-        elif size > bytes_max:
-            raise self._reject(bytes_max)
         elif len(buffer) < end + 2:
             return False
         elif not buffer.startswith(b"\r\n", end):
@@ -135,9 +158,16 @@ class Parser:
             return None
         raise InvalidRequest(problem)
 
-    def _reject(self, bytes_max: int) -> ReplyError:
-        self._arguments, self._size, self._is_skipping = [], 0, True
-        return ReplyError(f"the request is larger than the limit of {bytes_max:,} bytes")
+    def _reject(self, bytes_max: int) -> None:
+        start = self._arguments[:2]
+        is_short = request_size(start) <= KEPT_BYTES_MAX
+        self._rejection = OversizedRequest(bytes_max, start if is_short else [])
+        self._arguments, self._size = [], 0
+
+
+def request_size(request: list[bytes]) -> int:
+    """Return the memory that a request takes."""
+    return sum(map(len, request)) + ARGUMENT_OVERHEAD * len(request)
 
 
 def split_inline(line: bytes) -> list[bytes]:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dynamo.gateway.redis.replies import UNSUPPORTED, ReplyError, shown
+from dynamo.gateway.redis.replies import UNSUPPORTED, ReplyError, refused, shown
 
 _NAMES = {
-    "dynamo has no transactions, because keys are on different nodes and cannot be locked": (
-        "multi watch unwatch exec discard msetnx rename renamenx"
-    ),
+    "keys are on different nodes and cannot be locked": "watch unwatch msetnx rename renamenx",
     "dynamo cannot run a script atomically, so Lua locks and rate limiters do not work": (
         "eval eval_ro evalsha evalsha_ro script fcall fcall_ro function"
     ),
@@ -36,17 +34,11 @@ def refusal(request: list[bytes]) -> ReplyError:
     """Return the error for a command that the listener does not have."""
     name = request[0].lower()
     if name not in REASONS:
-        arguments = ""
-        for argument in request[1:]:
-            if len(arguments) >= 128:
-                break
-            arguments += f"'{shown(argument[: 128 - len(arguments)])}' "
-        text = f"unknown command '{shown(request[0])}', with args beginning with: {arguments}"
-        return ReplyError(text)
+        return refused(f"unknown command '{shown(request[0])}': see `dynamo docs redis`")
     # If EVAL gets an ordinary error, django-redis increments with GET and SET, which miscounts.
     # redis-py raises NOAUTH as another class of exception, which reaches the application.
     code = "NOAUTH" if name == b"eval" else UNSUPPORTED
-    return ReplyError(f"{name.decode().upper()} is not supported: {REASONS[name]}", code)
+    return refused(f"{name.decode().upper()} is not supported: {REASONS[name]}", code)
 
 
 def not_a_lock(condition: str) -> ReplyError:
@@ -61,5 +53,16 @@ def nx_turned_off() -> ReplyError:
     return ReplyError("SET NX is not a lock, and this gateway has --redis-refuse-nx", UNSUPPORTED)
 
 
-def in_transaction() -> ReplyError:
-    return ReplyError("this command was not run, because it follows a refused MULTI", UNSUPPORTED)
+def across_keys() -> ReplyError:
+    return refused(
+        "keys are on different nodes, so a transaction on several keys can have only plain SETs "
+        "or MSET with their expiries, or only DELs"
+    )
+
+
+def in_transaction(name: bytes) -> ReplyError:
+    return refused(f"{shown(name).upper()} is not supported in a transaction")
+
+
+def after_refusal() -> ReplyError:
+    return refused("this command was not queued, because its transaction has been refused")

@@ -2,6 +2,8 @@
 
 Clients act on the first word of an error. The listener's own codes are unknown to them, so they
 raise these errors and do not retry. phpredis, for example, turns `ERR` into a return value.
+The rule is therefore that `ERR` is only for errors that Redis would return too. What Redis might
+have run is `refused`.
 """
 
 from __future__ import annotations
@@ -23,6 +25,14 @@ class ReplyError(Exception):
     def __init__(self, message: str, code: str = "ERR") -> None:
         super().__init__(message)
         self.code = code
+        self.is_refusal = code == UNSUPPORTED
+
+
+def refused(message: str, code: str = UNSUPPORTED) -> ReplyError:
+    """Return the error for a command that the listener lacks, or that exceeds a limit."""
+    error = ReplyError(message, code)
+    error.is_refusal = True
+    return error
 
 
 # A str is a status, such as OK, and bytes are a bulk string.
@@ -48,6 +58,21 @@ def encode(reply: Reply, version: int) -> bytes:
         items = [item for pair in reply.items() for item in pair]
         header = b"%%%d\r\n" % len(reply) if version == 3 else b"*%d\r\n" % len(items)
     return b"".join([header, *(encode(item, version) for item in items)])
+
+
+def encode_parts(reply: Reply, version: int) -> list[bytes]:
+    """Like `encode`, but do not join the elements of a list, which can be large."""
+    if isinstance(reply, list):
+        return [b"*%d\r\n" % len(reply), *(encode(item, version) for item in reply)]
+    return [encode(reply, version)]
+
+
+def for_each_command(error: ReplyError, count: int) -> Reply:
+    """Return the reply of an EXEC that has failed as a whole, with an error for each command.
+
+    For a single error, phpredis returns false or waits forever, depending on its version.
+    """
+    return [error, *[ReplyError("see the transaction's first error", error.code)] * (count - 1)]
 
 
 def shown(argument: bytes) -> str:
@@ -77,4 +102,4 @@ def from_client_error(error: errors.DynamoError) -> ReplyError:
         return ReplyError(str(error), "NOPERM")
     if isinstance(error, errors.WrongType):
         return wrong_type()
-    return ReplyError(str(error), "ERR" if isinstance(error, ValueError) else UNAVAILABLE)
+    return ReplyError(str(error), UNSUPPORTED if isinstance(error, ValueError) else UNAVAILABLE)

@@ -21,7 +21,7 @@ from dynamo.core.base.storage_keys import POSITION_BYTES, partition_of_storage_k
 from dynamo.core.cluster.ring import split_key, storage_key
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
-from dynamo.gateway.redis.replies import ReplyError
+from dynamo.gateway.redis.replies import refused
 
 PAGE_KEYS_MIN, PAGE_KEYS_MAX = 100, 10_000  # each page starts a scan, so small ones are wasteful
 PAGE_MS = 250  # less than the timeouts of clients
@@ -36,7 +36,7 @@ async def page(
 ) -> tuple[int, list[bytes]]:
     """Return the next cursor, or 0 at the end, and the matching keys whose payload is selected."""
     if len(pattern) > limits.PATTERN_BYTES_MAX:
-        raise ReplyError(f"the pattern is longer than {limits.PATTERN_BYTES_MAX:,} bytes")
+        raise refused(f"the pattern is longer than {limits.PATTERN_BYTES_MAX:,} bytes")
     if cursor >= 1 << 8 * POSITION_BYTES:
         return 0, []
     compiled, calls = Pattern(pattern.decode("latin-1")), database.view.with_options(sites=1)._calls

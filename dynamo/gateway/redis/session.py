@@ -10,17 +10,26 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import count
-from typing import NamedTuple
 
 from dynamo.client.api.aio import AsyncClient
 from dynamo.core.version import VERSION
 from dynamo.gateway import limits
 from dynamo.gateway.access import Clients
 from dynamo.gateway.redis import commands, refusals, strings
-from dynamo.gateway.redis.commands import COMMANDS, Command
+from dynamo.gateway.redis.calls import Rejection, RingCall, ScopedKey
+from dynamo.gateway.redis.commands import COMMANDS, ONE_KEY
 from dynamo.gateway.redis.database import Database
-from dynamo.gateway.redis.parser import InvalidRequest
-from dynamo.gateway.redis.replies import OK, Reply, ReplyError, shown, syntax_error, wrong_arity
+from dynamo.gateway.redis.parser import InvalidRequest, OversizedRequest
+from dynamo.gateway.redis.replies import (
+    OK,
+    Reply,
+    ReplyError,
+    refused,
+    shown,
+    syntax_error,
+    wrong_arity,
+)
+from dynamo.gateway.redis.transactions import Transaction
 
 REDIS_VERSION = "7.0.0"  # clients choose their commands by it
 NAME = re.compile(rb"[!-~]{0,1024}")
@@ -60,13 +69,6 @@ class Shared:
         )
 
 
-class RingCall(NamedTuple):
-    """A valid command on keys, which the connection runs."""
-
-    command: Command
-    database: Database
-
-
 class Session:
     """The methods that are named after commands take their arguments and return their replies."""
 
@@ -74,36 +76,86 @@ class Session:
         self._shared = shared
         self._id = next(shared.ids)
         self.has_quit = False
+        self.transaction: Transaction | None = None
         self.reset()
 
-    def execute(self, request: list[bytes]) -> Reply | RingCall:
-        """Run a command, or return it if it uses the ring. Raises ReplyError."""
+    def execute(self, request: list[bytes]) -> Reply | RingCall | Rejection:
+        """Run a command, or return it if it uses the ring. Raises InvalidRequest."""
         name = request[0].lower()
         if name in (b"post", b"host:"):  # a web page could put commands in the body
             raise InvalidRequest("this port serves the Redis protocol, not HTTP")
         if self.client is None and name not in (b"auth", b"hello", b"quit", b"reset"):
-            raise ReplyError("Authentication required.", "NOAUTH")
-        if self.transaction_age_s is not None and name not in _IN_TRANSACTIONS:
-            raise refusals.in_transaction()
-        if name in _LOCAL:
-            method, arity = _LOCAL[name]
-            _check_arity(name, arity, len(request))
-            if len(request) > limits.LOCAL_ARGUMENTS_MAX:
-                raise wrong_arity(name.decode())
-            return method(self, *request[1:])
-        command = COMMANDS.get(name)
-        if command is None or self.client is None:
+            return ReplyError("Authentication required.", "NOAUTH")
+        try:
+            return self._run_local(name, request) if name in _LOCAL else self._call(name, request)
+        except ReplyError as error:
+            return self._reject(error, [name] if name in _LOCAL else request)
+
+    def reject_oversized(self, error: OversizedRequest) -> Reply | Rejection:
+        command = COMMANDS.get(error.start[0].lower()) if len(error.start) == 2 else None
+        if self.transaction is not None or (command and command.keys == ONE_KEY):
+            return self._reject(error, error.start or [b""])
+        return Rejection(error, [None])  # its keys are unknown
+
+    def _reject(self, error: ReplyError, request: list[bytes]) -> Reply | Rejection:
+        name, transaction = request[0].lower(), self.transaction
+        if name == b"exec":
+            self.transaction = None
+            return ReplyError(f"Transaction discarded because of: {error}", "EXECABORT")
+        if transaction is not None:
+            transaction.add_keys(request)
+            if not transaction.is_refused:
+                transaction.error = error
+            return error
+        if name == b"watch":  # the transaction that depends on it can have other keys
+            return Rejection(error, [None])
+        return Rejection(error, self._scoped(commands.keys_of(request)))
+
+    def _scoped(self, keys: list[bytes]) -> list[ScopedKey]:
+        return [(self._database_number, key) for key in dict.fromkeys(keys)]
+
+    def _run_local(self, name: bytes, request: list[bytes]) -> Reply | RingCall | Rejection:
+        method, arity = _LOCAL[name]
+        _check_arity(name, arity, len(request))
+        if len(request) > limits.LOCAL_ARGUMENTS_MAX:
+            raise refused(f"this command can have at most {limits.LOCAL_ARGUMENTS_MAX} arguments")
+        if self.transaction is not None and name not in _IN_TRANSACTIONS:
+            is_health_check = name == b"ping" and self.transaction.is_refused
+            if not is_health_check:
+                raise refusals.in_transaction(name)
+        return method(self, *request[1:])
+
+    def _call(self, name: bytes, request: list[bytes]) -> Reply | RingCall:
+        command, transaction = COMMANDS.get(name), self.transaction
+        if transaction is not None and transaction.is_refused:
+            raise refusals.after_refusal()  # a pool may have reused the connection in this state
+        if command is None:
             raise refusals.refusal(request)
         _check_arity(name, command.arity, len(request))
-        database = self._shared.database(self.client, self._database_number)
+        database = self._database()
         if commands.sets_if_absent(name, request):
             database.check_nx()
-        return RingCall(command, database)
+        if transaction is not None:
+            if transaction.error is None:
+                transaction.add(request)
+            return "QUEUED"
+        return RingCall(
+            lambda store: command.run(store, *request[1:]),
+            database,
+            [request],
+            self._scoped(commands.keys_of(request)) or [None],
+            command.writes,
+            commands.sharing(request),
+        )
+
+    def _database(self) -> Database:
+        assert self.client is not None, "commands on keys require authentication"
+        return self._shared.database(self.client, self._database_number)
 
     def reset(self) -> Reply:
         self.client = self._shared.clients.find(b"")
         self.version = 2
-        self.transaction_age_s: int | None = None  # since a refused MULTI
+        self.transaction = None
         self._database_number = 0
         self._name = b""
         return "RESET"
@@ -180,20 +232,28 @@ class Session:
         return OK
 
     def multi(self) -> Reply:
-        """Clients send a transaction without waiting for this reply, so refuse all of it."""
-        self.transaction_age_s = 0
-        raise refusals.refusal([b"multi"])
+        if self.transaction is None:
+            self.transaction = Transaction(self._database_number)
+            return OK
+        if self.transaction.is_refused:
+            return refusals.after_refusal()
+        return ReplyError("MULTI calls can not be nested")
 
-    def exec(self) -> Reply:
-        if self.transaction_age_s is None:
-            raise ReplyError("EXEC without MULTI")
-        self.transaction_age_s = None
-        raise ReplyError(f"nothing was run. {refusals.refusal([b'multi'])}", "EXECABORT")
+    def exec(self) -> Reply | RingCall | Rejection:
+        transaction, self.transaction = self.transaction, None
+        if transaction is None:
+            return ReplyError("EXEC without MULTI")
+        if transaction.is_refused:
+            error = refused(f"nothing was run: {transaction.error}", "EXECABORT")
+            return Rejection(error, transaction.keys)
+        if transaction.error is not None:
+            return ReplyError("Transaction discarded because of previous errors.", "EXECABORT")
+        return transaction.call(self._database()) or []
 
     def discard(self) -> Reply:
-        if self.transaction_age_s is None:
+        if self.transaction is None:
             raise ReplyError("DISCARD without MULTI")
-        self.transaction_age_s = None
+        self.transaction = None
         return OK
 
     def client_command(self, subcommand: bytes, *arguments: bytes) -> Reply:
@@ -213,7 +273,7 @@ class Session:
         raise _subcommand_error("client", subcommand, "id getname setname setinfo")
 
     def command(self, subcommand: bytes = b"info", *names: bytes) -> Reply:
-        supported = [name for name in (*COMMANDS, *_LOCAL) if name not in refusals.REASONS]
+        supported = [*COMMANDS, *_LOCAL]
         match subcommand.lower(), *names[:1]:
             case b"info", *_:
                 asked = map(bytes.lower, names or supported)
@@ -266,7 +326,7 @@ class Session:
 
 
 # The method and the arity of each command.
-_LOCAL: dict[bytes, tuple[Callable[..., Reply], int]] = {
+_LOCAL: dict[bytes, tuple[Callable[..., Reply | RingCall | Rejection], int]] = {
     b"auth": (Session.auth, -2),
     b"client": (Session.client_command, -2),
     b"command": (Session.command, -1),
@@ -282,7 +342,7 @@ _LOCAL: dict[bytes, tuple[Callable[..., Reply], int]] = {
     b"reset": (Session.reset, 1),
     b"select": (Session.select, 2),
 }
-_IN_TRANSACTIONS = {b"exec", b"discard", b"reset", b"quit", b"ping"}
+_IN_TRANSACTIONS = {b"multi", b"exec", b"discard", b"reset", b"quit"}
 
 
 def _check_arity(name: bytes, arity: int, length: int) -> None:
@@ -293,7 +353,7 @@ def _check_arity(name: bytes, arity: int, length: int) -> None:
 def _subcommand_error(command: str, name: bytes, supported: str) -> ReplyError:
     if name.lower() in supported.encode().split():
         return wrong_arity(f"{command}|{name.lower().decode()}")
-    return ReplyError(f"unknown subcommand '{shown(name)}'.")
+    return refused(f"unknown subcommand '{shown(name)}'.")
 
 
 def _description(name: bytes) -> Reply:

@@ -1,7 +1,11 @@
 """A listener for each test, on the ring of the gateway's tests. Database 0 is the bucket `kv`."""
 
+import asyncio
+import threading
+
 import pytest
 
+from dynamo.gateway.redis.database import Database
 from tests.support.redis_client import RedisClient, redis_listener
 
 
@@ -16,3 +20,18 @@ def listening(ring, kv):
 def redis(listening):
     with RedisClient(listening.port) as client:
         yield client
+
+
+@pytest.fixture
+def slow_key(monkeypatch):
+    """Hold up writes of the key `slow` until the returned event is set."""
+    released, original = threading.Event(), Database.set
+
+    async def set_later(self, key, item):
+        while key == b"slow" and not released.is_set():
+            await asyncio.sleep(0.005)
+        await original(self, key, item)
+
+    monkeypatch.setattr(Database, "set", set_later)
+    yield released
+    released.set()

@@ -1,7 +1,8 @@
 """Send the same random commands to the listener and to Redis, and compare the replies' bytes.
 
 `normalized` and `is_same` hold all differences that are allowed. The commands leave out what the
-manual describes as refused or different: empty keys, user names, and floats beyond Python's.
+manual describes as refused or different: empty keys, user names, floats beyond Python's, and
+transactions in other forms than the two that the listener accepts.
 """
 
 import math
@@ -19,8 +20,9 @@ import pytest
 import dynamo
 from dynamo.client.patterns import Pattern
 from dynamo.gateway import limits
-from dynamo.gateway.redis import commands, replies, scanning, strings
+from dynamo.gateway.redis import commands, replies, scanning, session, strings
 from dynamo.gateway.redis.commands import COMMANDS, Command
+from dynamo.gateway.redis.database import NEVER, Database
 from dynamo.gateway.redis.replies import ReplyError
 from tests.support.redis_client import RedisClient, redis_listener, request
 from tests.support.redis_commands import (
@@ -99,6 +101,8 @@ def normalized(client: RedisClient, command: list[bytes], reply: Value) -> Value
 def is_same(name: bytes, ours: Value, theirs: Value, elapsed_s: float) -> bool:
     if ours.content == b"NOAUTH Authentication required." and ours != theirs:
         return theirs.kind == b"-" and theirs.content.startswith(INVALID_COMMAND)
+    if ours.kind == theirs.kind == b"-" and theirs.content.startswith(b"ERR unknown"):
+        return ours.content.startswith(b"UNSUPPORTED unknown")
     if ours == theirs or ours.kind != theirs.kind or ours.kind == b"-":
         return ours == theirs
     if name == b"INCRBYFLOAT":  # "its last digits can differ"
@@ -115,6 +119,12 @@ def is_same(name: bytes, ours: Value, theirs: Value, elapsed_s: float) -> bool:
     return False
 
 
+def ends_pipeline(command: list[bytes]) -> bool:
+    """SCAN takes several requests, and a refusal fails the commands after it on the same key."""
+    name = command[0].lower()
+    return name == b"scan" or not (name in COMMANDS or name in session._LOCAL)
+
+
 class Comparison:
     """A connection to the listener, and one to Redis."""
 
@@ -122,6 +132,7 @@ class Comparison:
         self.ours, self.theirs = ours, theirs
         self.succeeded: set[bytes] = set()
         self._history: list[list[bytes]] = []
+        self._queued: list[bytes] = []  # the names of the commands in the open transaction
         self._started_s = time.time()
 
     def check(self, *pipeline: list[bytes], data: bytes | None = None) -> None:
@@ -132,7 +143,7 @@ class Comparison:
             results.append([normalized(client, x, read_value(client)) for x in pipeline])
         for command, ours, theirs in zip(pipeline, *results, strict=True):
             name = command[0].upper()
-            if not is_same(name, ours, theirs, time.time() - self._started_s):
+            if not self._is_same(name, ours, theirs):
                 earlier = [x for x in self._history if {*x[1:]} & {*command[1:2]}][-5:]
                 lines = {"command": command, "listener": ours, "Redis": theirs, "after": earlier}
                 raise Difference("\n".join(f"{k}: {v!r:.1000}" for k, v in lines.items()))
@@ -140,12 +151,23 @@ class Comparison:
             if ours.kind != b"-":
                 self.succeeded.add(name.lower())
 
+    def _is_same(self, name: bytes, ours: Value, theirs: Value) -> bool:
+        elapsed_s = time.time() - self._started_s
+        if name == b"MULTI" and theirs.kind == b"+":
+            self._queued = []
+        elif theirs == Value(b"+", b"QUEUED"):
+            self._queued.append(name)
+        elif name == b"EXEC" and ours.kind == theirs.kind == b"*":
+            replies = zip(self._queued, ours.content, theirs.content, strict=True)
+            return all(is_same(*each, elapsed_s) for each in replies)
+        return is_same(name, ours, theirs, elapsed_s)
+
     def check_random(self, seed: int) -> None:
         """Send commands singly and in pipelines, as arrays and inline."""
         rng, remaining = random.Random(seed), deque(RandomCommands(seed).take(COMMANDS_PER_SEED))
         while remaining:
             depth, pipeline = rng.choice([*[1] * 20, 2, 5, 40, 200]), [remaining.popleft()]
-            while remaining and len(pipeline) < depth and pipeline[-1][0].upper() != b"SCAN":
+            while remaining and len(pipeline) < depth and not ends_pipeline(pipeline[-1]):
                 pipeline.append(remaining.popleft())
             inline_share = rng.choice([0, 0, 0.3, 1])
             data = (
@@ -194,6 +216,7 @@ def both(ring, kv, redis_port):
 def test_random_commands_get_the_replies_of_redis(both, seed):
     supported = set(both.ours("COMMAND", "LIST"))
     both.check_random(seed)
+    both.check([b"MULTI"], [b"DISCARD"])
     both.check_contents()
     both.check([b"FLUSHDB"])
     both.check_contents()
@@ -201,6 +224,37 @@ def test_random_commands_get_the_replies_of_redis(both, seed):
     assert both.ours.is_closed()
     assert both.theirs.is_closed()
     assert both.succeeded == supported
+
+
+def check_transactions(both, seed):
+    generator = RandomCommands(seed)
+    for number in range(150):
+        expiries = ([b"PEXPIRETIME", key] for key in KEYS)
+        if number % 50 == 49:
+            both.check([b"HELLO", b"3" if number < 99 else b"2"])
+        both.check(*generator.transaction())
+        if number % 5 == 0:
+            both.check([b"MGET", *KEYS], *expiries)
+
+
+@pytest.mark.parametrize("seed", slow_after(1, range(30)))
+def test_transactions_get_the_replies_of_redis(both, seed):
+    check_transactions(both, seed)
+    both.check_contents()
+
+
+def test_the_comparison_finds_a_transaction_that_loses_its_expiries(both, monkeypatch):
+    async def set_without_expiry(self, key, item, original=Database.set):
+        await original(self, key, item._replace(expiry=NEVER))
+
+    monkeypatch.setattr(Database, "set", set_without_expiry)
+    with pytest.raises(Difference):
+        check_transactions(both, 0)
+
+
+@pytest.mark.parametrize("seed", slow_after(1, range(30)))
+def test_long_pipelines_on_one_key_get_the_replies_of_redis(both, seed):
+    both.check(*RandomCommands(seed).runs_on_one_key(60))
 
 
 @pytest.mark.parametrize("seed", slow_after(1, range(10)))

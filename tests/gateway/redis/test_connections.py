@@ -1,6 +1,5 @@
 """Pipelines, refusals, authentication, limits and the graceful stop."""
 
-import asyncio
 import socket
 import struct
 import threading
@@ -9,9 +8,10 @@ from hashlib import sha256
 
 import pytest
 
+from dynamo.client.deadlines import now_ms
 from dynamo.gateway import limits
+from dynamo.gateway.redis import connection
 from dynamo.gateway.redis.commands import COMMANDS
-from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.refusals import REASONS
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener, request
@@ -19,21 +19,6 @@ from tests.support.redis_client import RedisClient, redis_listener, request
 pytestmark = pytest.mark.net
 
 TOKEN = "t" * 32
-
-
-@pytest.fixture
-def slow_key(monkeypatch):
-    """Hold up writes of the key `slow` until the returned event is set."""
-    released, original = threading.Event(), Database.set
-
-    async def set_later(self, key, item):
-        while key == b"slow" and not released.is_set():
-            await asyncio.sleep(0.005)
-        await original(self, key, item)
-
-    monkeypatch.setattr(Database, "set", set_later)
-    yield released
-    released.set()
 
 
 @pytest.fixture
@@ -100,24 +85,31 @@ def test_nothing_runs_after_the_connection_has_ended(redis, kv, last):
 
 def test_each_refusal_says_why(redis):
     assert not REASONS.keys() & COMMANDS.keys()
-    for name in REASONS.keys() - {b"multi", b"exec", b"discard"}:
+    for name in REASONS:
         error = redis(name, "k", 0)
         assert error.code == ("NOAUTH" if name == b"eval" else "UNSUPPORTED")
         assert REASONS[name] in error.text
 
 
-@pytest.mark.parametrize(("end", "code"), [("EXEC", "EXECABORT"), ("DISCARD", None)])
-def test_no_command_of_a_refused_transaction_runs(redis, end, code):
-    for command in (["MULTI"], ["SET", "k", 1], ["SELECT", 1]):
-        assert redis(*command).code == "UNSUPPORTED"
-    assert getattr(redis(end), "code", None) == code
-    assert redis("INCR", "k") == 1
-
-
-def test_an_abandoned_transaction_closes_its_connection(redis, monkeypatch):
-    monkeypatch.setattr(limits, "REFUSED_TRANSACTION_S_MAX", 0)
-    assert redis("MULTI").code == "UNSUPPORTED"
-    assert redis.is_closed()
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("APPEND", "k", "v"),
+        ("NOSUCH",),
+        ("CONFIG", "SET", "save", ""),
+        ("CLIENT", "KILL", "ID", 1),
+        ("SET", "", "v"),
+        ("GET", ""),
+        ("GET", "k" * 1_025),
+        ("SET", "k", bytes(4 << 20)),
+        ("SET", "k", bytes(limits.BODY_BYTES_MAX)),
+        ("KEYS", "*" * (limits.PATTERN_BYTES_MAX + 1)),
+        ("COMMAND", "INFO", *["get"] * limits.LOCAL_ARGUMENTS_MAX),
+    ],
+    ids=lambda command: f"{command[0]}-{len(request(*command))}",
+)
+def test_what_redis_would_run_is_not_refused_with_err(redis, command):
+    assert redis(*command).code == "UNSUPPORTED"
 
 
 def test_writing_if_absent_can_be_refused(redis, ring, kv):
@@ -129,7 +121,7 @@ def test_writing_if_absent_can_be_refused(redis, ring, kv):
 
 
 def test_an_error_cannot_contain_another_reply(redis):
-    assert redis("NO\r\n+OK", "\r\n:1").code == "ERR"
+    assert redis("NO\r\n+OK", "\r\n:1").code == "UNSUPPORTED"
     assert redis("PING") == "PONG"
 
 
@@ -143,7 +135,7 @@ def test_nothing_is_served_before_authentication(protected, kv):
             assert redis(*[name, "k"][: 1 + (name in COMMANDS)]).code == "NOAUTH"
         for attempt in (["AUTH", ""], ["AUTH", TOKEN, "x"], ["HELLO", 3, "AUTH", "default", "x"]):
             assert redis(*attempt).code == "WRONGPASS"
-        assert redis("SET", "k", bytes(limits.ANONYMOUS_BYTES_MAX)).code == "ERR"
+        assert redis("SET", "k", bytes(limits.ANONYMOUS_BYTES_MAX)).code == "UNSUPPORTED"
         assert redis("GET", "k").code == "NOAUTH"
         large = ("SET", "large", bytes(limits.ANONYMOUS_BYTES_MAX))
         assert redis.pipeline(("AUTH", TOKEN), large, ("GET", "k")) == ["OK", "OK", b"secret"]
@@ -156,11 +148,8 @@ def test_nothing_is_served_before_authentication(protected, kv):
 # --- limits ---------------------------------------------------------------------------------------
 
 
-def test_an_oversized_request_is_refused_before_it_is_complete(redis):
-    oversized = request("SET", "k", bytes(limits.BODY_BYTES_MAX))
-    redis.send(oversized[:100])
-    assert "larger than the limit" in redis.read().text
-    redis.send(oversized[100:])
+def test_an_oversized_request_is_skipped_and_then_refused(redis):
+    assert "larger than the limit" in redis("SET", "k", bytes(limits.BODY_BYTES_MAX)).text
     assert redis("GET", "k") is None
 
 
@@ -169,7 +158,6 @@ def test_a_reply_is_limited(redis, monkeypatch):
     assert redis("MSET", "a", bytes(600), "k" * 999, "") == "OK"
     assert "fewer keys" in redis("MGET", "a", "a").text
     assert "use SCAN" in redis("KEYS", "*").text
-    assert redis("COMMAND", "INFO", *["get"] * limits.LOCAL_ARGUMENTS_MAX).code == "ERR"
     assert "pattern" in redis("KEYS", "*" * (limits.PATTERN_BYTES_MAX + 1)).text
 
 
@@ -234,16 +222,86 @@ def test_the_largest_connection_is_closed_when_memory_runs_out(ring, kv, monkeyp
         until(lambda: gateway.worker.buffered.used == 0)
 
 
-def test_a_lost_connection_starts_no_further_command(listening, kv, slow_key):
+def test_replies_that_are_being_built_count_against_the_memory_budget(ring, kv, monkeypatch):
+    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 1 << 20)
+    with (
+        redis_listener(ring.url, {0: kv.name}) as (port, gateway),
+        RedisClient(port) as redis,
+        RedisClient(port) as other,
+    ):
+        budget, value = gateway.worker.buffered, bytes(100_000)
+        assert redis("MSET", "a", value, "b", value) == "OK"
+        other.send(request("MULTI") + request("SET", "k", bytes(700_000)))
+        until(lambda: budget.used > 700_000)
+        assert redis("MGET", "a", "b").code == "UNAVAILABLE"
+        replies = redis.pipeline(["MULTI"], ["GET", "a"], ["GETDEL", "a"], ["EXEC"])[-1]
+        assert [error.code for error in replies] == ["UNAVAILABLE"] * 2
+        assert redis("MGET", "a", "none") == [value, None]
+        other.send(request("DISCARD"))
+        until(lambda: budget.used == 0)
+        assert redis("MGET", "a", "b") == [value, value]
+        until(lambda: budget.used == 0)
+
+
+# --- clients that close without reading -----------------------------------------------------------
+
+
+def reset(client):
+    client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+def test_complete_commands_run_after_a_close(listening, kv, slow_key, is_reset):
     worker = listening.gateway.worker
     with RedisClient(listening.port) as redis:
-        redis.send(request("SET", "slow", 1) + request("SET", "slow", 2) * 100)
-        until(lambda: worker.requests.used == limits.PIPELINE_MAX)
-        redis.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-    until(lambda: worker.buffered.used == 0)
+        redis.send(request("SET", "slow", 0) + request("INCR", "slow") * 600)
+        redis.send(request("MULTI") + request("INCR", "slow") + request("EXEC")[:-1])
+        until(lambda: worker.requests.used == 2)
+        if is_reset:
+            reset(redis)
     slow_key.set()
     until(lambda: worker.requests.used == worker.buffered.used == 0)
-    assert kv["slow"] == b"1"
+    assert kv["slow"] == b"600"
+
+
+def test_commands_that_were_not_read_before_a_reset_run_too(listening, kv, slow_key, monkeypatch):
+    monkeypatch.setattr(connection, "CHUNK_BYTES", 100)
+    worker = listening.gateway.worker
+    with RedisClient(listening.port) as redis:
+        redis.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        redis.send(request("SET", "slow", 0) + request("INCR", "slow") * 300)
+        until(lambda: worker.requests.used == 2)  # it has stopped reading
+        redis.send(request("INCR", "slow"))
+        reset(redis)
+    slow_key.set()
+    until(lambda: worker.requests.used == worker.buffered.used == 0)
+    assert kv["slow"] == b"301"
+
+
+@pytest.mark.parametrize(("end", "value"), [("close", b"1"), ("reset", b"1"), ("shutdown", b"2")])
+def test_late_commands_run_only_for_a_client_that_still_reads(
+    listening, kv, slow_key, monkeypatch, end, value
+):
+    worker, has_ended = listening.gateway.worker, threading.Event()
+    for name in ("eof_received", "connection_lost"):
+        original = getattr(connection.Connection, name)
+        monkeypatch.setattr(
+            connection.Connection, name, lambda *args, f=original: has_ended.set() or f(*args)
+        )
+    with RedisClient(listening.port) as redis:
+        redis.send(request("SET", "slow", 1) + request("SET", "slow", 2) * 40)
+        until(lambda: worker.requests.used == limits.PIPELINE_MAX)
+        if end == "shutdown":
+            redis.socket.shutdown(socket.SHUT_WR)
+        else:
+            if end == "reset":
+                reset(redis)
+            redis.__exit__()
+        until(has_ended.is_set)
+        monkeypatch.setattr(connection, "now_ms", lambda: now_ms() + 10_001)
+        slow_key.set()
+        until(lambda: worker.requests.used == worker.buffered.used == 0)
+    assert kv["slow"] == value
 
 
 # --- stopping -------------------------------------------------------------------------------------
@@ -262,11 +320,11 @@ def test_a_graceful_stop_replies_to_exactly_the_commands_that_ran(ring, kv, slow
     with redis_listener(ring.url, {0: kv.name}) as (port, gateway):
         idle, busy = RedisClient(port), RedisClient(port)
         assert idle("PING") == "PONG"
-        busy.send(request("SET", "slow", 0) + request("INCR", "slow") * 100)
-        until(lambda: gateway.worker.requests.used == limits.PIPELINE_MAX)
+        busy.send(request("SET", "slow", 0) + request("INCR", "slow") * 600)
+        until(lambda: gateway.worker.requests.used == 2)  # the increments share one
         reader = threading.Thread(target=stop_meanwhile)
         reader.start()
     with idle:
         reader.join()
-    assert replies == ["OK", *range(1, limits.PIPELINE_MAX)]
+    assert replies == ["OK", *range(1, limits.SHARING_PIPELINE_MAX)]
     assert int(kv["slow"]) == replies[-1]

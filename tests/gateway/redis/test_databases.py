@@ -121,15 +121,17 @@ def test_the_default_ttl_applies_to_new_values_and_persist_removes_it(redis, kv)
     assert redis.pipeline(("PERSIST", "a"), ("INCR", "a"), ("TTL", "a")) == [1, 2, -1]
 
 
-def test_an_invalid_key_writes_nothing(redis):
-    assert redis("MSET", "a", 1, "", 2).code == "ERR"
-    assert redis("EXISTS", "a") == 0
-
-
-def test_a_partly_applied_command_says_so(redis):
-    assert redis("MSET", "a", 1, "b", bytes(5 << 20)).code == "MAYBEAPPLIED"
-    assert redis("MSET", "b", bytes(5 << 20)).code == "ERR"
-    assert redis("MGET", "a", "b") == [b"1", None]
+@pytest.mark.parametrize(
+    ("key", "size"), [("", 1), ("k" * 1_025, 1), ("b", 4 << 20)], ids=["empty", "long", "large"]
+)
+def test_an_invalid_key_or_value_writes_nothing(redis, key, size):
+    for _ in ("before the gateway has fetched the ring", "afterwards"):
+        assert redis("MSET", "a", 1, key, bytes(size)).code == "UNSUPPORTED"
+        assert redis("EXISTS", "a") == 0
+    assert redis("MSET", "a", 1, "k" * 1_024, bytes((4 << 20) - 1)) == "OK"
+    if size == 1:
+        assert redis("DEL", "a", key).code == "UNSUPPORTED"
+        assert redis("EXISTS", "a") == 1
 
 
 @pytest.mark.parametrize("page_ms", [0, 60_000])

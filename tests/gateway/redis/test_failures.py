@@ -73,6 +73,12 @@ def test_commands_that_wait_for_a_failed_one_are_not_run(redis, fake):
     assert redis("GET", "k") == b"1"
 
 
+def test_a_partly_applied_command_says_so(redis, fake):
+    fake.fail("b", dynamo.QuorumUnavailable)
+    assert redis("MSET", "a", 1, "b", 2).code == "MAYBEAPPLIED"
+    assert redis("MGET", "a", "b") == [b"1", None]
+
+
 def test_a_denied_delete_of_several_keys_has_changed_nothing(redis, fake):
     fake.fail("k", dynamo.AccessDenied)
     assert redis("DEL", "absent", "k").code == "NOPERM"

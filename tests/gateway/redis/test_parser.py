@@ -116,8 +116,10 @@ def test_the_limit_counts_each_argument_and_its_overhead(excess):
     assert parse([request(*words), b"PING\n"]) == [TOO_LARGE if excess else words, [b"PING"]]
 
 
-def test_an_oversized_request_is_rejected_at_its_header():
-    assert parse([b"*1\r\n$500000000\r\n"]) == parse([b"*1000000\r\n"]) == [TOO_LARGE]
+def test_an_oversized_request_is_rejected_at_its_end():
+    """A client that has received the error could otherwise seem to have queued its next request."""
+    oversized = request(b"SET", b"k", bytes(BYTES_MAX), b"EX", b"1")
+    assert (parse([oversized[:-1]]), parse([oversized])) == ([], [TOO_LARGE])
 
 
 @pytest.mark.parametrize(

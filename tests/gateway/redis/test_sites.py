@@ -6,15 +6,20 @@ import pytest
 
 import dynamo
 from dynamo.core.values.context import peek
+from dynamo.gateway import limits
 from dynamo.gateway.access import Clients
+from dynamo.gateway.limits import Budget
 from dynamo.gateway.redis.commands import COMMANDS
 from dynamo.gateway.redis.database import Database
+from dynamo.gateway.redis.memory import Reservation
 from dynamo.gateway.redis.replies import ReplyError
+from dynamo.gateway.redis.transactions import Transaction
 from dynamo.sim import Ring
 from tests.support.redis_client import RedisClient, redis_listener
 
 SMALL = {"n": 1, "partitions": 4}
 EXPIRY_CHANGES = ["EXPIRE k 9000", "PEXPIRE k 1", "GETEX k EX 9000", "PERSIST k"]
+EXPIRY_CHANGES += ["MULTI GET k, PERSIST k, EXPIRE k 9000"]
 
 
 class SimulatedGateway:
@@ -28,9 +33,18 @@ class SimulatedGateway:
     async def run(self, line):
         name, *arguments = line.encode().split(b" ")
         try:
-            return await COMMANDS[name.lower()].run(self._database, *arguments)
+            with Reservation(Budget(limits.BUFFERED_BYTES_MAX, "bytes")):
+                if name == b"MULTI":
+                    return await self._transact(b" ".join(arguments).split(b", "))
+                return await COMMANDS[name.lower()].run(self._database, *arguments)
         except ReplyError as error:
             return error.code
+
+    async def _transact(self, lines):
+        transaction = Transaction(0)
+        for line in lines:
+            transaction.add(line.split(b" "))
+        return await transaction.call(self._database).run(self._database)
 
     def __call__(self, line):
         return self._ring.run_async(lambda _: self.run(line))[0]
@@ -55,7 +69,9 @@ def run_while_cut_off(ring, *steps):
     ring.wait_converged()
 
 
-@pytest.mark.parametrize("delete", ["DEL k", "UNLINK other k", "GETDEL k"])
+@pytest.mark.parametrize(
+    "delete", ["DEL k", "UNLINK other k", "GETDEL k", "MULTI GET k, DEL k", "MULTI DEL k, DEL j"]
+)
 def test_a_later_delete_removes_a_value_that_has_not_reached_its_site(sites, delete):
     ring, eu, us = sites
     run_while_cut_off(ring, (eu, "SET k stale"), (us, delete))

@@ -53,7 +53,7 @@ def test_asyncio_redis_py_counts_exactly_and_reports_a_refused_transaction(port,
             counts = await asyncio.gather(*(client.incr("n") for _ in range(20)))
             assert sorted(counts) == [*range(1, 21)]
             with pytest.raises(redis_py.ResponseError, match="UNSUPPORTED"):
-                await client.pipeline().incr("n").execute()
+                await client.pipeline().incr("n").incr("missing").execute()
             assert await client.mget("n", "missing") == [b"20", None]
             assert [key async for key in client.scan_iter()] == [b"n"]
 
@@ -149,7 +149,6 @@ def test_a_django_cache_stores_values_and_raises_for_refused_calls(backend, port
     for call in (
         lambda: cache.add("new", 1),
         lambda: cache.get_or_set("new", 1),
-        lambda: cache.set_many({"new": 1, "n": 2}),
     ):
         with pytest.raises(redis_py.ResponseError, match="UNSUPPORTED"):
             call()
@@ -187,13 +186,24 @@ def test_the_additional_methods_of_django_redis_work_or_raise(port, open_cache):
     assert cache.persist("k")
     assert cache.keys("*") == [*cache.iter_keys("*")] == ["k"]
     for call in (
-        lambda: cache.delete_pattern("*"),
         lambda: cache.lock("k").acquire(),
         lambda: cache.sadd("k", 1),
     ):
         with pytest.raises(redis_py.ResponseError, match="UNSUPPORTED"):
             call()
         assert cache.get("k") == 1
+    cache.set("other", 1)
+    assert (cache.delete_pattern("*"), cache.keys("*")) == (2, [])
+
+
+@pytest.mark.parametrize("backend", [DJANGO, DJANGO_REDIS])
+def test_a_django_cache_sets_many_keys_with_their_timeout(backend, port, redis, open_cache):
+    cache, values = open_cache(backend, port), {"a": 1, "b": BINARY}
+    cache.set_many(values, timeout=1000)
+    assert cache.get_many(values) == values
+    assert all(0 < redis("TTL", f":1:{key}") <= 1000 for key in values)
+    cache.set_many(values, timeout=None)
+    assert [redis("TTL", f":1:{key}") for key in values] == [-1, -1]
 
 
 @pytest.mark.parametrize("backend", [DJANGO, DJANGO_REDIS])

@@ -99,7 +99,12 @@ def test_phpredis_runs_commands_and_throws_for_refused_ones(port, tmp_path):
     assert results == {
         "pipeline": [True, 2, ["2", False]],
         "scan": ["n"],
-        "multi": "UNSUPPORTED",
+        "multi": [1, True],
+        "putMany": [True, True],
+        "invalid": "UNSUPPORTED",
+        "unknown": "UNSUPPORTED",
+        "oversized": "UNSUPPORTED",
+        "transfer": "UNSUPPORTED",
         "nx": "UNSUPPORTED",
         "eval": "NOAUTH",
         "hash": "UNSUPPORTED",

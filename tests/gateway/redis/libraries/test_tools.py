@@ -51,8 +51,9 @@ def test_redis_cli_works_in_a_terminal(port):
 
             assert type_line(b"") == b"127.0.0.1:%d> " % port
             assert b"(integer) 1" in type_line(b"incr n\n")
-            assert b"UNSUPPORTED" in type_line(b"multi\n")
-            assert b"UNSUPPORTED" in type_line(b"incr n\n")
+            assert b"OK" in type_line(b"multi\n")
+            assert b"QUEUED" in type_line(b"incr n\n")
+            assert b"UNSUPPORTED" in type_line(b"incr other\n")
             assert b"EXECABORT" in type_line(b"exec\n")
             assert b'"1"' in type_line(b"get n\n")
             screen.write(b"quit\n")

@@ -74,21 +74,20 @@ const checks = {
   },
 
   async keyvBatches() {
-    const entries = [{ key: "new", value: 1 }];
+    const entries = [{ key: "a", value: 1, ttl: 1e6 }, { key: "b", value: 2 }];
     const strict = createKeyv(url, { throwOnErrors: true });
     await strict.set("k", 1);
-    await rejects(strict.setMany(entries), REFUSED);
-    await rejects(strict.hasMany(["k"]), REFUSED);
-    await rejects(strict.deleteMany(["k"]), REFUSED);
+    await strict.setMany(entries);
+    deepEqual(await strict.getMany(["a", "b"]), [1, 2]);
+    await rejects(strict.hasMany(["a", "b"]), REFUSED);
+    deepEqual(await strict.deleteMany(["a", "b"]), true);
     // By default, only an event reports the errors.
     const lenient = createKeyv(url);
     const errors = [];
     lenient.on("error", (error) => errors.push(error));
-    await lenient.setMany(entries);
-    deepEqual(await lenient.hasMany(["k"]), [false]);
-    deepEqual(await lenient.deleteMany(["k"]), false);
-    deepEqual(errors.length, 3);
-    deepEqual(await strict.getMany(["k", "new"]), [1, undefined]);
+    deepEqual(await lenient.hasMany(["k", "a"]), [false, false]);
+    deepEqual(errors.length, 1);
+    deepEqual(await strict.getMany(["k", "a", "b"]), [1, undefined, undefined]);
   },
 
   async unknownOutcome() {

@@ -1,0 +1,149 @@
+"""Commands on one key of one connection: what they share, and which of them fail together."""
+
+import asyncio
+import threading
+
+import pytest
+
+import dynamo
+from dynamo.gateway import limits
+from dynamo.gateway.redis.database import Database
+from dynamo.testing import FakeAsyncClient
+from tests.support.gateway import until
+from tests.support.redis_client import RedisClient, redis_listener, request
+
+pytestmark = pytest.mark.net
+
+
+@pytest.fixture
+def fake():
+    return FakeAsyncClient(bucket="redis0")
+
+
+@pytest.fixture
+def listening(fake):
+    with redis_listener(fake, allows_nx=False) as started:
+        yield started
+
+
+def run(redis, *commands):
+    """Send a pipeline, and return its replies, with only the codes of errors."""
+    return [getattr(x, "code", x) for x in redis.pipeline(*map(str.split, commands))]
+
+
+def operations(fake):
+    return [call.op for call in fake.calls]
+
+
+# --- sharing --------------------------------------------------------------------------------------
+
+
+def test_consecutive_reads_share_a_get(redis, fake):
+    reads = ["GET k", "STRLEN k", "TTL k", "EXISTS k"] * 20
+    replies = run(redis, *reads, "SET k ab", *reads)
+    assert replies == [*[None, 0, -2, 0] * 20, "OK", *[b"ab", 2, -1, 1] * 20]
+    assert operations(fake) == ["get", "put", "get"]
+
+
+def test_increments_and_expiries_share_a_write_and_fail_singly(redis, fake):
+    commands = ["INCR n", "EXPIRE n 100", f"INCRBY n {2**63 - 1}", "DECRBY n x", "INCRBY n 5"]
+    assert run(redis, *commands, "INCRBYFLOAT n .5", "INCR n") == [
+        *(1, 1, "ERR", "ERR", 6, b"6.5", "ERR")
+    ]
+    assert operations(fake) == ["get", "put"]
+
+
+def test_commands_share_nothing_across_databases(redis):
+    commands = ["INCR n", "SELECT 1", "INCR n", "INCR n", "GET n", "SELECT 0", "GET n"]
+    assert run(redis, *commands) == [1, "OK", 1, 2, b"2", "OK", b"1"]
+
+
+@pytest.fixture
+def first_read(monkeypatch):
+    """Delay the result of the first get. Returns the keys that were read, and the event."""
+    keys, released, original = [], threading.Event(), Database.get
+
+    async def get(self, key):
+        keys.append(key)
+        is_first, item = len(keys) == 1, await original(self, key)
+        while is_first and not released.is_set():
+            await asyncio.sleep(0.005)
+        return item
+
+    monkeypatch.setattr(Database, "get", get)
+    yield keys, released
+    released.set()
+
+
+def test_a_read_does_not_share_a_get_that_began_before_it_was_sent(redis, listening, first_read):
+    keys, released = first_read
+    redis.send(request("GET", "k"))
+    until(lambda: keys)
+    with RedisClient(listening.port) as other:
+        assert other("SET", "k", 1) == "OK"
+    redis.send(request("GET", "k"))
+    until(lambda: listening.gateway.worker.requests.used == 2)
+    released.set()
+    assert [redis.read(), redis.read()] == [None, b"1"]
+
+
+def test_reads_of_several_keys_overlap_and_a_write_waits_for_all(redis, fake, first_read):
+    keys, released = first_read
+    redis.send(b"MGET k a\r\nMGET k b\r\nSET k 1\r\n")
+    until(lambda: b"b" in keys)
+    assert "put" not in operations(fake)
+    released.set()
+    assert [redis.read() for _ in range(3)] == [[None, None], [None, None], "OK"]
+
+
+def test_all_increments_of_a_shared_write_report_its_unknown_outcome(redis, fake):
+    fake.time_out("n", applied=True, op="put")
+    replies = run(redis, "INCR n", "INCR n", "GET n", "INCR n")
+    assert replies == ["MAYBEAPPLIED", "MAYBEAPPLIED", "UNAVAILABLE", "UNAVAILABLE"]
+    assert redis("GET", "n") == b"2"
+
+
+# --- failing together -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "refused",
+    [
+        ("SET", "n", 0, "NX", "EX", 300),
+        ("APPEND", "n", 0),
+        ("EVALSHA", "0" * 40, 1, "n"),
+        ("RENAME", "old", "n"),
+        ("SET", "n", bytes(5 << 20)),
+        ("SET", "n", bytes(limits.BODY_BYTES_MAX)),
+    ],
+    ids=lambda command: f"{command[0]}-{len(request(*command))}",
+)
+def test_commands_queued_for_the_key_of_a_refused_one_are_not_run(redis, refused):
+    count = 2 * limits.SHARING_PIPELINE_MAX
+    first, *failed, last = redis.pipeline(
+        ("INCR", "n"), refused, *[("INCR", "n")] * count, ("INCR", "other")
+    )
+    assert (first, {error.code for error in failed}, last) == (1, {"UNSUPPORTED"}, 1)
+    assert redis("INCR", "n") == 2  # it was sent after the error
+
+
+def test_a_command_that_began_to_arrive_before_the_error_is_not_run(redis):
+    redis.send(request("SETNX", "n", 0) + request("INCR", "n")[:9])
+    assert redis.read().code == "UNSUPPORTED"
+    redis.send(request("INCR", "n")[9:] + request("INCR", "n"))
+    assert (redis.read().code, redis.read()) == ("UNSUPPORTED", 1)
+
+
+def test_a_failure_spreads_to_the_other_keys_of_a_write_but_not_to_other_databases(redis):
+    replies = run(redis, "SETNX a 0", "MSET a 1 b 1", "INCR b", "SELECT 1", "INCR a")
+    assert replies == ["UNSUPPORTED", "UNSUPPORTED", "UNSUPPORTED", "OK", 1]
+
+
+def test_an_error_that_redis_has_too_fails_no_other_command(redis):
+    assert run(redis, "SET n 0 EX 0", "INCR n", "SET n", "INCR n") == ["ERR", 1, "ERR", 2]
+
+
+def test_a_failure_of_the_ring_fails_all_queued_commands_on_its_key(redis, fake):
+    fake.fail("n", dynamo.QuorumUnavailable)
+    assert {*run(redis, "SET n 0 EX 100", *["INCR n"] * 600)} == {"UNAVAILABLE"}
+    assert redis("INCR", "n") == 1
