@@ -691,6 +691,12 @@ def hint(hint_target: str, row: Any) -> dict[str, Any]:
     return {"homes": [hint_target], "since_wall_ms": NOW_MS - 5000, "obj": row}
 
 
+def test_explain_orders_an_expiry_change_by_the_time_of_its_payload() -> None:
+    touched = value(1, "touch", stamp_ms=NOW_MS, written_ms=NOW_MS - 5000)
+    seen = view(key_reply("n1", obj(entry(A, 1, touched), entry(B, 1, value(1, "put")))))
+    assert [(x.number, x.put_id) for x in seen.values] == [(1, "put"), (2, "touch")]
+
+
 def test_explain_reports_identical_replicas_as_agreeing() -> None:
     row = obj(entry(A, 1, value(1, "p1")))
     seen = view(*(key_reply(name, row) for name in ("n1", "n2", "n3")))

@@ -260,7 +260,10 @@ def test_a_later_write_across_a_network_partition_survives_delete_all(
         assert list(kv.scan(r=2, partial=True)) == []
         ring.heal()
         ring.wait_converged()
-        assert [entry.siblings for entry in kv.scan()] == [["old" if later == "touch" else "new"]]
+        touched = [] if conflicts == "newest" else [["old"]]  # a touch makes no value newer
+        assert [entry.siblings for entry in kv.scan()] == (
+            touched if later == "touch" else [["new"]]
+        )
 
 
 def test_delete_all_reports_the_time_of_the_delete_with_last_write_wins() -> None:

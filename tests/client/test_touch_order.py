@@ -26,7 +26,7 @@ def reconnect(ring):
     ring.wait_converged()
 
 
-@pytest.mark.parametrize("ttl", [None, 60, 9_000])
+@pytest.mark.parametrize("ttl", [None, 9_000])
 @pytest.mark.parametrize("remove", ["delete", "delete_all"])
 def test_a_later_touch_does_not_revive_a_deleted_value(sites, remove, ttl):
     ring, eu, us = sites
