@@ -36,8 +36,8 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
 from dynamo.sim.checkers.availability import AvailabilityChecker
 from dynamo.sim.checkers.checker import Changes, Checker, Drafts
-from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.conditional_puts import ConditionalPutChecker
+from dynamo.sim.checkers.convergence import is_synced
 from dynamo.sim.checkers.crdts import CrdtChecker
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.edits import EditChecker
