@@ -175,9 +175,11 @@ def _load_commands(command: Callable[..., Command]) -> None:
     add("--base", str, "with --cap: another checkout to measure in the same rounds")
 
     about = "measure CPU time, rebuild time and the risk of data loss by scatter width"
-    add = command("scatter", about, scatter.Config, f"--durability --size --in-flight {OUTPUT}")
+    common = f"--durability --partitions --size --in-flight {OUTPUT}"
+    add = command("scatter", about, scatter.Config, common)
     add("--base", str, "the checkout of the first ring, which has no limit (default: this one)")
     add("--nodes", number(5, 24), "number of nodes")
+    add("--zones", number(0, 24), "number of zones, such as one for each host; 0 is none")
     add("--widths", listed(number(0, 23)), "scatter widths of the other rings; 0 is no limit")
     add("--puts", number(1, 5_000_000), "puts in each measurement")
     add("--pairs", number(1, 200), "rounds of alternating measurements")

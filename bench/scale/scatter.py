@@ -34,6 +34,8 @@ FAILURES = 3
 class Config:
     base: str = ""
     nodes: int = 12
+    zones: int = 0
+    partitions: int = PRODUCTION["partitions"]
     widths: tuple[int, ...] = (4, 2)
     durability: str = "fsync"
     in_flight: int = 256
@@ -77,7 +79,9 @@ def run(config: Config, progress: Progress) -> Json:
 def _ring(checkout: Path, config: Config, width: int) -> Iterator[tuple[Request, str]]:
     """Start a ring in another process. Yield a function that measures it, and its URL."""
     options = {"durability": config.durability, "transfer_bytes_per_s": config.transfer_kib_s << 10}
-    given = vars(config) | {"options": PRODUCTION | options}
+    zones = [f"z{number}" for number in range(config.zones)]
+    layout = {"zones": zones, "partitions": config.partitions}
+    given = vars(config) | {"options": PRODUCTION | options | layout}
     script = Path(__file__).with_name("scatter_side.py")
     with run_in(checkout, script, json.dumps(given), str(width)) as (request, started):
         yield request, started["url"]

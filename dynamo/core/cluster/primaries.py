@@ -49,20 +49,39 @@ def concentrate(table: Sequence[Owners], members: Members) -> list[Owners]:
     """Like `assign`, with few primaries instead of balanced ones, so that batches are larger.
 
     As in a ring of N nodes, about one node in N then coordinates all the partitions that it stores.
+    The primaries are spread over the zones, even if that takes a few more of them.
     """
     if len(table[0]) == len(members):
         return assign(table, members)
     unassigned = Counter(tuple(sorted(owners)) for owners in table)
     loads = Counter(name for owners in table for name in owners)  # unassigned partitions
+    room = _zone_limits(loads, members, len(table[0]))
     primary_of: dict[Owners, str] = {}
+
+    def rank(name: str) -> tuple[int, int, int]:
+        left = room[members[name][0]]
+        return min(0, left - loads[name]), loads[name], left
+
     while unassigned:
         # Starting next to the assigned sets leaves no gaps that would need primaries of their own.
         start = min(unassigned, key=lambda replicas: (sum(loads[x] for x in replicas), replicas))
-        primary = max(start, key=loads.__getitem__)
+        primary = max(start, key=rank)
+        room[members[primary][0]] -= loads[primary]
         for replicas in [x for x in unassigned if primary in x]:
             primary_of[replicas] = primary
             loads.subtract(dict.fromkeys(replicas, unassigned.pop(replicas)))
     return [_led_by(primary_of[tuple(sorted(owners))], owners) for owners in table]
+
+
+def _zone_limits(stored: Counter[str], members: Members, n: int) -> dict[str, int]:
+    """Return how many partitions each zone should coordinate at most: at least one node's."""
+    zones: dict[str, list[int]] = {}
+    for name, count in stored.items():
+        zones.setdefault(members[name][0], []).append(count)
+    return {
+        zone: max(*counts, math.ceil(sum(counts) * (1 + TOLERANCE) / n))
+        for zone, counts in zones.items()
+    }
 
 
 def _led_by(primary: str, owners: Owners) -> Owners:

@@ -36,6 +36,16 @@ def test_twelve_nodes_have_few_sets_and_four_primaries(width: int, sets: int) ->
     assert list(Counter(owners[0] for owners in table).values()) == [256] * 4
 
 
+@pytest.mark.parametrize(("nodes", "width", "most"), [(48, 2, 16), (48, 4, 17), (12, 4, 6)])
+def test_few_primaries_are_spread_over_the_zones(nodes: int, width: int, most: int) -> None:
+    members = zoned(nodes, 3)
+    table = limited(members, width, partitions=192)
+    by_zone = Counter(members[owners[0]][0] for owners in table)
+    assert all(56 <= by_zone[zone] <= 72 for zone in ("z0", "z1", "z2")), by_zone
+    assert len({owners[0] for owners in table}) <= most
+    assert primaries.concentrate(table, members) == table
+
+
 def test_spreading_restores_the_peers_and_keeps_most_replicas() -> None:
     before = limited(zoned(12, 3), 4, partitions=256)
     table = copysets.spread(before, zoned(12, 3), 3)
