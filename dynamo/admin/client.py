@@ -77,7 +77,7 @@ class AdminClient(RingOperations):
         """Predict the share of keys that could not be read or written if these nodes failed now.
 
         Each argument is a node's name, "zone=NAME" or "site=NAME". Nodes that are already down
-        count too. Raises Refused for an unknown one.
+        or drained count too. Raises Refused for an unknown one.
         """
         if not all(isinstance(item, str) for item in without):
             raise ConfigurationError(f"pass each node, zone or site as a string, not {without!r}")

@@ -74,6 +74,21 @@ def await_hint_delivery(
     return {target: count for target, count in status["hints"].items() if count}
 
 
+def last_node_warning(survey: Survey, name: str) -> str:
+    """Return a warning if no other node of this node's site accepts client requests, or ""."""
+    site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
+    survey = survey.by_site().get(site, survey)
+    accepting = survey.replies.keys() - {name, *survey.drained, *survey.not_serving}
+    if accepting or not survey.serves_clients:
+        return ""
+    warning = f"without {name}, no node{site and f' of site {site}'} accepts client requests"
+    if drained := [x for x in survey.drained if x != name]:
+        resume = suggest.command("node drain", drained[0], off=True)
+        verb = "is" if len(drained) == 1 else "are"
+        warning += f", because {join_words(drained)} {verb} drained. To resume, run {resume}"
+    return warning
+
+
 def check_safe_to_stop(survey: Survey, name: str) -> None:
     """Raise Refused if a partition would lose its read quorum or its write quorum."""
     site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""

@@ -285,6 +285,11 @@ class Survey(NamedTuple):
         return [*self.unavailable, *self.awaiting_ring, *departed]
 
     @property
+    def drained(self) -> list[str]:
+        """Nodes that refuse client requests, although they still serve as replicas."""
+        return [name for name, reply in self.replies.items() if reply.get("draining")]
+
+    @property
     def awaiting_ring(self) -> list[str]:
         """Nodes that serve nothing, because they started empty and have not reached a member."""
         return [name for name, reply in self.replies.items() if reply.get("awaits_ring")]

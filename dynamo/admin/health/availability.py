@@ -3,6 +3,8 @@
 A read of a key that was written before the failure needs R synced replicas. A write needs any W
 nodes, because fallback nodes store hints. Keys are assumed to be spread evenly over the partitions.
 Each site's clients depend only on the nodes of that site.
+
+A drained node is still a replica, but it counts as failed, because it is about to be stopped.
 """
 
 from __future__ import annotations
@@ -43,7 +45,7 @@ class BucketAvailability:
 
 @dataclass(frozen=True)
 class AvailabilityReport:
-    """The effect of losing the nodes `without`, in addition to those that are `down` already.
+    """The effect of losing the nodes `without`, in addition to those `down` or `drained`.
 
     `buckets` has the ring's default levels first, and then each bucket that sets `r` or `w`. With
     several sites, this repeats for each site that serves clients. Sites that were given as
@@ -54,6 +56,7 @@ class AvailabilityReport:
     down: tuple[str, ...]
     buckets: tuple[BucketAvailability, ...]
     lost_sites: tuple[str, ...] = ()
+    drained: tuple[str, ...] = ()
 
     @property
     def ok(self) -> bool:
@@ -77,16 +80,17 @@ def predict_availability(
     remaining = {name: site for name, site in serving.items() if SITE + name not in without}
     if not any(site.site_state == SERVING for site in remaining.values()):
         remaining = serving
-    buckets = []
+    buckets, gone = [], {*failed, *survey.drained}
     for name, site in remaining.items():
-        buckets.append(bucket_availability(site, name, failed, None, None, None))
+        buckets.append(bucket_availability(site, name, gone, None, None, None))
         for bucket in map(bucket_info, reply.get("buckets", ())):
             r, w = bucket.properties.r, bucket.properties.w
             if r or w:
-                buckets.append(bucket_availability(site, name, failed, bucket.name, r, w))
+                buckets.append(bucket_availability(site, name, gone, bucket.name, r, w))
     lost = tuple(name for name in serving if name not in remaining)
     names = tuple(name for name in survey.ring.nodes if name in failed)
-    return AvailabilityReport(names, tuple(survey.unavailable), tuple(buckets), lost)
+    down, drained = tuple(survey.unavailable), tuple(survey.drained)
+    return AvailabilityReport(names, down, tuple(buckets), lost, drained)
 
 
 def _selected_nodes(inputs: CheckInput, item: str) -> list[str]:

@@ -7,6 +7,7 @@ from dataclasses import asdict
 
 import click
 
+from dynamo.admin import suggest
 from dynamo.admin.health.availability import AvailabilityReport, predict_availability
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import HEALTHY, Finding
@@ -50,8 +51,9 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
     will soon be full, which does not change the exit code.
 
     With --without, it shows the share of keys that could not be read or written if those nodes
-    failed now, in addition to any that are down, and exits with 5 only if there are such keys. Each
-    site is judged separately. One that is given as site=S is left out if another site remains.
+    failed now, in addition to any that are down or drained, and exits with 5 only if there are such
+    keys. Each site is judged separately. One that is given as site=S is left out if another site
+    remains.
     """
     if watch and without:
         raise click.UsageError("--watch cannot be used with --without")
@@ -82,12 +84,13 @@ def _as_json(report: AvailabilityReport) -> dict[str, object]:
 
 
 def _print_availability(shell: Shell, report: AvailabilityReport) -> None:
-    down = f" (already down: {join_words(report.down)})" if report.down else ""
+    states = {"already down": report.down, "drained": report.drained}
+    absent = "; ".join(f"{state}: {join_words(names)}" for state, names in states.items() if names)
     effect = "all keys stay readable and writable" if report.ok else "some keys are unavailable"
     affected = [x.site for x in report.buckets if report.ok or x.unreadable or x.unwritable]
     if has_sites := any(affected):
         effect += f" in {join_words(dict.fromkeys(affected))}"
-    shell.print(f"Without {join_words(report.without)}{down}, {effect}.")
+    shell.print(f"Without {join_words(report.without)}{absent and f' ({absent})'}, {effect}.")
     rows = [
         (
             *([each.site] if has_sites else []),
@@ -103,6 +106,9 @@ def _print_availability(shell: Shell, report: AvailabilityReport) -> None:
     if report.lost_sites:
         lost = join_words(report.lost_sites)
         shell.print(f"Clients of {lost} would fail until they are configured with another site.")
+    if not report.ok and (drained := [x for x in report.drained if x not in report.without]):
+        resume = suggest.command("node drain", drained[0], off=True)
+        shell.print(f"Drained nodes count as unavailable. Restart them first, or run {resume}")
 
 
 def _reason_printer(shell: Shell) -> ProgressCallback:

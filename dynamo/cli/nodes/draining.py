@@ -6,7 +6,13 @@ import time
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode
-from dynamo.admin.drain import DRAIN_S, await_hint_delivery, drain_target, set_draining
+from dynamo.admin.drain import (
+    DRAIN_S,
+    await_hint_delivery,
+    drain_target,
+    last_node_warning,
+    set_draining,
+)
 from dynamo.admin.node_advice import STOP
 from dynamo.admin.progress import ProgressReport
 from dynamo.admin.survey import collect_survey
@@ -21,9 +27,13 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
     """Drain a node, wait for its hints to be delivered, and return the exit code."""
     survey = collect_survey(shell.connection)
     contact, pending = drain_target(shell.connection, node, survey)
+    warning = "" if off else last_node_warning(survey, node)
+    if warning:
+        shell.notify(f"Warning: {warning}")
+    common = {"node": node, "warnings": [warning]} if warning else {"node": node}
     if dry_run:
         what = "accept requests again" if off else f"refuse requests and deliver {_hints(pending)}"
-        shell.print_result({"node": node, "would_drain": not off}, f"{node} would {what}.", "")
+        shell.print_result(common | {"would_drain": not off}, f"{node} would {what}.", "")
         return exits.OK
     set_draining(shell.connection, contact, not off)
     if off:
@@ -31,7 +41,8 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
             {"node": node, "draining": False}, f"{node} is accepting requests again.", ""
         )
         return exits.OK
-    shell.notify(f"{node} has stopped accepting requests; clients will use the other nodes.")
+    if not warning:
+        shell.notify(f"{node} has stopped accepting requests; clients will use the other nodes.")
     stuck = _await_delivery(shell, contact)
     text = f"{node} is drained: it accepts no requests and has no pending hints."
     if stuck:
@@ -39,7 +50,7 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
             f"{node} accepts no requests. {_hints(sum(stuck.values()))} for {join_words(stuck)} "
             "will stay on its disk until delivery is possible."
         )
-    result = {"node": node, "draining": True, "hints": sum(stuck.values())}
+    result = common | {"draining": True, "hints": sum(stuck.values())}
     resume = suggest.command("node drain", node, off=True)
     then = f"{survey.advice(STOP, [node])}; or to resume, {resume}"
     shell.print_result(result, text, then)

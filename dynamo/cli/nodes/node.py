@@ -108,8 +108,9 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     """Stop a node gracefully and wait for it to exit.
 
     Run it on the node's machine. Refuses with exit code 8 if some keys would have fewer than W live
-    replicas with free disk space, or fewer than R synced ones. Succeeds if the node is not running.
-    Exits with 7 if the node does not stop in time.
+    replicas with free disk space, or fewer than R synced ones. It also refuses if the node is
+    serving on another machine. Succeeds if the node is not running. Exits with 7 if the node does
+    not stop in time.
     """
     from dynamo.cli.nodes.stopping import stop as run
 
@@ -131,6 +132,9 @@ def drain(shell: Shell, name: str, off: bool, dry_run: bool) -> int:
 
     Returns when the only remaining hints are for nodes that are down. The node remains a member and
     keeps its replicas. To decommission it, use `dynamo cluster leave`.
+
+    Warns, but still drains the node, if no other node of its site accepts client requests. To check
+    first, use `dynamo health --without NODE`.
     """
     from dynamo.cli.nodes.draining import drain as run
 

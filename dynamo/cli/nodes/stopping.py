@@ -1,13 +1,15 @@
 """`dynamo node stop`: find a node's process, check that stopping is safe, and wait for its exit.
 
 A node is running if its data directory is locked, or, for an in-memory node, its pid file. An
-in-memory node that has no such file is identified by its client port, which requires /proc.
+in-memory node that has no such file is identified by its client address, which requires /proc.
 """
 
 from __future__ import annotations
 
 import os
 import signal
+import socket
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import suppress
@@ -15,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from dynamo.admin.connection import is_rejection
-from dynamo.admin.drain import check_safe_to_stop
+from dynamo.admin.drain import check_safe_to_stop, last_node_warning
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.node_advice import START, STOP, node_advice
 from dynamo.admin.survey import collect_survey
@@ -23,7 +25,8 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.client.formatting import duration_text
 from dynamo.embedded.pidfile import ps_column
-from dynamo.net.launch import MANUAL
+from dynamo.net.launch import MANUAL, Launch
+from dynamo.net.resolver import is_name
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -42,7 +45,7 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
     launch = usual_launch(settings, config, os.environ)
     pid = process_of(settings)
     if pid is None:
-        _print_result(shell, settings.name, None)
+        _print_not_running(shell, settings)
         if launch.unit:  # it may be between two attempts
             advice = node_advice(STOP, settings.name, launch)
             shell.notify(f"To keep systemd from restarting it after a failure, {advice}")
@@ -63,19 +66,35 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
         os.kill(pid, signal.SIGTERM)
         os.kill(pid, signal.SIGCONT)  # a paused process cannot handle SIGTERM
     _await_end(shell, settings, pid, shell.timeout or WAIT_S)
-    _print_result(shell, settings.name, pid, time.monotonic() - began)
+    text = f"{settings.name} has stopped, after {duration_text(time.monotonic() - began)}."
+    _print_result(shell, settings.name, pid, text)
     if launch.manager != MANUAL:
         shell.notify(f"To start it again, {node_advice(START, settings.name, launch)}")
     return exits.OK
 
 
-def _print_result(shell: Shell, name: str, pid: int | None, took_s: float = 0.0) -> None:
+def _print_not_running(shell: Shell, settings: Settings) -> None:
+    """Report on a node that has no process here. Raises Refused if it is serving elsewhere."""
+    from dynamo.cli.nodes.other_machine import has_local_address, is_serving
+
+    name, address = settings.name, settings.client
+    if is_serving(shell.connection, settings):
+        raise Refused(
+            f"{name} is serving at {address}, but not from this machine or configuration file",
+            hint=f"Stop it where it runs: {node_advice(STOP, name, Launch(), address.host)}",
+            code="node_up",
+        )
+    text = f"{name} is not running."
+    if not has_local_address(settings):
+        text = f"{name} has no process on this machine, and does not respond at {address}."
+    _print_result(shell, name, None, text)
+
+
+def _print_result(shell: Shell, name: str, pid: int | None, text: str) -> None:
     if shell.json:
         shell.emit({"node": name, "pid": pid, "was_running": pid is not None})
-    elif pid is None:
-        shell.print(f"{name} is not running.")
     else:
-        shell.print(f"{name} has stopped, after {duration_text(took_s)}.")
+        shell.print(text)
 
 
 # --- safety check ---------------------------------------------------------------------------------
@@ -108,6 +127,8 @@ def _check(shell: Shell, settings: Settings) -> None:
         shell.notify(f"Warning: cannot check whether stopping is safe, because {rejection}")
     if len(survey.ring.nodes) > 1 and settings.name in survey.replies:
         check_safe_to_stop(survey, settings.name)
+        if warning := last_node_warning(survey, settings.name):
+            shell.notify(f"Warning: {warning}")
 
 
 # --- the process ----------------------------------------------------------------------------------
@@ -115,14 +136,15 @@ def _check(shell: Shell, settings: Settings) -> None:
 
 def process_of(settings: Settings) -> int | None:
     """Return the pid of the node, None if it is not running, or 0 if it cannot be identified."""
+    from dynamo.cli.nodes.other_machine import has_local_address
     from dynamo.server.startup.memory_pid import pid_path
 
     if settings.durability != "memory":
         return lock_holder(settings.data_dir / "LOCK")
     if (pid := lock_holder(pid_path(settings), pid_path(settings))) is not None:
         return pid
-    # Another program may be listening on the port, and must not be stopped.
-    pid = listener(settings.client)
+    # Another program, or a node with another address, may use the port and must not be stopped.
+    pid = listener(settings.bound(settings.client)) if has_local_address(settings) else None
     return pid if pid is not None and "dynamo" in _command(pid) else None
 
 
@@ -226,20 +248,23 @@ def _descriptors() -> Iterator[tuple[int, Path, str]]:
 
 
 def listener(address: Address) -> int | None:
-    """The process of this user that listens on a TCP port."""
-    inode = _listening_inode(address.port)
+    """The process of this user that listens at a TCP address."""
+    inode = _listening_inode(address)
     if inode is None:
         return None
     return next((pid for pid, _, target in _descriptors() if target == f"socket:[{inode}]"), None)
 
 
-def _listening_inode(port: int) -> str | None:
+def _listening_inode(address: Address) -> str | None:
+    wanted = f":{address.port:04X}"
+    if not is_name(str(address)):
+        wanted = f"{int.from_bytes(socket.inet_aton(address.host), sys.byteorder):08X}{wanted}"
     try:
         lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     except OSError:
         return None
     for line in lines:
-        _, address, _, state, _, _, _, _, _, inode, *_ = line.split()
-        if state == _LISTENING and int(address.rpartition(":")[2], 16) == port:
+        _, local, _, state, _, _, _, _, _, inode, *_ = line.split()
+        if state == _LISTENING and local.endswith(wanted):
             return inode
     return None
