@@ -18,7 +18,12 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from dynamo.admin import suggest
-from dynamo.admin.health.deployment_checks import bootstrap, ignored_settings, start_files
+from dynamo.admin.health.deployment_checks import (
+    bootstrap,
+    ignored_settings,
+    shared_hosts,
+    start_files,
+)
 from dynamo.admin.health.deployment_checks import zones as zone_placement
 from dynamo.admin.health.disk_checks import disks
 from dynamo.admin.health.findings import (
@@ -113,6 +118,9 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
             "add nodes: follow the steps that dynamo config init --join FILE prints, up to "
             f"{suggest.command('cluster join')}",
         )
+    if not inputs.membership.moving and (shared := shared_hosts(ring, inputs.membership.members)):
+        yield shared
+        return  # its fix also covers the findings about zones
     yield from zone_placement(inputs)
     zones: dict[str, list[str]] = {}
     for name in ring.nodes:
@@ -122,8 +130,9 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
         yield Finding(
             f"{join_words(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
             "the other nodes: replicas may share a failure domain",
-            'set zone = "..." in the configuration file of each node (in [[members]] for an '
-            f"initial member), restart it, then run {suggest.command('cluster plan')}",
+            'in the configuration of each node, set zone = "..." in [node] and replace any '
+            "[[members]] with seeds in [cluster], restart it, then run "
+            f"{suggest.command('cluster plan')}",
             nodes=tuple(nowhere),
         )
     elif zones and len(zones) < min(ring.n, count):

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from dynamo.admin import suggest
+from dynamo.admin.connection import Topology
 from dynamo.admin.health.findings import CRITICAL, DEGRADED, WAIT_COMMAND, CheckInput, Finding
 from dynamo.admin.survey import Survey
 from dynamo.client.formatting import join_words, natural_order, plural
+from dynamo.core.base import reports
+from dynamo.core.cluster.hosts import find_shared_hosts
 
 SEEDS_SHOWN = 3
 FROM_OTHER_RING = "from another ring with the same name and secret"
@@ -152,3 +155,14 @@ def zones(inputs: CheckInput) -> Iterator[Finding]:
             f"{suggest.command('cluster plan')}, then {suggest.command('cluster commit')}",
             "changing a node's zone does not move data",
         )
+
+
+def shared_hosts(ring: Topology, members: Mapping[str, reports.Member]) -> Finding | None:
+    """Report replicas that share a host, in a ring or a part of it that has a single site."""
+    known = {name: members[name] for name in ring.nodes if name in members}
+    peers = {name: member["peer"] for name, member in known.items() if member.get("peer")}
+    shared = find_shared_hosts(ring.owners, peers, {name: x["zone"] for name, x in known.items()})
+    if shared is None:
+        return None
+    effect = "the loss of one host can lose acknowledged writes"
+    return Finding(shared.problem, suggest.from_node(shared.fix), effect, nodes=shared.nodes)

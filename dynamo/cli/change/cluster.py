@@ -416,7 +416,7 @@ def plan(shell: Shell) -> None:
 
     The plan lists ownership before and after, the bytes to move, the time at the transfer rate
     limit, the failures that would break a quorum during the change, and any violated placement
-    rules.
+    rules. It warns of replicas that share a host, and of nodes that a small zone overloads.
     """
     from dynamo.cli.change import planview
 
@@ -427,7 +427,10 @@ def plan(shell: Shell) -> None:
         if contact.staged:
             raise
         text = f"There is nothing to plan: {refusal}."
-        shell.print_result({"plan": "", "staged": []}, text, "dynamo cluster --help")
+        warnings = _host_warnings(shell, contact)
+        result = {"plan": "", "staged": []} | ({"warnings": warnings} if warnings else {})
+        text = "\n".join([text, *(f"Warning: {warning}" for warning in warnings)])
+        shell.print_result(result, text, "dynamo cluster --help")
         return
     if shell.json:
         shell.emit(report)
@@ -438,6 +441,20 @@ def plan(shell: Shell) -> None:
         f"{suggest.command('cluster commit', report['plan'])}\n                         Clear: "
         f"{suggest.command('cluster clear')}"
     )
+
+
+def _host_warnings(shell: Shell, contact: ContactNode) -> list[str]:
+    """Describe the replicas that share a host now, unless a running change is moving them."""
+    from dynamo.admin.health.deployment_checks import shared_hosts
+
+    ring = shell.connection.ring()
+    sites = {x.name: ring.of_site(x) for x in ring.sites} if ring.is_multi_site else {"": ring}
+    warnings = [
+        f"{site and f'in {site}, '}{finding.what}. To separate them, {finding.fix}"
+        for site, part in sites.items()
+        if (finding := shared_hosts(part, contact.members))
+    ]
+    return [] if warnings and running_task(shell.connection, contact) else warnings
 
 
 @command(

@@ -279,6 +279,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init ring --nodes 3  ring/n1.toml, ring/n2.toml, ring/n3.toml
     dynamo config init --nodes 5 --name shop --client-port 8001 --peer-port 8101
     dynamo config init ring --hosts 10.0.0.1,10.0.0.2,10.0.0.3   three machines, secured
+    dynamo config init ring --hosts db1,db2,db3 --nodes-per-host 4   three large machines
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
     """,
@@ -301,6 +302,11 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     "--hosts",
     metavar="HOST,HOST",
     help="Host name or IPv4 address of each node. Any non-loopback host turns on authentication.",
+)
+@click.option(
+    "--nodes-per-host",
+    type=click.IntRange(1, MADE_MAX),
+    help="Number of nodes on each of the --hosts. A node uses about one core. Default: 1.",
 )
 @click.option(
     "--secure", is_flag=True, help="Generate access keys for authentication and encryption."
@@ -351,6 +357,7 @@ def init(
     secure: bool,
     hosts: str | None,
     nodes: int | None,
+    nodes_per_host: int | None,
     **wanted: Any,
 ) -> None:
     """Create configuration files for a new ring or for joining nodes.
@@ -359,6 +366,10 @@ def init(
     which `dynamo node start` reads by default. Use --join to add nodes to an existing ring, with
     the ports, metrics and engine of the given file. Data directories are placed next to the files.
     The command starts no nodes and overwrites nothing without --force.
+
+    If a new ring has several hosts and any of them has several nodes, each host becomes a zone, so
+    that the replicas of a key are on different hosts. A joining node gets the zone of the other
+    nodes on its host. A new host becomes a zone only if the ring's hosts are zones.
     """
     from dynamo.cli.nodes.config_init import write, write_joiners
     from dynamo.core.base.config import check_site_name
@@ -368,13 +379,14 @@ def init(
             check_site_name(wanted["site"])
         except ValueError as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
-    places = _hosts(hosts, nodes)
+    places = _hosts(hosts, nodes, nodes_per_host)
     if join is None:
         if zone:
             raise click.UsageError(
                 '--zone requires --join. For initial members, add zone = "a" to their '
                 "[[members]] entries in every configuration file before the first start"
             )
+        wanted["limits_width"] = (nodes_per_host or 1) > 1
         write(shell, directory or Path("."), force, places, secure, **wanted)
     else:
         if secure:
@@ -386,11 +398,19 @@ def init(
         write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
 
 
-def _hosts(hosts: str | None, nodes: int | None) -> list[str]:
+def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:
     """The host of each node; this machine's own where none is named."""
+    from dynamo.core.cluster.hosts import host_zone
+
+    if per_host and (hosts is None or nodes):
+        raise click.UsageError("--nodes-per-host requires --hosts, and cannot be used with --nodes")
     if hosts is None:
         return [LOOPBACK] * (nodes or 1)
     named = [host.strip() for host in hosts.split(",")]
+    if per_host:
+        if len({*map(host_zone, named)}) < len(named):
+            raise click.UsageError("with --nodes-per-host, list each host only once")
+        return [host for host in named for _ in range(per_host)]
     if nodes not in (None, len(named)):
         raise click.UsageError(
             f"--nodes {nodes} does not match the {len(named)} hosts: omit --nodes"

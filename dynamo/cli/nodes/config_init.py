@@ -20,9 +20,11 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
+from dynamo.cli.nodes.host_zones import initial_zones, joining_zone, layout_warnings
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
+from dynamo.core.cluster.hosts import host_zone
 from dynamo.fsync import make_directory, write_user_file
 from dynamo.server.security.initial_keys import INITIAL_ADMIN, is_loopback
 from dynamo.server.security.key_generation import join_keys, key_line, new_ring_keys
@@ -35,12 +37,14 @@ if TYPE_CHECKING:
 
 HOST = "127.0.0.1"
 COPIES = 3
+SCATTER_WIDTH = 4  # for --nodes-per-host; measured in docs/reference/performance.md
 DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 
 SEEDS = 5
 SERVICE_DIRECTORY = "/var/lib/dynamo"  # where the systemd unit expects a node's files
 ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
+_ZONE_COMMENT = "replicas are spread across zones where possible"
 _NO_METRICS = '# metrics = "127.0.0.1:9101"'
 MemberAddresses = dict[str, str]  # name, client and peer of a node
 
@@ -69,7 +73,7 @@ w = 0  # replicas that must acknowledge a write; 0 means a quorum
 
 # The initial members. Use the same list in every file. To add nodes to the running ring:
 # dynamo config init --join {file}
-# Add zone = "a" to a member to set its zone. Replicas are spread across zones.
+# Replicas are spread across zones. Set a member's zone = "a" only before the first start.
 {members}"""
 _JOINER = """\
 secret_file = {secret}  # the ring's shared secret, required to connect to other nodes
@@ -86,7 +90,7 @@ _MEMBER = """\
 name = "{name}"
 client = "{client}"
 peer = "{peer}"
-{key}"""
+{key}{zone}"""
 
 
 def write(
@@ -101,6 +105,7 @@ def write(
     peer_port: int | None,
     site: str | None = None,
     engine: str | None = None,
+    limits_width: bool = False,
 ) -> None:
     """Write and validate the configuration of a new ring, then print the next steps."""
     nodes = len(hosts)
@@ -115,8 +120,10 @@ def write(
     if secure or any(not host.startswith("127.") for host in hosts):
         keys = new_ring_keys(directory, [member["name"] for member in members])
     publics = keys.nodes if keys else {}
+    zones = _previous_zones(files) or initial_zones(hosts)
     listed = "\n".join(
-        _MEMBER.format(**member, key=_key_of(publics.get(member["name"]))) for member in members
+        _MEMBER.format(**member, key=_key_of(publics.get(member["name"])), zone=_zone_line(zone))
+        for member, zone in zip(members, zones, strict=True)
     )
     for file, member in files.items():
         text = (_HEAD + _FOUNDER).format(
@@ -138,8 +145,10 @@ def write(
             members=listed,
         )
         write_user_file(file, text)
-    _check(directory, [*files], keys.new_files if keys else [])
-    _print_result(shell, directory, files, keys is not None)
+    settings = _check(directory, [*files], keys.new_files if keys else [])
+    width = SCATTER_WIDTH if limits_width and nodes > SCATTER_WIDTH + 1 else 0
+    warnings = layout_warnings(settings.members, COPIES)
+    _print_result(shell, directory, files, keys is not None, width, warnings)
     _warn_of_ports(shell, members)
 
 
@@ -147,7 +156,8 @@ def _members(
     hosts: list[str], number: int, client_port: int, peer_port: int
 ) -> list[MemberAddresses]:
     """Number nodes from `number`, assigning consecutive ports on each host."""
-    if any(abs(client_port - peer_port) < hosts.count(host) for host in hosts):
+    ranks = _ranks(hosts)
+    if abs(client_port - peer_port) <= max(ranks):
         raise click.UsageError(
             f"{len(hosts)} client ports starting at {client_port} overlap {len(hosts)} peer ports "
             f"starting at {peer_port}: choose ports further apart"
@@ -155,11 +165,36 @@ def _members(
     return [
         {
             "name": f"n{number + at}",
-            "client": f"{host}:{client_port + hosts[:at].count(host)}",
-            "peer": f"{host}:{peer_port + hosts[:at].count(host)}",
+            "client": f"{host}:{client_port + ranks[at]}",
+            "peer": f"{host}:{peer_port + ranks[at]}",
         }
         for at, host in enumerate(hosts)
     ]
+
+
+def _ranks(hosts: list[str]) -> list[int]:
+    """Count the earlier occurrences of each host, in any spelling."""
+    names = [host_zone(host) for host in hosts]
+    return [names[:at].count(name) for at, name in enumerate(names)]
+
+
+def _previous_zones(files: dict[Path, MemberAddresses]) -> list[str]:
+    """Return the zones in a file that is being overwritten, if it lists the same members.
+
+    The ring may exist. A member that loses its disk computes the first ownership table again, and
+    would compute a different one from other zones.
+    """
+    addresses = [(member["name"], member["peer"]) for member in files.values()]
+    for file in files:
+        with suppress(OSError, tomllib.TOMLDecodeError, EncodingError, KeyError, TypeError):
+            listed = tomllib.loads(read_text(file))["members"]
+            if [(member["name"], member["peer"]) for member in listed] == addresses:
+                return [str(member.get("zone", "")) for member in listed]
+    return []
+
+
+def _zone_line(zone: str) -> str:
+    return f"zone = {json.dumps(zone)}\n" if zone else ""
 
 
 def _key_of(public: str | None) -> str:
@@ -206,6 +241,10 @@ def write_joiners(
     _refuse_existing(list(files), force)
     joiners = [*_joiners_beside(join, known)]
     others = [*(str(x.peer) for x in joiners), *(member["peer"] for member in members)]
+    neighbours = [
+        *{x.name: x for x in (*known.members, *(x.me for x in (*joiners, known)))}.values()
+    ]
+    zones = {x["name"]: zone or joining_zone(_host(x["peer"]), neighbours) for x in members}
     make_directory(directory, 0o777)
     key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
     for file, member in files.items():
@@ -217,7 +256,7 @@ def write_joiners(
             durability=durability,
             engine=f'engine = "{engine}"\n' if engine else "",
             metrics=_metrics_line(known, join, member),
-            zone=f"zone = {json.dumps(zone)}  # replicas are spread across zones where possible\n"
+            zone=f"zone = {json.dumps(zones[member['name']])}  # {_ZONE_COMMENT}\n"
             + (f"# Its site is set when it joins: --site {site}\n" if site else ""),
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
@@ -280,16 +319,21 @@ def _taken(
             if isinstance(section, dict):
                 sections.append(section)
     names = [str(section.get("name", "")) for section in sections]
+    wanted = {*map(host_zone, hosts)}
     ports = [
         [
             int(text)
             for section in sections
-            if str(section.get(key)).rpartition(":")[0] in hosts
+            if host_zone(_host(section.get(key))) in wanted
             and (text := _port(section.get(key))).isdecimal()
         ]
         for key in ("client", "peer")
     ]
     return names, ports[0], ports[1]
+
+
+def _host(address: object) -> str:
+    return str(address).rpartition(":")[0]
 
 
 def _port(address: object) -> str:
@@ -312,10 +356,11 @@ def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) ->
     raw = tomllib.loads(read_text(join))
     secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
     pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
-    peers = list(dict.fromkeys([str(known.peer), *known.seeds, *others]))[:SEEDS]
+    peers = list(dict.fromkeys([str(known.peer), *known.seeds, *others]))
+    rank = dict(zip(peers, _ranks([*map(_host, peers)]), strict=True))
     return {
         "secret": json.dumps(os.path.relpath(secret, directory)),
-        "seeds": json.dumps(peers),
+        "seeds": json.dumps(sorted(peers, key=rank.__getitem__)[:SEEDS]),  # on different hosts
         "first_site": _first_site_line(known.config.first_site),
         "n": known.config.n,
         "r": known.config.r,
@@ -356,23 +401,28 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
         )
 
 
-def _check(directory: Path, files: list[Path], key_files: list[Path]) -> None:
-    """Validate the generated files, and remove them if they are invalid."""
+def _check(directory: Path, files: list[Path], key_files: list[Path]) -> Settings:
+    """Return the first file's settings. Removes the generated files if any of them is invalid."""
     from dynamo.server.config import ConfigError, load
 
     try:
-        for file in files:
-            load(file, {}, make=False)
+        first, *_ = [load(file, {}, make=False) for file in files]
     except ConfigError:
         for file in (*files, *key_files):
             file.unlink()
         with suppress(OSError):  # not empty: not ours
             directory.rmdir()
         raise
+    return first
 
 
 def _print_result(
-    shell: Shell, directory: Path, files: dict[Path, MemberAddresses], keys: bool
+    shell: Shell,
+    directory: Path,
+    files: dict[Path, MemberAddresses],
+    keys: bool,
+    scatter_width: int,
+    warnings: list[str],
 ) -> None:
     clients = [member["client"] for member in files.values()]
     commands = [*_starts(files)]
@@ -382,14 +432,21 @@ def _print_result(
     url = f"dynamo://{','.join(clients)}"
     if clients != [f"{HOST}:{DEFAULT_PORT}"] or "DYNAMO_URL" in os.environ:
         commands.append(f"export DYNAMO_URL={shell_word(url)}")
-    commands += ["dynamo health --wait 30s", "dynamo put greeting hello", "dynamo explain greeting"]
+    commands.append("dynamo health --wait 30s")
+    if scatter_width:
+        commands.append(f"dynamo cluster scatter-width {scatter_width}")
+        commands.append("dynamo cluster commit --yes --wait")
+    commands += ["dynamo put greeting hello", "dynamo explain greeting"]
     if shell.json:
-        shell.emit({"files": [str(file) for file in files], "url": url, "next": commands})
+        result = {"files": [str(file) for file in files], "url": url, "next": commands}
+        shell.emit(result | ({"warnings": warnings} if warnings else {}))
         return
     shell.print(f"Wrote {join_words(str(file) for file in files)}.")
     if keys:
         shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
     _print_steps(shell, "Next:", files, commands)
+    for warning in warnings:
+        shell.notify(f"\nWarning: {warning}")
 
 
 def _starts(files: dict[Path, MemberAddresses]) -> Iterator[str]:

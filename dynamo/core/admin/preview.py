@@ -24,6 +24,7 @@ from dynamo.core.cluster.copyset_search import peer_counts
 from dynamo.core.cluster.copysets import layout_of
 from dynamo.core.cluster.failure_detector import DOWN, UP
 from dynamo.core.cluster.goals import Decision, SitePlan, site_table, task_id, task_progress
+from dynamo.core.cluster.hosts import find_shared_hosts
 from dynamo.core.cluster.items import LEFT, REMOVED, STATUS_NAMES
 from dynamo.core.cluster.membership_ops import MembershipOp, PeerState
 from dynamo.core.cluster.planner import Owners, Quota
@@ -33,6 +34,7 @@ from dynamo.core.safety.paxos import next_owners
 
 SHOWN_MAX = 12  # messages of each kind; the rest are counted
 PARTITIONS_PER_MEMBER = 30  # partition replicas per member needed for an even distribution
+OVERLOAD_RATIO = 1.5  # of a node's share with zones to its share by weight alone
 
 
 class SizeSample(NamedTuple):
@@ -290,7 +292,9 @@ class Preview:
         return self._decision.sites.is_force_removed(name)
 
     def _warnings(self) -> list[str]:
-        warnings = self._per_site(self._zone_warnings) + self._site_warnings()
+        checks = self._host_warnings, self._zone_warnings, self._overload_warnings
+        warnings = [text for check in checks for text in self._per_site(check)]
+        warnings += self._site_warnings()
         gains = Counter(
             name for _, (now, then) in self._moving() for name in then if name not in now
         )
@@ -336,6 +340,38 @@ class Preview:
             f"N={plan.n} replicas share {zones} zones: a zone failure may take down "
             f"{quota.zone_cap} replicas of a key"
         ]
+
+    def _host_warnings(self, plan: SitePlan) -> list[str]:
+        """Warn of replicas that will share a host."""
+        records = {x: self._cluster.records[x] for x in plan.members if x in self._cluster.records}
+        shared = find_shared_hosts(
+            [[name for name in owners if name in plan.members] for owners in self._decision.owners],
+            {name: f"{record.host}:{record.peer_port}" for name, record in records.items()},
+            {name: record.zone for name, record in records.items()},
+        )
+        return [f"{shared.problem}. To separate them, {shared.fix}"] if shared else []
+
+    def _overload_warnings(self, plan: SitePlan) -> list[str]:
+        """Warn of each zone whose nodes will store much more than their weights would give them."""
+        partitions = self._config.partitions
+        weights_only = {name: ("", weight) for name, (_, weight) in plan.members.items()}
+        zoned, plain = (Quota(x, plan.n, partitions) for x in (plan.members, weights_only))
+        overloaded: dict[str, list[str]] = {}
+        for name in zoned.names:
+            if zoned.low[name] > OVERLOAD_RATIO * plain.share[name] / plain.scale + 1:
+                overloaded.setdefault(zoned.zone[name], []).append(name)
+        warnings = []
+        for zone, (name, *others) in overloaded.items():
+            cause = f"the zone {zone} is smaller than the others" if zone else "it has no zone"
+            fix = "give the zones similar total weights"
+            if "" in zoned.zone.values():
+                fix = "set a zone on every node, or on none"
+            warnings.append(
+                f"{name} will store {count_text(zoned.low[name])} instead of {plain.low[name]:,}"
+                + (f", as will {len(others)} more of its zone" if others else "")
+                + f", because {cause} and zones take priority over weights: {fix}"
+            )
+        return warnings
 
     def _loss(self, may_strand_writes: bool) -> str:
         """Describe the data that forced removals may lose; "" if there are none."""
