@@ -39,6 +39,7 @@ NOT_SEEN = {
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
     r"(BackupManifest|NodeBackup|Restore)\.restored_ms": "it needs a backup of a restored node",
     r"ExportEnd\.(prefix|incomplete)|ExportSummary\.gaps": "test_export_checks.py covers them",
+    r"(EmptyPlan|NodeDrained|ConfigCreated)\.warnings": "they need an unsafe layout or drain",
     r"ExportedKey\.identical": "it needs a put that is repeated during a failure",
 }
 

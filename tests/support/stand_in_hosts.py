@@ -70,11 +70,17 @@ def chown(*words: str) -> None:
 
 
 def systemctl(*words: str) -> None:
+    verb, *names = " ".join(words).split(" dynamo@")
+    assert names, words
+    for name in names:
+        _control(verb, name)
+
+
+def _control(verb: str, name: str) -> None:
     """A node holds a lock on its unit's file, which contains its process id."""
-    verb, name = " ".join(words).split(" dynamo@")
     is_start = verb in ("start", "restart", "enable --now")
     is_stop = verb in ("stop", "restart", "disable --now")
-    assert is_start or is_stop, words
+    assert is_start or is_stop, verb
     host = Path(os.environ["HOST"])
     unit = os.open(host / f"{name}.unit", os.O_RDWR | os.O_CREAT)
     try:
