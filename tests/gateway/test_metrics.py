@@ -93,6 +93,20 @@ def test_workers_are_summed_and_no_status_or_error_code_adds_a_series():
     assert after['request_duration_seconds_sum{protocol="redis"}'] == 60.002
 
 
+def test_a_restarted_worker_keeps_the_counters_and_resets_the_connections():
+    worker = WorkerMetrics(shared=True)
+    for _ in range(2):
+        worker.set_redis_connections(5)
+        worker.count_start()
+        worker.count_redis(None)
+    totals = samples(format_metrics(families([worker])))
+    assert [totals[x] for x in (REDIS_OK, "worker_restarts_total", "redis_connections")] == [
+        2,
+        1,
+        0,
+    ]
+
+
 def test_the_manual_lists_every_metric_and_outcome():
     section = (DOCS / "reference/metrics.md").read_text("utf-8").partition("## Gateway metrics")[2]
     listed = {*re.findall(r"^\| `([a-z_]+)` \|", section, re.MULTILINE)} - {"outcome"}
@@ -114,7 +128,7 @@ def test_an_invalid_or_public_address_is_a_usage_error(address, message, capsys)
 
 
 @pytest.mark.net
-@pytest.mark.thorough
+@pytest.mark.slow
 def test_counters_include_all_workers_and_survive_their_replacement(ring):
     command = [sys.executable, "-m", "dynamo", "gateway", "--json", "--url", ring.url]
     command += ["--port", "0", "--redis-port", "0", "--workers", "2", "--metrics", "127.0.0.1:0"]
