@@ -50,6 +50,12 @@ def test_a_node_that_serves_elsewhere_is_not_reported_as_stopped(init, capsys, o
         assert node.poll() is None
 
 
+def test_a_stopped_node_needs_no_valid_access_key(init, capsys, monkeypatch):
+    init("ring", "--secure")
+    monkeypatch.setenv("DYNAMO_KEY", "missing.key")
+    assert not run_json(capsys, "node", "stop", "-c", "ring/n1.toml")["was_running"]
+
+
 def test_an_in_memory_node_of_another_host_is_not_mistaken_for_one_on_its_port(init, capsys):
     init("ring", "--durability", "memory")
     with running("ring/n1.toml") as node:

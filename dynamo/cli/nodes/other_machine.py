@@ -5,6 +5,7 @@ from __future__ import annotations
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
 from dynamo.cli.common.nearby import is_free
+from dynamo.client.errors import ConfigurationError
 from dynamo.net.key_files import ClientKey
 from dynamo.net.tcp_probe import OPEN, probe_ports
 from dynamo.server.config import AUTO, Settings
@@ -27,7 +28,7 @@ def is_serving(connection: AdminConnection, settings: Settings) -> bool:
     if settings.client.host == AUTO:
         return False
     name, is_local = settings.name, has_local_address(settings)
-    transport = AdminTransport(connection.transport.key if settings.key else None)
+    transport = AdminTransport(_client_key(connection) if settings.key else None)
     node = {name: settings.client}
     is_accepted = transport.handshakes(node, TIMEOUT_S).get(name) == ACCEPTED
     if is_accepted and (response := transport.identify(node, TIMEOUT_S).get(name)):
@@ -37,6 +38,14 @@ def is_serving(connection: AdminConnection, settings: Settings) -> bool:
     if is_local:
         return _peer_port_has_secret(settings)
     return probe_ports({name: str(settings.client)}, TIMEOUT_S).get(name) == OPEN
+
+
+def _client_key(connection: AdminConnection) -> ClientKey | None:
+    """Return the caller's access key. An invalid one is no error if there is nothing to stop."""
+    try:
+        return connection.transport.key
+    except ConfigurationError:
+        return None
 
 
 def _peer_port_has_secret(settings: Settings) -> bool:
