@@ -89,6 +89,7 @@ class Session:
         try:
             return self._run_local(name, request) if name in _LOCAL else self._call(name, request)
         except ReplyError as error:
+            error.__traceback__ = None  # its frames would keep a transaction in memory
             return self._reject(error, [name] if name in _LOCAL else request)
 
     def reject_oversized(self, error: OversizedRequest) -> Reply | Rejection:

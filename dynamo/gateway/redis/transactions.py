@@ -108,7 +108,7 @@ class Transaction:
             except ReplyError as error:
                 if error.code not in ("ERR", "WRONGTYPE"):
                     raise
-                reply = error
+                reply = error.with_traceback(None)  # its frames would keep the draft in memory
             strings = reply if isinstance(reply, list) else [reply]
             size += sum(len(string) for string in strings if isinstance(string, bytes))
             memory.grow_to(size, "read the key fewer times")

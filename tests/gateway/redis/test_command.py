@@ -74,6 +74,10 @@ def test_a_password_has_the_rights_of_its_access_key(secure, tmp_path):  # noqa:
         assert redis.pipeline(*commands) == ["OK", "OK", b"1", [b"k"]]
         for command in ("SET k 2", "INCR k", "DEL k", "EXPIRE k 1", "FLUSHDB"):
             assert redis(*command.split()).code == "NOPERM", command
+        assert redis.pipeline(["MULTI"], ["GET", "k"], ["TTL", "k"], ["EXEC"])[-1] == [b"1", -1]
+        for pair in (["GET k", "INCR k"], ["SET k 2", "SET j 2"], ["DEL j", "DEL k"]):
+            errors = redis.pipeline(*map(str.split, ["MULTI", *pair, "EXEC"]))[-1]
+            assert [error.code for error in errors] == ["NOPERM"] * 2, pair
         run("keys revoke reader")
         until(lambda: getattr(redis("GET", "k"), "code", "") == "NOPERM")
 
@@ -100,4 +104,8 @@ def test_workers_serve_tls(ring, kv, tmp_path):
             replies = redis.pipeline(("GETSET", "k", value), ("GET", "k"), ("QUIT",))
             assert replies == [None, value, "OK"]
             assert redis.is_closed()
+        with RedisClient(port_of(url), trust) as redis:  # it closes without reading the replies
+            assert redis("PING") == "PONG"
+            redis.send(b"".join(b"SET n %d\r\n" % number for number in range(40)))
+        until(lambda: kv.get("n") == b"39")
     assert "Traceback" not in (tmp_path / "log").read_text()
