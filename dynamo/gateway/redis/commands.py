@@ -418,5 +418,6 @@ def sharing(request: list[bytes]) -> Sharing:
     name = request[0].lower()
     if name in INCREMENTS or (name in EXPIRES and len(request) == 3):
         return Sharing.WRITE
-    is_read = not COMMANDS[name].writes and len(keys_of(request)) == 1
+    command = COMMANDS[name]
+    is_read = not command.writes and command.keys is not None and len(request) == 2
     return Sharing.GET if is_read else Sharing.NONE

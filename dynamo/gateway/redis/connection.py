@@ -135,6 +135,7 @@ class Connection(asyncio.Protocol):
         self._stats.connected_clients = len(self._connections)
         self._parser, self._output, self._session.transaction = Parser(), Output(), None
         self._slots.clear()
+        self._pipeline.has_output_room.set()
         self._worker.buffered.release(self.held_bytes)
         self.held_bytes = 0
 
@@ -153,7 +154,8 @@ class Connection(asyncio.Protocol):
         """Called every second, to close a connection that waits too long for its client."""
         session = self._session
         is_waiting = self._output.size or not self._can_write or self._is_finishing
-        if not self._slots and (is_waiting or not self._parser.is_empty or session.client is None):
+        is_idle = not self._slots or not self._pipeline.has_output_room.is_set()
+        if is_idle and (is_waiting or not self._parser.is_empty or session.client is None):
             self._stalled_s += 1
             if self._stalled_s > limits.BODY_S_MAX:
                 self.abort()
@@ -182,6 +184,10 @@ class Connection(asyncio.Protocol):
             self._send_replies()
             if not needs_input:
                 self._schedule()  # other connections run first
+        if self._output.size < limits.OUTPUT_BYTES_MAX:
+            self._pipeline.has_output_room.set()
+        else:
+            self._pipeline.has_output_room.clear()
         self._pipeline.forget_failures(self._parser.offset)
         if needs_input:
             self._arrivals.time_ms(self._parser.received)

@@ -85,7 +85,6 @@ class Parser:
         """
         buffer = self._buffer
         while buffer:
-            self.start = self.offset
             if self._skipped_bytes:
                 count = min(self._skipped_bytes, len(buffer))
                 del buffer[:count]
@@ -100,9 +99,11 @@ class Parser:
                     request, self._arguments, self._size = self._arguments, [], 0
                     return request
             elif buffer.startswith(b"*"):
+                self.start = self.offset
                 if not self._read_array_header(bytes_max):
                     return None
             elif (end := buffer.find(b"\n", 0, INLINE_BYTES_MAX)) >= 0:
+                self.start = self.offset
                 words = split_inline(bytes(buffer[:end]))
                 del buffer[: end + 1]
                 if words:

@@ -90,6 +90,8 @@ class Pipeline:
         on_reply: Callable[[Slot, RingCall, Reply], None],
         is_late: Callable[[Slot, RingCall], bool],
     ) -> None:
+        self.has_output_room = asyncio.Event()  # without it, a group of reads pauses
+        self.has_output_room.set()
         self._memory = memory
         self._on_reply = on_reply
         self._is_late = is_late
@@ -164,12 +166,14 @@ class Pipeline:
         before_start: Sequence[asyncio.Future[Failure | None]],
         before_end: Sequence[asyncio.Future[Failure | None]],
     ) -> None:
-        failure = _latest([await future for future in before_start])
+        failure = _latest([await future for future in before_start]) if before_start else None
         group.started.set_result(failure)
         is_read = group.first.sharing is Sharing.GET and len(group.members) > 1
         read = SharedRead(group.first.database) if is_read else None
         updates = []
         for slot, call in group.members:
+            if read is not None:
+                await self.has_output_room.wait()
             if failure is not None and failure.until <= slot.offset:
                 failure = None
             if failure is None and self._is_late(slot, call):
@@ -180,8 +184,10 @@ class Pipeline:
                 updates.append(self._run_command(slot, call))
             else:
                 failure = await self._run_command(slot, call, read)
-        failures = await asyncio.gather(*updates) if updates else []  # they start in order
-        failure = _latest([failure, *failures, *[await future for future in before_end]])
+        if updates:
+            failure = _latest([failure, *await asyncio.gather(*updates)])  # they start in order
+        for future in before_end:
+            failure = _latest([failure, await future])
         for key in group.first.keys:
             if self._last.get(key) is group:
                 del self._last[key]

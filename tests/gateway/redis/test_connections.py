@@ -205,7 +205,7 @@ def test_clients_that_make_no_progress_are_disconnected(protected, monkeypatch):
         assert incomplete.is_closed()
         until(lambda: budget.used == 0)
         commands = int(idle("INFO", "stats").split(b"commands_processed:")[1].split()[0])
-        assert commands < 1_000
+        assert commands < limits.SHARING_PIPELINE_MAX  # reads that share a get pause too
 
 
 def test_the_largest_connection_is_closed_when_memory_runs_out(ring, kv, monkeypatch):
