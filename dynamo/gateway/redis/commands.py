@@ -221,7 +221,10 @@ async def expire(
 
 async def persist(database: Store, key: bytes) -> Reply:
     def change(item: Item | None) -> Outcome:
-        return (1, Item(item.payload, NEVER)) if item and item.expiry.ttl_ms else (0, item)
+        if item is None or item.expiry == NEVER:
+            return 0, item
+        # A value that has not been written yet has no TTL, but would get the bucket's default.
+        return int(item.expiry.ttl_ms > 0), Item(item.payload, NEVER)
 
     return await database.update(key, change)
 

@@ -59,10 +59,11 @@ class Connection(asyncio.Protocol):
         self._session = Session(shared)
         self._parser = Parser()
         self._arrivals = _Arrivals()
-        self._pipeline = Pipeline(worker.buffered, self._on_reply, self._is_late)
+        self._pipeline = Pipeline(worker.buffered, self._on_reply, self._is_late, self._can_read)
         self._slots: deque[Slot] = deque()
         self._slot_bytes = 0
         self._shared_slots = 0
+        self._start_offset = 0  # of the last command, or of the MULTI of its transaction
         self._output = Output()
         self.held_bytes = 0  # its share of the worker's budget
         self._stalled_s = 0
@@ -135,7 +136,7 @@ class Connection(asyncio.Protocol):
         self._stats.connected_clients = len(self._connections)
         self._parser, self._output, self._session.transaction = Parser(), Output(), None
         self._slots.clear()
-        self._pipeline.has_output_room.set()
+        self._pipeline.resume_reads()
         self._worker.buffered.release(self.held_bytes)
         self.held_bytes = 0
 
@@ -154,7 +155,7 @@ class Connection(asyncio.Protocol):
         """Called every second, to close a connection that waits too long for its client."""
         session = self._session
         is_waiting = self._output.size or not self._can_write or self._is_finishing
-        is_idle = not self._slots or not self._pipeline.has_output_room.is_set()
+        is_idle = not self._slots or self._output.size >= limits.OUTPUT_BYTES_MAX
         if is_idle and (is_waiting or not self._parser.is_empty or session.client is None):
             self._stalled_s += 1
             if self._stalled_s > limits.BODY_S_MAX:
@@ -184,11 +185,9 @@ class Connection(asyncio.Protocol):
             self._send_replies()
             if not needs_input:
                 self._schedule()  # other connections run first
-        if self._output.size < limits.OUTPUT_BYTES_MAX:
-            self._pipeline.has_output_room.set()
-        else:
-            self._pipeline.has_output_room.clear()
-        self._pipeline.forget_failures(self._parser.offset)
+        self._pipeline.resume_reads()
+        if self._session.transaction is None:
+            self._pipeline.forget_failures(self._parser.offset)
         if needs_input:
             self._arrivals.time_ms(self._parser.received)
         self._is_finishing |= needs_input and self._is_at_eof
@@ -216,11 +215,18 @@ class Connection(asyncio.Protocol):
             and self._worker.requests.used < limits.PIPELINED_REQUESTS_MAX
         )
 
+    def _can_read(self, slot: Slot) -> bool:
+        """Whether there is room for a read's reply. The other replies wait for the first one."""
+        return self._is_closed or (
+            self._output.size < limits.OUTPUT_BYTES_MAX
+            and (self._slot_bytes < limits.BODY_BYTES_MAX or slot is self._slots[0])
+        )
+
     def _start_commands(self) -> bool:
         """Return whether every complete request has been started."""
         session, parser = self._session, self._parser
         while not self._is_finishing and self._has_room():
-            is_anonymous = session.client is None
+            is_anonymous, is_queuing = session.client is None, session.transaction is not None
             bytes_max = limits.ANONYMOUS_BYTES_MAX if is_anonymous else limits.BODY_BYTES_MAX
             outcome: Reply | RingCall | Rejection
             try:
@@ -235,7 +241,9 @@ class Connection(asyncio.Protocol):
             self._is_finishing = session.has_quit or isinstance(outcome, InvalidRequest)
             if session.client is not None:
                 self._stalled_s = 0
-            slot = Slot(session.version, parser.start, self._arrivals.time_ms(parser.offset))
+            if not is_queuing:
+                self._start_offset = parser.start
+            slot = Slot(session.version, self._start_offset, self._arrivals.time_ms(parser.offset))
             self._slots.append(slot)
             if isinstance(outcome, RingCall):
                 self._start(slot, outcome)

@@ -82,19 +82,23 @@ class _Group:
 
 
 class Pipeline:
-    """`on_reply` receives each command's result. `is_late` can prevent a command from starting."""
+    """`on_reply` receives each command's result. `is_late` can prevent a command from starting.
+
+    While `can_read` is false, a group of reads pauses. `resume_reads` makes it ask again.
+    """
 
     def __init__(
         self,
         memory: Budget,
         on_reply: Callable[[Slot, RingCall, Reply], None],
         is_late: Callable[[Slot, RingCall], bool],
+        can_read: Callable[[Slot], bool],
     ) -> None:
-        self.has_output_room = asyncio.Event()  # without it, a group of reads pauses
-        self.has_output_room.set()
         self._memory = memory
         self._on_reply = on_reply
         self._is_late = is_late
+        self._can_read = can_read
+        self._resumed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
         self._last: dict[ScopedKey, _Group] = {}  # the last unfinished group on each key
@@ -160,6 +164,9 @@ class Pipeline:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
+    def resume_reads(self) -> None:
+        self._resumed.set()
+
     async def _run(
         self,
         group: _Group,
@@ -172,8 +179,9 @@ class Pipeline:
         read = SharedRead(group.first.database) if is_read else None
         updates = []
         for slot, call in group.members:
-            if read is not None:
-                await self.has_output_room.wait()
+            while read is not None and not self._can_read(slot):
+                self._resumed.clear()
+                await self._resumed.wait()
             if failure is not None and failure.until <= slot.offset:
                 failure = None
             if failure is None and self._is_late(slot, call):

@@ -94,9 +94,12 @@ class Session:
 
     def reject_oversized(self, error: OversizedRequest) -> Reply | Rejection:
         command = COMMANDS.get(error.start[0].lower()) if len(error.start) == 2 else None
-        if self.transaction is not None or (command and command.keys == ONE_KEY):
-            return self._reject(error, error.start or [b""])
-        return Rejection(error, [None])  # its keys are unknown
+        if command and command.keys == ONE_KEY:
+            return self._reject(error, error.start)
+        if self.transaction is None:
+            return Rejection(error, [None])  # its keys are unknown
+        self.transaction.has_unknown_keys = True
+        return self._reject(error, [b""])
 
     def _reject(self, error: ReplyError, request: list[bytes]) -> Reply | Rejection:
         name, transaction = request[0].lower(), self.transaction

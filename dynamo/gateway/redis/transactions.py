@@ -36,6 +36,7 @@ class Transaction:
         self._keys: dict[bytes, None] = {}
         self._is_setting = True  # whether it has only plain SETs, and expiries of their keys
         self._is_deleting = True  # whether it has only DELs
+        self.has_unknown_keys = False  # whether it has a request that was too large to parse
         self.size = 0  # of its memory
         self.refused_s = 0  # how long ago it was refused
         self.error: ReplyError | None = None  # which makes EXEC discard it
@@ -47,7 +48,7 @@ class Transaction:
     @property
     def keys(self) -> list[ScopedKey]:
         """The keys that its commands use. Beyond the limit on its size, that can be any key."""
-        if self.size > limits.BODY_BYTES_MAX:
+        if self.has_unknown_keys or self.size > limits.BODY_BYTES_MAX:
             return [None]
         return [(self._number, key) for key in self._keys]
 

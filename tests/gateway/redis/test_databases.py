@@ -119,6 +119,8 @@ def test_the_default_ttl_applies_to_new_values_and_persist_removes_it(redis, kv)
     kv.set_properties(ttl=1_000)
     until(lambda: redis("SET", "a", 1) and redis("TTL", "a") > 0)
     assert redis.pipeline(("PERSIST", "a"), ("INCR", "a"), ("TTL", "a")) == [1, 2, -1]
+    redis.pipeline(["MULTI"], ["SET", "b", 1], ["PERSIST", "b"], ["EXEC"])
+    assert redis("TTL", "b") == -1
 
 
 @pytest.mark.parametrize(

@@ -147,3 +147,31 @@ def test_a_failure_of_the_ring_fails_all_queued_commands_on_its_key(redis, fake)
     fake.fail("n", dynamo.QuorumUnavailable)
     assert {*run(redis, "SET n 0 EX 100", *["INCR n"] * 600)} == {"UNAVAILABLE"}
     assert redis("INCR", "n") == 1
+
+
+@pytest.mark.parametrize("refused", ["WATCH other", "SETNX n 0"])
+def test_a_transaction_that_began_to_arrive_before_the_error_is_not_run(redis, refused):
+    assert run(redis, refused, "MULTI", "INCR n") == ["UNSUPPORTED", "OK", "QUEUED"]
+    (reply,) = redis("EXEC")
+    assert getattr(reply, "code", reply) == "UNSUPPORTED"
+    assert run(redis, "MULTI", "INCR n", "EXEC")[-1] == [1]
+
+
+def test_an_oversized_mset_in_a_transaction_fails_the_commands_on_all_its_keys(redis, monkeypatch):
+    monkeypatch.setattr(limits, "BODY_BYTES_MAX", 1_000)
+    replies = run(redis, "MULTI", f"MSET a 0 n 0 b {'x' * 1_000}", "EXEC", "INCR n")
+    assert replies == ["OK", "UNSUPPORTED", "EXECABORT", "UNSUPPORTED"]
+
+
+# --- memory ---------------------------------------------------------------------------------------
+
+
+def test_large_reads_pause_while_their_replies_wait_for_earlier_ones(fake, monkeypatch):
+    monkeypatch.setattr(limits, "BUFFERED_BYTES_MAX", 8 << 20)
+    monkeypatch.setattr(limits, "OUTPUT_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(limits, "BODY_BYTES_MAX", 1 << 20)
+    value, keys = bytes(limits.SMALL_REPLY_BYTES_MAX + 1), "abcd"
+    with redis_listener(fake) as listening, RedisClient(listening.port) as redis:
+        assert redis.pipeline(*[("SET", key, value) for key in keys]) == ["OK"] * 4
+        replies = redis.pipeline(*[("GET", key) for key in keys for _ in range(60)])
+    assert replies.count(value) == 240
