@@ -48,6 +48,26 @@ def test_a_later_touch_does_not_revert_a_newer_value(sites):
     assert (eu["k"], us["k"]) == ("new", "new")
 
 
+def test_delete_all_of_a_touched_value_does_not_remove_a_newer_one(sites):
+    ring, eu, us = sites
+    eu.put("k", "new")
+    ring.advance(1)
+    assert us.touch("k", 9_000)
+    assert us.delete_all("k") == 1
+    reconnect(ring)
+    assert (eu.get("k"), us.get("k")) == ("new", "new")
+
+
+def test_delete_all_of_a_touched_value_wins_over_a_later_touch(sites):
+    ring, eu, us = sites
+    assert us.touch("k", 9_000)
+    assert us.delete_all("k") == 1
+    ring.advance(1)
+    assert eu.touch("k", 9_000)
+    reconnect(ring)
+    assert (eu.get("k"), us.get("k")) == (None, None)
+
+
 def test_a_cache_delete_is_undone_neither_by_a_touch_nor_by_a_value_in_transit(sites):
     ring, *buckets = sites
     eu, us = (Cache(bucket, "") for bucket in buckets)

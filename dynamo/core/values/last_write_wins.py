@@ -16,7 +16,8 @@ writes. It can hide them temporarily, but is dropped as a duplicate when replica
 A delete from `delete_all` removes only the version that its scan read. Its tombstone takes that
 version's timestamp, so that any later write wins, even one that the coordinator has not received.
 
-An expiry change competes with the timestamp of the write whose payload it keeps (see `expiry`).
+An expiry change competes with the timestamp of the write whose payload it keeps (see `expiry`). So
+does a delete from `delete_all` that has read it, if the coordinator still holds that version.
 
 If the last write is a CRDT value, all CRDT siblings are returned.
 
@@ -77,6 +78,12 @@ class BackdatedDelete(LastWritePut):
     def __init__(self, context: dvv.Context, read_ms: int) -> None:
         super().__init__(context, first=False)
         self._read_ms = read_ms
+
+    def prepare(self, clock: dvv.Clock) -> dvv.Context:
+        """Also go back to the time of the payload, if the client has read an expiry change."""
+        read = [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] == self._read_ms]
+        self._read_ms = max(map(dvv.written_ms, read), default=self._read_ms)
+        return super().prepare(clock)
 
     def build(self, value: dvv.Value, actor: bytes, n: int) -> dvv.Value:
         """Return the tombstone. Its expiry field keeps the time of the delete, for reports."""
