@@ -79,6 +79,8 @@ def test_users_stay_logged_in_and_logouts_stay_in_effect(name, language, tmp_pat
                 assert bob.copy()("/logout") == {}
                 eve = logged_in(port, "eve")
             run(import_keys)
+            with ring.client(timeout=10) as kv:
+                assert kv.bucket("redis0").properties().conflicts == "newest"
             ends = {key: redis("EXPIRETIME", key) for key in redis("KEYS", "*")}
         with RedisClient(new_port) as gateway:
             copied = {key: gateway("EXPIRETIME", key) for key in gateway("KEYS", "*")}
