@@ -384,16 +384,29 @@ def _check_section(title: str, values: dict[str, Any], kind: Any) -> None:
             raise ConfigError(unknown_name_error(f"key in {title}", key, kind.__struct_fields__))
 
 
+_SERVICE_LINK_SUFFIX = re.compile(
+    r"_(?=(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT(_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)?)$)"
+)
+
+
 def _override(sections: dict[str, Any], environ: Mapping[str, str]) -> None:
     for variable, text in sorted(environ.items()):
         for section, kind in _SECTIONS.items():
             prefix = f"DYNAMO_{section.upper()}_"
-            if variable.startswith(prefix):
+            if variable.startswith(prefix) and not _is_service_link(variable, environ):
                 key = variable[len(prefix) :].lower()
                 if key not in kind.__struct_fields__:
                     names = [prefix + known.upper() for known in kind.__struct_fields__]
                     raise ConfigError(unknown_name_error("environment variable", variable, names))
                 sections[section][key] = _from_text(variable, text, kind, key)
+
+
+def _is_service_link(variable: str, environ: Mapping[str, str]) -> bool:
+    """Whether Kubernetes has set a variable for a Service, such as one named `dynamo-node`."""
+    return any(
+        f"{variable[: match.start()]}_SERVICE_HOST" in environ
+        for match in _SERVICE_LINK_SUFFIX.finditer(variable)
+    )
 
 
 def _from_text(variable: str, text: str, kind: Any, key: str) -> Any:

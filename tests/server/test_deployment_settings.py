@@ -72,6 +72,22 @@ def test_invalid_variables(
         load(DEFAULT_FILE, environ | {f"DYNAMO_{variable}": value})
 
 
+@pytest.mark.parametrize("service", ["DYNAMO_NODE", "DYNAMO_NODE_0", "DYNAMO_CLUSTER_PORT"])
+def test_the_variables_of_a_kubernetes_service_are_not_settings(
+    environ: dict[str, str], service: str
+) -> None:
+    suffixes = ["SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_CLIENT_PORT", "PORT"]
+    suffixes += [f"PORT_7001_TCP{x}" for x in ("", "_PROTO", "_PORT", "_ADDR")]
+    links = {f"{service}_{suffix}": "7001" for suffix in suffixes}
+    settings = load(DEFAULT_FILE, environ | links | {"DYNAMO_NODE_NAME": "dynamo-1"})
+    assert settings.name == "dynamo-1"
+    for mistake in ("DYNAMO_NODE_DRAIN", "DYNAMO_NODE_PEER_PORT"):
+        with pytest.raises(ConfigError, match=mistake):
+            load(DEFAULT_FILE, environ | links | {mistake: "1"})
+    with pytest.raises(ConfigError, match="DYNAMO_NODE_PORT"):
+        load(DEFAULT_FILE, environ | {"DYNAMO_NODE_PORT": "7001"})
+
+
 @pytest.mark.parametrize(
     ("host", "listens"), [("dynamo-4", "0.0.0.0"), ("DYNAMO-4.lan", "0.0.0.0"), ("x", "127.0.1.1")]
 )
