@@ -265,10 +265,15 @@ def test_a_missing_or_unwritable_secret_file_is_reported(ring: SecureRing, capsy
     assert wait_until(lambda: "the secret file of n2 is missing" in diagnosis(capsys), 30, 0.1)
     Path("n2/cluster.secret.part").mkdir()  # unlike a mode, this also stops root from writing
     assert "replace it with your secret file" in refusal(capsys, "install")
-    for verb, more in (("install", ()), ("use", ("--yes",)), ("retire", ())):
-        main(["secret", verb, SECRET, *more])
+    for verb in ("install", "use", "retire"):
+        files = {name: read_ring_file(Path(name, "cluster.secret")) for name in ("n1", "n3")}
+        phases(capsys, verb, "--files-only")
+        assert files == {name: read_ring_file(Path(name, "cluster.secret")) for name in files}
+        written = read_ring_file(Path(SECRET)), read_client_key(Path("ring/admin.key"))
         shutil.copy2(SECRET, "n2")
         phases(capsys, verb)
+        # The files that were deployed must not become outdated when the phase starts.
+        assert written == (read_ring_file(Path(SECRET)), read_client_key(Path("ring/admin.key")))
     assert phases(capsys, "status") == ["current"] * 3
     assert "secret" not in diagnosis(capsys)
 

@@ -43,6 +43,12 @@ GET_CURRENT_FILE = (
 SECRET = click.argument("file", type=click.Path(path_type=Path), metavar="SECRET")
 KEYS = click.argument("clients", nargs=-1, type=click.Path(path_type=Path), metavar="[KEY]...")
 FORCE = click.option("--force", is_flag=True, help="Continue without the nodes that are down.")
+FILES_ONLY = click.option(
+    "--files-only",
+    is_flag=True,
+    help="Update SECRET and the key files, but no node. If the nodes' secret file is read-only, "
+    "replace it with SECRET, then repeat the command without this option.",
+)
 
 
 class _Rotation:
@@ -264,6 +270,16 @@ class _Rotation:
             raise Unfinished(text, hint="Run this command again")
         self._write(secret)
 
+    def write_files(self, secret: keyring.RingSecret, phase: str, verb: str) -> None:
+        """Write the files of `phase`, for an operator who copies them to the nodes."""
+        secret = self._with_usable_context_key(secret)
+        self._verify(phase)
+        keyring.outdated_client_keys(self._clients, secret)
+        self._write(secret)
+        keyring.update_client_keys(self._clients, secret)
+        text = f"No node has changed. Replace each node's secret file with {self._file}."
+        self.print(text, self.command(verb))
+
     def _with_usable_context_key(self, secret: keyring.RingSecret) -> keyring.RingSecret:
         states = self._states
         if old := [name for name, x in states.items() if not x.get("keeps_context_key")]:
@@ -399,8 +415,14 @@ def secret() -> None:
     help="Discard an installed secret that SECRET lacks. Key files that were updated for it must "
     "be updated again before `use`.",
 )
+@FILES_ONLY
 def install(
-    shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, replace_pending: bool = False
+    shell: Shell,
+    file: Path,
+    clients: tuple[Path, ...],
+    force: bool,
+    replace_pending: bool = False,
+    files_only: bool = False,
 ) -> None:
     """Create a new secret, and make every node accept it.
 
@@ -416,6 +438,9 @@ def install(
     rotation.check(force, OLD, "install")
     if not held.next:
         held = held.with_next(identity_of(rotation.ring.cluster, held).tag)
+    if files_only:
+        rotation.write_files(held, INSTALLED, "install")
+        return
     rotation.distribute(held, INSTALLED)
     rotation.print(
         "The new secret is installed. Deploy updated key files to all clients.",
@@ -428,7 +453,15 @@ def install(
 @KEYS
 @FORCE
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: bool) -> None:
+@FILES_ONLY
+def use(
+    shell: Shell,
+    file: Path,
+    clients: tuple[Path, ...],
+    force: bool,
+    yes: bool,
+    files_only: bool = False,
+) -> None:
     """Switch the nodes to the new secret, one at a time.
 
     Clients need a key file that `install` has updated. Others cannot connect.
@@ -444,6 +477,9 @@ def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: b
         effect = "This locks out every client whose key file has not been updated"
         confirm(shell, rotation.ring.cluster, yes, effect)
         held = held.with_next_in_use()
+    if files_only:
+        rotation.write_files(held, IN_USE, "use")
+        return
     rotation.distribute(held, IN_USE)
     rotation.print("The new secret is in use.", rotation.command("retire"))
 
@@ -452,7 +488,10 @@ def use(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, yes: b
 @SECRET
 @KEYS
 @FORCE
-def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> None:
+@FILES_ONLY
+def retire(
+    shell: Shell, file: Path, clients: tuple[Path, ...], force: bool, files_only: bool = False
+) -> None:
     """Make every node reject the old secret.
 
     Deploy the updated key files: until then, clients still trust a server that has the old secret.
@@ -465,6 +504,9 @@ def retire(shell: Shell, file: Path, clients: tuple[Path, ...], force: bool) -> 
         then = rotation.command("use")
         raise Refused("the new secret is not in use yet", then=then, code="wrong_state")
     rotation.check(force, IN_USE, "use")
+    if files_only:
+        rotation.write_files(rotation.secret._replace(previous=""), CURRENT, "retire")
+        return
     is_over = rotation.is_finished() and not rotation.secret.previous
     rotation.distribute(rotation.secret._replace(previous=""), CURRENT)
     outcome = "No rotation is in progress" if is_over else "The old secret is retired"

@@ -118,7 +118,8 @@ class SecretRotation:
         except SecretFileError as error:
             raise Refusal(
                 f"{settings.name}: {error}. If it is mounted read-only, replace it with your "
-                "secret file, and run this command again",
+                "secret file, and run this command again. For containers, see `dynamo docs "
+                "containers`",
                 code="wrong_state",
             ) from None
         if held.context_key and not secret.context_key:
