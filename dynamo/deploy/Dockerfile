@@ -1,4 +1,4 @@
-# A dynamo node. See docs/operating/containers.md. Build it from the root of a clone:
+# A dynamo node or gateway. See docs/operating/containers.md. Build it from the root of a clone:
 #
 #     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
 
@@ -9,12 +9,13 @@ WORKDIR /src
 COPY pyproject.toml setup.cfg README.md ./
 COPY dynamo dynamo
 RUN python -m venv /opt/dynamo \
-    && DYNAMO_COMPILED=1 /opt/dynamo/bin/pip install --no-cache-dir ".[metrics]"
+    && DYNAMO_COMPILED=1 /opt/dynamo/bin/pip install --no-cache-dir ".[metrics,web]"
 
 FROM python:3.14-slim
 RUN groupadd --gid 10001 dynamo \
     && useradd --no-log-init --uid 10001 --gid 10001 --home-dir /var/lib/dynamo dynamo \
-    && install -d -o 10001 -g 10001 -m 700 /var/lib/dynamo /var/lib/dynamo-backups /etc/dynamo
+    && install -d -o 10001 -g 10001 -m 700 \
+        /var/lib/dynamo /var/lib/dynamo-backups /backups /etc/dynamo /etc/dynamo-gateway
 COPY --from=build /opt/dynamo /opt/dynamo
 ENV PATH=/opt/dynamo/bin:$PATH
 # Fail the build unless the compiled modules load.

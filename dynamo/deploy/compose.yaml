@@ -15,7 +15,8 @@ x-container: &container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
-# For `dynamo backup /var/lib/dynamo-backups/NAME`. Each node writes its own subdirectory.
+# For snapshots that are taken without --fetch. `down --volumes` deletes them with the data, so use
+# the volume of the admin service for backups.
 x-backups: &backups backups:/var/lib/dynamo-backups
 
 # The image's health check reports readiness.
@@ -39,6 +40,7 @@ x-node: &node
       condition: service_completed_successfully
   restart: unless-stopped
   stop_grace_period: 60s
+  mem_limit: ${NODE_MEMORY_LIMIT:-0}  # 0 is no limit
 
 services:
   secrets:
@@ -71,9 +73,53 @@ services:
     volumes: ["data-4:/var/lib/dynamo", "secrets:/etc/dynamo:ro", *backups]
     profiles: [five]
 
+  # For `docker compose run --rm admin COMMAND`. It can write the secrets and the backups.
+  admin:
+    <<: *container
+    profiles: [admin]
+    command: [dynamo, status]
+    environment:
+      DYNAMO_URL: dynamo://dynamo
+      DYNAMO_KEY: /etc/dynamo/admin.key
+      TMPDIR: /var/lib/dynamo  # an anonymous volume, because /tmp is in memory
+    healthcheck:
+      disable: true
+    volumes:
+      - secrets:/etc/dynamo
+      - gateway:/etc/dynamo-gateway
+      - dynamo-backups:/backups
+      - /var/lib/dynamo
+
+  # Serves HTTP and Redis clients. It has its own access key, and not the ring's secret.
+  gateway:
+    <<: *container
+    profiles: [gateway]
+    command:
+      - dynamo
+      - gateway
+      - --url=dynamo://dynamo
+      - --host=0.0.0.0
+      - --redis-port=6379
+      - --tokens=/etc/dynamo-gateway/tokens
+    # The ports have no TLS, so they are published only on this machine.
+    ports: ["127.0.0.1:8098:8098", "127.0.0.1:6379:6379"]
+    healthcheck:
+      test:
+        - CMD
+        - python
+        - -c
+        - import urllib.request as r;
+          r.build_opener(r.ProxyHandler({})).open('http://127.0.0.1:8098/readyz')
+    volumes: ["gateway:/etc/dynamo-gateway:ro"]
+    restart: unless-stopped
+
 volumes:
   secrets:
+  gateway:
   backups:
+  # Compose never deletes an external volume. Create it with `docker volume create dynamo-backups`.
+  dynamo-backups:
+    external: true
   data-0:
   data-1:
   data-2:

@@ -5,7 +5,7 @@
 #     kubectl apply -f dynamo/deploy/statefulset.yaml
 #     sh dynamo/deploy/rollout.sh    # after each later change
 #
-# A pod has no volume for backups: use `dynamo backup --fetch` from a machine or pod that has one.
+# backup.yaml adds a nightly backup, and gateway.yaml serves HTTP and Redis clients.
 
 # The seed name. It lists all pods, because they must find each other to become ready.
 apiVersion: v1
@@ -59,7 +59,7 @@ spec:
     metadata:
       labels: {app.kubernetes.io/name: dynamo}
     spec:
-      # Service links would add DYNAMO_* variables, which a node could mistake for settings.
+      # Nodes before 0.8.0 can mistake the variables of a Service for settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60

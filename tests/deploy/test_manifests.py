@@ -10,16 +10,20 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests.support.pods import DEPLOY, compose, health_check, image_environment, kubernetes_objects
 
+MANIFESTS = ("statefulset.yaml", "backup.yaml", "gateway.yaml")
+
 
 @pytest.mark.thorough
-def test_the_statefulset_matches_the_kubernetes_schema(tmp_path: Path) -> None:
+def test_the_manifests_match_the_kubernetes_schema(tmp_path: Path) -> None:
     tool = shutil.which("kubernetes-validate", path=Path(sys.executable).parent)
     if tool is None:
         pytest.skip("kubernetes-validate is not installed")
-    good, bad = DEPLOY / "statefulset.yaml", tmp_path / "bad.yaml"
+    good, bad = tmp_path / "good.yaml", tmp_path / "bad.yaml"
+    good.write_text("---\n".join((DEPLOY / name).read_text() for name in MANIFESTS))
     bad.write_text(good.read_text().replace("livenessProbe", "livelinessProbe"))
     for file in (good, bad):
         done = subprocess.run([tool, "--strict", file], capture_output=True, check=False)
@@ -92,6 +96,26 @@ def test_the_rollout_script_rejects_an_invalid_timeout() -> None:
     argv = ["/bin/sh", DEPLOY / "rollout.sh"]
     done = subprocess.run(argv, env={"TIMEOUT": "5m", "PATH": "/missing"}, capture_output=True)
     assert (done.returncode, b"TIMEOUT" in done.stderr) == (2, True)
+
+
+@pytest.mark.parametrize("arguments", [[], ["status", __file__], ["install"], ["use", "missing"]])
+def test_the_rotation_script_rejects_invalid_arguments(arguments: list[str]) -> None:
+    argv = ["/bin/sh", DEPLOY / "rotate.sh", *arguments]
+    assert subprocess.run(argv, env={"PATH": "/missing"}, capture_output=True).returncode == 2
+
+
+def test_backups_and_gateways_lack_the_label_of_the_nodes() -> None:
+    """The Services, the disruption budget and the steps that delete volumes select by it."""
+    (label,) = kubernetes_objects()[-1]["spec"]["selector"]["matchLabels"].items()
+    for name in MANIFESTS:
+        objects = json.dumps([*yaml.safe_load_all((DEPLOY / name).read_text())])
+        assert ('"{}": "{}"'.format(*label) in objects) == (name == "statefulset.yaml")
+
+
+def test_compose_cannot_delete_the_volume_of_fetched_backups() -> None:
+    project = yaml.safe_load((DEPLOY / "compose.yaml").read_text())
+    (mount,) = [x for x in project["services"]["admin"]["volumes"] if x.endswith(":/backups")]
+    assert project["volumes"][mount.partition(":")[0]] == {"external": True}
 
 
 def test_the_systemd_unit_keeps_the_disk_failure_marker() -> None:

@@ -42,8 +42,15 @@ def steps(page: Path, heading: str, block: int = 0) -> list[Step]:
 class Terminal:
     """A shell that writes its output to `folder`. Closing it kills every process it started."""
 
-    def __init__(self, folder: Path, shell: list[str], environment: dict[str, str] | None) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        shell: list[str],
+        environment: dict[str, str] | None,
+        timeout_s: float = COMMAND_TIMEOUT_S,
+    ) -> None:
         self.folder = folder
+        self._timeout_s = timeout_s
         self._count = 0
         self._shell = subprocess.Popen(
             shell,
@@ -70,7 +77,7 @@ class Terminal:
         # In a loop, only the last exit code is returned, so the trap reports earlier failures.
         script = f"failed=0; trap 'failed=$?' ERR; {{ {command}\n}} < /dev/null &> '{output}'"
         self._shell.stdin.write(f"{script}; echo $failed\n".encode())
-        is_done = select.select([self._shell.stdout], [], [], COMMAND_TIMEOUT_S)[0]
+        is_done = select.select([self._shell.stdout], [], [], self._timeout_s)[0]
         exit_code = int(self._shell.stdout.readline()) if is_done else "timed out"
         printed = output.read_text("utf-8")
         print(f"$ {command}  # {time.monotonic() - began:.1f} s\n{printed}")
