@@ -37,7 +37,10 @@ in_pod='
     read -r secret key
     echo "$secret" | base64 -d > cluster.secret
     echo "$key" | base64 -d > admin.key
-    DYNAMO_KEY=admin.key dynamo secret "$@" cluster.secret > /dev/null
+    status=0
+    DYNAMO_KEY=admin.key dynamo secret "$@" cluster.secret > /dev/null 2> messages || status=$?
+    sed -E "s/^Next: dynamo secret (install|use|retire) .*/Next: rotate.sh \1/" messages >&2
+    [ "$status" = 0 ] || exit "$status"
     echo "$(base64 -w 0 cluster.secret) $(base64 -w 0 admin.key)"
 '
 

@@ -249,7 +249,7 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kube
     ring.run(f"until {redis} set greeting hello; do sleep 1; done")
 
     first_secret = ring.run("cat secrets/cluster.secret")
-    ring.run("sh dynamo/deploy/rotate.sh use secrets/cluster.secret", code=2)
+    ring.run("sh dynamo/deploy/rotate.sh use secrets/cluster.secret", code=8)
     ring.run("dynamo keys init other-secrets")
     ring.run("sh dynamo/deploy/rotate.sh install other-secrets/cluster.secret", code=2)
     ring.run("sh dynamo/deploy/rotate.sh install secrets/cluster.secret")  # and is repeated
