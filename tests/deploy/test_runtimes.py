@@ -145,7 +145,7 @@ def kubernetes(host: Host, cluster: None) -> Iterator[Kubernetes]:
     host.run(
         "kubectl get pods,pvc; kubectl logs --selector app.kubernetes.io/name --prefix || true"
     )
-    host.run("kill $(jobs -p) 2> /dev/null; rm -rf manifests secrets *-secrets")
+    host.run("kill $(jobs -p) || true; rm -rf manifests secrets *-secrets")
     ring.delete_everything()
 
 
