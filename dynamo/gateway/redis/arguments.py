@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import chain
 
 from dynamo.client.errors import AccessDenied, KeyInvalid
 from dynamo.core.base.config import Config
@@ -19,15 +20,17 @@ async def check_sizes(call: RingCall) -> None:
     keys = [scoped[1] for scoped in call.keys if scoped is not None]
     if not all(keys):
         raise refused("the key must not be empty")
-    if len(keys) > 1 and _limits(call.database) is None:
+    limits = _limits(call.database)
+    if limits is None and len(keys) > 1:
         with suppress(AccessDenied, KeyInvalid):
             await call.database.get(keys[0])  # the client fetches the ring for its first request
-    if not keys or (limits := _limits(call.database)) is None:
+        limits = _limits(call.database)
+    if limits is None or not keys:
         return  # the client checks a single write
     key_bytes_max, string_bytes_max = limits[0], limits[1] - PAYLOAD_OVERHEAD
     if (size := max(map(len, keys))) > key_bytes_max:
         raise refused(f"a key has {size:,} bytes; the limit is {key_bytes_max:,}")
-    if (size := max(max(map(len, request)) for request in call.requests)) > string_bytes_max:
+    if (size := max(map(len, chain(*call.requests)))) > string_bytes_max:
         raise refused(f"a value has {size:,} bytes; the limit is {string_bytes_max:,}")
 
 

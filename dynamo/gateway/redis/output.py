@@ -15,13 +15,16 @@ class Output:
         self._chunks: deque[bytearray] = deque()
 
     def add(self, data: bytes) -> None:
-        self.size += len(data)
-        if self._chunks and len(self._chunks[-1]) + len(data) <= CHUNK_BYTES:
+        size = len(data)
+        self.size += size
+        if self._chunks and len(self._chunks[-1]) + size <= CHUNK_BYTES:
             self._chunks[-1] += data
-            return
-        view = memoryview(data)
-        for start in range(0, len(data), CHUNK_BYTES):
-            self._chunks.append(bytearray(view[start : start + CHUNK_BYTES]))
+        elif size <= CHUNK_BYTES:
+            self._chunks.append(bytearray(data))
+        else:
+            view = memoryview(data)
+            for start in range(0, size, CHUNK_BYTES):
+                self._chunks.append(bytearray(view[start : start + CHUNK_BYTES]))
 
     def take(self) -> bytearray:
         """Remove and return the next chunk."""

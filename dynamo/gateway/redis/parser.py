@@ -93,9 +93,9 @@ class Parser:
                     rejection, self._rejection = self._rejection, None
                     raise rejection
             elif self._missing:
-                if not self._read_argument(bytes_max):
+                if not self._read_arguments(bytes_max):
                     return None
-                if not self._missing and self._rejection is None:
+                if self._rejection is None:
                     request, self._arguments, self._size = self._arguments, [], 0
                     return request
             elif buffer.startswith(b"*"):
@@ -115,49 +115,48 @@ class Parser:
         return None
 
     def _read_array_header(self, bytes_max: int) -> bool:
-        header = self._header(_ARRAY, SKIPPED_ARGUMENTS_MAX, "invalid multibulk length")
-        if header is None:
+        header = _ARRAY.match(self._buffer, 0, HEADER_BYTES_MAX)
+        if header is None or (count := int(header[1])) > SKIPPED_ARGUMENTS_MAX:
+            self._require_partial_header("invalid multibulk length")
             return False
-        count, end = header
-        del self._buffer[:end]
+        del self._buffer[: header.end()]
         self._missing = max(count, 0)
         if count * ARGUMENT_OVERHEAD > bytes_max:
             self._reject(bytes_max)
         return True
 
-    def _read_argument(self, bytes_max: int) -> bool:
+    def _read_arguments(self, bytes_max: int) -> bool:
+        """Read up to the request's end or an argument to skip. Return False if input is missing."""
         buffer = self._buffer
-        if not buffer.startswith(b"$"):
-            raise InvalidRequest(f"expected '$', got '{shown(bytes(buffer[:1]))}'")
-        header = self._header(_BULK, SKIPPED_BYTES_MAX, "invalid bulk length")
-        if header is None:
-            return False
-        length, start = header
-        end, size = start + length, self._size + length + ARGUMENT_OVERHEAD
-        if self._rejection is None and size > bytes_max:
-            self._reject(bytes_max)
-        if self._rejection is not None:
-            self._skipped_bytes = end + 2
-        elif len(buffer) < end + 2:
-            return False
-        elif not buffer.startswith(b"\r\n", end):
-            raise InvalidRequest("a bulk string is longer than its header says")
-        else:
+        while self._missing:
+            header = _BULK.match(buffer, 0, HEADER_BYTES_MAX)
+            if header is None or (length := int(header[1])) > SKIPPED_BYTES_MAX:
+                if buffer and not buffer.startswith(b"$"):
+                    raise InvalidRequest(f"expected '$', got '{shown(bytes(buffer[:1]))}'")
+                self._require_partial_header("invalid bulk length")
+                return False
+            start = header.end()
+            end, size = start + length, self._size + length + ARGUMENT_OVERHEAD
+            if size > bytes_max and self._rejection is None:
+                self._reject(bytes_max)
+            if self._rejection is not None:
+                self._skipped_bytes = end + 2
+                self._missing -= 1
+                break
+            if not buffer.startswith(b"\r\n", end):
+                if len(buffer) < end + 2:
+                    return False
+                raise InvalidRequest("a bulk string is longer than its header says")
             self._arguments.append(bytes(buffer[start:end]))
             self._size = size
+            self._missing -= 1
             del buffer[: end + 2]
-        self._missing -= 1
         return True
 
-    def _header(self, form: re.Pattern[bytes], limit: int, problem: str) -> tuple[int, int] | None:
-        """Return the number in the next line and that line's end, or None if it is incomplete."""
-        buffer = self._buffer
-        if match := form.match(buffer, 0, HEADER_BYTES_MAX):
-            if (number := int(match[1])) <= limit:
-                return number, match.end()
-        elif len(buffer) < HEADER_BYTES_MAX and b"\n" not in buffer:
-            return None
-        raise InvalidRequest(problem)
+    def _require_partial_header(self, problem: str) -> None:
+        """Raise for a line that is not a valid header, unless more of it can still arrive."""
+        if len(self._buffer) >= HEADER_BYTES_MAX or b"\n" in self._buffer:
+            raise InvalidRequest(problem)
 
     def _reject(self, bytes_max: int) -> None:
         start = self._arguments[:2]
