@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from enum import Enum, auto
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.replies import Reply, ReplyError
@@ -21,14 +21,16 @@ class Sharing(Enum):
 
 
 class RingCall(NamedTuple):
-    """A command or a transaction. `run` takes the database, or a `SharedRead` of it."""
+    """A command or a transaction. `run` takes the database or a `SharedRead`, and `arguments`."""
 
-    run: Callable[[Any], Awaitable[Reply]]
+    run: Callable[..., Awaitable[Reply]]
     database: Database
     requests: Sequence[list[bytes]]
     keys: Sequence[ScopedKey]
     writes: bool
     sharing: Sharing
+    arguments: Sequence[bytes] = ()
+    reserves_memory: bool = False  # whether it needs a `Reservation`
     is_transaction: bool = False
 
     @property

@@ -358,12 +358,26 @@ class Command(NamedTuple):
     arity: int
     keys: slice | None = ONE_KEY  # None stands for the whole database
     writes: bool = True
+    sharing: Sharing = Sharing.NONE
+    reserves_memory: bool = False  # whether it uses the current `Reservation`
+
+    def sharing_of(self, request: list[bytes]) -> Sharing:
+        """Return what a valid request can share with its neighbours, without changing any reply.
+
+        With optional arguments, it shares nothing. They are further keys, or conditions of EXPIRE,
+        which cannot be checked before the write, because that can add a bucket's default TTL.
+        """
+        return self.sharing if len(request) == abs(self.arity) else Sharing.NONE
+
+
+_read = partial(Command, writes=False, sharing=Sharing.GET)
+_shared_write = partial(Command, sharing=Sharing.WRITE)
 
 
 COMMANDS = {
-    b"get": Command(get, 2, writes=False),
-    b"strlen": Command(strlen, 2, writes=False),
-    b"type": Command(type_, 2, writes=False),
+    b"get": _read(get, 2),
+    b"strlen": _read(strlen, 2),
+    b"type": _read(type_, 2),
     b"set": Command(set_, -3),
     b"setex": Command(partial(setex, "setex", b"EX"), 4),
     b"psetex": Command(partial(setex, "psetex", b"PX"), 4),
@@ -371,30 +385,29 @@ COMMANDS = {
     b"getset": Command(getset, 3),
     b"getdel": Command(getdel, 2),
     b"getex": Command(getex, -2),
-    b"incr": Command(partial(incrby, 1), 2),
-    b"decr": Command(partial(incrby, -1), 2),
-    b"incrby": Command(partial(incrby, 1), 3),
-    b"decrby": Command(partial(incrby, -1), 3),
-    b"incrbyfloat": Command(incrbyfloat, 3),
-    b"expire": Command(partial(expire, "expire", b"EX"), -3),
-    b"pexpire": Command(partial(expire, "pexpire", b"PX"), -3),
-    b"expireat": Command(partial(expire, "expireat", b"EXAT"), -3),
-    b"pexpireat": Command(partial(expire, "pexpireat", b"PXAT"), -3),
+    b"incr": _shared_write(partial(incrby, 1), 2),
+    b"decr": _shared_write(partial(incrby, -1), 2),
+    b"incrby": _shared_write(partial(incrby, 1), 3),
+    b"decrby": _shared_write(partial(incrby, -1), 3),
+    b"incrbyfloat": _shared_write(incrbyfloat, 3),
+    b"expire": _shared_write(partial(expire, "expire", b"EX"), -3),
+    b"pexpire": _shared_write(partial(expire, "pexpire", b"PX"), -3),
+    b"expireat": _shared_write(partial(expire, "expireat", b"EXAT"), -3),
+    b"pexpireat": _shared_write(partial(expire, "pexpireat", b"PXAT"), -3),
     b"persist": Command(persist, 2),
-    b"ttl": Command(partial(ttl, b"EX"), 2, writes=False),
-    b"pttl": Command(partial(ttl, b"PX"), 2, writes=False),
-    b"expiretime": Command(partial(ttl, b"EXAT"), 2, writes=False),
-    b"pexpiretime": Command(partial(ttl, b"PXAT"), 2, writes=False),
-    b"mget": Command(mget, -2, ALL_KEYS, writes=False),
-    b"exists": Command(exists, -2, ALL_KEYS, writes=False),
+    b"ttl": _read(partial(ttl, b"EX"), 2),
+    b"pttl": _read(partial(ttl, b"PX"), 2),
+    b"expiretime": _read(partial(ttl, b"EXAT"), 2),
+    b"pexpiretime": _read(partial(ttl, b"PXAT"), 2),
+    b"mget": _read(mget, -2, ALL_KEYS, reserves_memory=True),
+    b"exists": _read(exists, -2, ALL_KEYS),
     b"mset": Command(mset, -3, KEY_VALUE_PAIRS),
     b"del": Command(delete, -2, ALL_KEYS),
     b"unlink": Command(delete, -2, ALL_KEYS),
     b"scan": Command(scan, -2, None, writes=False),
-    b"keys": Command(keys, 2, None, writes=False),
+    b"keys": Command(keys, 2, None, writes=False, reserves_memory=True),
     b"flushdb": Command(flushdb, -1, None),
 }
-INCREMENTS = {b"incr", b"decr", b"incrby", b"decrby", b"incrbyfloat"}
 EXPIRES = {b"expire", b"pexpire", b"expireat", b"pexpireat"}
 
 # Where refused commands have their keys, if that is not the first argument.
@@ -411,16 +424,3 @@ def keys_of(request: list[bytes]) -> list[bytes]:
     name = request[0].lower()
     positions = COMMANDS[name].keys if name in COMMANDS else _REFUSED_KEYS.get(name, ONE_KEY)
     return [] if positions is None else request[positions]
-
-
-def sharing(request: list[bytes]) -> Sharing:
-    """Return what a valid request can share with its neighbours, without changing any reply.
-
-    A condition of EXPIRE cannot be checked before the write, which can add a bucket's default TTL.
-    """
-    name = request[0].lower()
-    if name in INCREMENTS or (name in EXPIRES and len(request) == 3):
-        return Sharing.WRITE
-    command = COMMANDS[name]
-    is_read = not command.writes and command.keys is not None and len(request) == 2
-    return Sharing.GET if is_read else Sharing.NONE

@@ -177,7 +177,8 @@ class Connection(asyncio.Protocol):
         self._is_scheduled = False
         if self._is_closed:
             return
-        self._send_replies()
+        if self._slots or self._output.size:
+            self._send_replies()
         self._is_starting = True
         needs_input = self._start_commands()
         self._is_starting = False

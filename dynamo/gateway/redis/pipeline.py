@@ -15,7 +15,7 @@ import asyncio
 import logging
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from dynamo.client.errors import DynamoError
@@ -57,18 +57,23 @@ class Slot:
     failure: Failure | None = None  # if this command is its cause
 
 
+# Its result is the failure that affects later commands.
+_Progress = asyncio.Future[Failure | None]
+
+
 @dataclass(slots=True, eq=False)
 class _Group:
-    """Commands that run together. Its futures hold the failure that affects later commands."""
+    """Commands that run together. Only a group that waits for earlier ones has `started`."""
 
     first: RingCall
     members: list[tuple[Slot, RingCall]]
-    started: asyncio.Future[Failure | None]
-    finished: asyncio.Future[Failure | None]
+    is_open: bool = True  # whether it has not started yet
+    started: _Progress | None = None
+    finished: _Progress = field(init=False)  # its task
 
     def accepts(self, call: RingCall) -> bool:
         return (
-            not self.started.done()
+            self.is_open
             and call.sharing is self.first.sharing is not Sharing.NONE
             and call.database is self.first.database
             and call.keys == self.first.keys
@@ -100,7 +105,6 @@ class Pipeline:
         self._can_read = can_read
         self._resumed = asyncio.Event()
         self._loop = asyncio.get_running_loop()
-        self._tasks: set[asyncio.Task[None]] = set()
         self._last: dict[ScopedKey, _Group] = {}  # the last unfinished group on each key
         self._failures: dict[ScopedKey, Failure] = {}
         self._reported: deque[Failure] = deque()
@@ -149,20 +153,26 @@ class Pipeline:
             self._skip(slot, call, failure)
             return
         last = self._last
+        earlier: Collection[_Group] = ()
         if None in call.keys:
             earlier = {*last.values()}
-        else:
+        elif None in last or not last.keys().isdisjoint(call.keys):
             earlier = {last[key] for key in (None, *call.keys) if key in last}
         if len(earlier) == 1 and (group := next(iter(earlier))).accepts(call):
             group.members.append((slot, call))
             slot.is_shared = True
             return
-        group = _Group(call, [(slot, call)], self._loop.create_future(), self._loop.create_future())
-        last.update(dict.fromkeys(call.keys, group))
-        before = [other.started if other.overlaps(call) else other.finished for other in earlier]
-        task = self._loop.create_task(self._run(group, before, [x.finished for x in earlier]))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        group = _Group(call, [(slot, call)])
+        for key in call.keys:
+            last[key] = group
+        if earlier:
+            group.started = self._loop.create_future()
+            # Tasks start in order, so a group without `started` has started before this one.
+            before = [x.started if x.overlaps(call) else x.finished for x in earlier]
+            run = self._run(group, [*filter(None, before)], [x.finished for x in earlier])
+        else:
+            run = self._run(group)
+        group.finished = self._loop.create_task(run)
 
     def resume_reads(self) -> None:
         self._resumed.set()
@@ -170,12 +180,16 @@ class Pipeline:
     async def _run(
         self,
         group: _Group,
-        before_start: Sequence[asyncio.Future[Failure | None]],
-        before_end: Sequence[asyncio.Future[Failure | None]],
-    ) -> None:
-        failure = _latest([await future for future in before_start]) if before_start else None
-        group.started.set_result(failure)
-        is_read = group.first.sharing is Sharing.GET and len(group.members) > 1
+        before_start: Sequence[_Progress] = (),
+        before_end: Sequence[_Progress] = (),
+    ) -> Failure | None:
+        failure = None
+        if group.started is not None:
+            failure = _latest([await future for future in before_start])
+            group.started.set_result(failure)
+        group.is_open = False
+        is_shared = len(group.members) > 1
+        is_read = is_shared and group.first.sharing is Sharing.GET
         read = SharedRead(group.first.database) if is_read else None
         updates = []
         for slot, call in group.members:
@@ -188,7 +202,7 @@ class Pipeline:
                 failure = Failure(replies.UNAVAILABLE, slot.offset)
             if failure is not None:
                 self._skip(slot, call, failure)
-            elif call.sharing is Sharing.WRITE and len(group.members) > 1:
+            elif is_shared and call.sharing is Sharing.WRITE:
                 updates.append(self._run_command(slot, call))
             else:
                 failure = await self._run_command(slot, call, read)
@@ -199,7 +213,7 @@ class Pipeline:
         for key in group.first.keys:
             if self._last.get(key) is group:
                 del self._last[key]
-        group.finished.set_result(failure)
+        return failure
 
     def _skip(self, slot: Slot, call: RingCall, failure: Failure) -> None:
         if call.writes and None not in call.keys:
@@ -210,22 +224,26 @@ class Pipeline:
         self, slot: Slot, call: RingCall, read: SharedRead | None = None
     ) -> Failure | None:
         reply: Reply
-        with Reservation(self._memory):
-            try:
-                if call.writes and call.sharing is Sharing.NONE:
-                    await arguments.check_sizes(call)
-                reply = await call.run(read or call.database)
-            except ReplyError as error:
-                reply = error.with_traceback(None)  # its frames hold the values that were read
-            except DynamoError as error:
-                reply = replies.from_client_error(error.with_traceback(None))
-            except Exception:
-                log.exception("the Redis command %r failed", call.requests[0][0])
-                reply = ReplyError("internal error: see the gateway's log", replies.MAYBE_APPLIED)
+        try:
+            if call.writes and call.sharing is Sharing.NONE:
+                await arguments.check_sizes(call)
+            run = call.run(read or call.database, *call.arguments)
+            reply = await (self._with_reservation(run) if call.reserves_memory else run)
+        except ReplyError as error:
+            reply = error.with_traceback(None)  # its frames hold the values that were read
+        except DynamoError as error:
+            reply = replies.from_client_error(error.with_traceback(None))
+        except Exception:
+            log.exception("the Redis command %r failed", call.requests[0][0])
+            reply = ReplyError("internal error: see the gateway's log", replies.MAYBE_APPLIED)
         if isinstance(reply, ReplyError) and (call.writes or not reply.is_refusal):
             self.fail(slot, reply, call.keys)
         self._on_reply(slot, call, reply)
         return slot.failure
+
+    async def _with_reservation(self, run: Awaitable[Reply]) -> Reply:
+        with Reservation(self._memory):
+            return await run
 
 
 def _latest(failures: Iterable[Failure | None]) -> Failure | None:

@@ -143,13 +143,16 @@ class Session:
             if transaction.error is None:
                 transaction.add(request)
             return "QUEUED"
+        keys = [] if command.keys is None else request[command.keys]
         return RingCall(
-            lambda store: command.run(store, *request[1:]),
+            command.run,
             database,
             [request],
-            self._scoped(commands.keys_of(request)) or [None],
+            self._scoped(keys) or [None],
             command.writes,
-            commands.sharing(request),
+            command.sharing_of(request),
+            request[1:],
+            command.reserves_memory,
         )
 
     def _database(self) -> Database:
@@ -364,6 +367,6 @@ def _description(name: bytes) -> Reply:
     """Return a command's name, arity, flags, first key, last key and the step between keys."""
     if name in _LOCAL:
         return [name, _LOCAL[name][1], [], 0, 0, 0, [], [], [], []]
-    _, arity, keys, writes = COMMANDS[name]
+    _, arity, keys, writes, *_ = COMMANDS[name]
     positions = (0, 0, 0) if keys is None else (keys.start, (keys.stop or 0) - 1, keys.step)
     return [name, arity, ["write" if writes else "readonly"], *positions, [], [], [], []]

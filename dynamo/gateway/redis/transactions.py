@@ -93,9 +93,18 @@ class Transaction:
             run = self._set if self._is_setting else self._delete
         elif not writes:
             run = self._read
-        elif all(commands.sharing(request) is Sharing.WRITE for request in self._requests):
+        elif all(COMMANDS[x[0].lower()].sharing_of(x) is Sharing.WRITE for x in self._requests):
             sharing = Sharing.WRITE
-        return RingCall(run, database, self._requests, self.keys, writes, sharing, True)
+        return RingCall(
+            run,
+            database,
+            self._requests,
+            self.keys,
+            writes,
+            sharing,
+            reserves_memory=True,
+            is_transaction=True,
+        )
 
     # --- applying it ----------------------------------------------------------------------------
 
