@@ -24,7 +24,7 @@ PAGE = DOCS / "operating/containers.md"
 RELEASE_0_7 = "f462420c"
 COMMAND_TIMEOUT_S = 3_600  # compiling the image takes longest
 COMPILES = os.environ.get("CONTAINER_TESTS_COMPILE") != "0"
-VOLUMES = {"10Gi": 16, "100Gi": 3}  # how many the manifests can claim, by size
+VOLUMES = 24  # each claim uses one up, because they are not emptied
 
 
 def block(heading: str, number: int = 0) -> str:
@@ -87,17 +87,16 @@ class Host:
         self.run(f"sh {HERE}/daemons.sh kubernetes")
         load = f'sh {HERE}/daemons.sh load "$2"'
         self.run(f'docker() {{ if [ "$1" = push ]; then {load}; else command docker "$@"; fi; }}')
-        volumes = [self._volume(size, x) for size, count in VOLUMES.items() for x in range(count)]
+        volumes = [self._volume(f"volume-{number}") for number in range(VOLUMES)]
         manifest = self.directory / "volumes.json"
         manifest.write_text(json.dumps({"apiVersion": "v1", "kind": "List", "items": volumes}))
         self.run(f"kubectl apply --filename {manifest}")
 
-    def _volume(self, size: str, number: int) -> dict[str, object]:
-        name = f"volume-{size.lower()}-{number}"
+    def _volume(self, name: str) -> dict[str, object]:
         (path := self.directory / "volumes" / name).mkdir(parents=True)
         this_host = {"key": "kubernetes.io/hostname", "operator": "In", "values": ["lab"]}
         spec = {
-            "capacity": {"storage": size},
+            "capacity": {"storage": "100Gi"},
             "accessModes": ["ReadWriteOnce"],
             "local": {"path": str(path)},
             "nodeAffinity": {
