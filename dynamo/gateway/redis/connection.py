@@ -187,7 +187,7 @@ class Connection(asyncio.Protocol):
             if not needs_input:
                 self._schedule()  # other connections run first
         self._pipeline.resume_reads()
-        if self._session.transaction is None:
+        if self._pipeline.reported and self._session.transaction is None:
             self._pipeline.forget_failures(self._parser.offset)
         if needs_input:
             self._arrivals.time_ms(self._parser.received)

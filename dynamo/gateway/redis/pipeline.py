@@ -107,7 +107,7 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._last: dict[ScopedKey, _Group] = {}  # the last unfinished group on each key
         self._failures: dict[ScopedKey, Failure] = {}
-        self._reported: deque[Failure] = deque()
+        self.reported: deque[Failure] = deque()  # those that `forget_failures` has yet to forget
         self._offset = 0  # the failures that end here or earlier have been forgotten
 
     # --- failures -------------------------------------------------------------------------------
@@ -125,13 +125,13 @@ class Pipeline:
     def report(self, failure: Failure, received: int) -> None:
         """Note that an error is being sent, when the input has `received` bytes."""
         failure.until = received
-        self._reported.append(failure)
+        self.reported.append(failure)
 
     def forget_failures(self, offset: int) -> None:
         """Forget the failures whose errors were sent before the input reached `offset`."""
         self._offset = offset
-        while self._reported and self._reported[0].until <= offset:
-            failure = self._reported.popleft()
+        while self.reported and self.reported[0].until <= offset:
+            failure = self.reported.popleft()
             for key in failure.keys:
                 if self._failures.get(key) is failure:
                     del self._failures[key]
@@ -148,7 +148,8 @@ class Pipeline:
 
     def submit(self, slot: Slot, call: RingCall) -> None:
         """Run a command after the earlier ones on its keys."""
-        self.forget_failures(slot.offset)
+        if self.reported:
+            self.forget_failures(slot.offset)
         if self._failures and (failure := _latest(map(self._failures.get, (None, *call.keys)))):
             self._skip(slot, call, failure)
             return

@@ -29,6 +29,8 @@ def to_payload(string: bytes) -> bytes:
 
 def from_payload(payload: bytes) -> bytes | None:
     """Return the string that a payload holds, or None if it holds another type."""
+    if payload.startswith(_RAW):
+        return payload[1:]
     head = payload[1:2]
     if payload.startswith(_AUTO) and messagepack.is_text(head):
         try:
