@@ -9,6 +9,7 @@ transfers in `moves`.
 
 Invariants
   G1  Merging is commutative, associative and idempotent; an item never moves back in its order.
+      R3 has one exception, on a node that does not serve yet.
   G2  Leaving and removal are permanent, whatever items or counters arrive later. Only an operator
       can give the name to a new node, as its next generation (see `lineage`). A node that has
       departed itself defers to the ring about the removal of an owner.
@@ -26,6 +27,8 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 import mmh3
@@ -79,6 +82,7 @@ from dynamo.core.cluster.ring import (
     Member,
     Ownership,
     OwnershipTable,
+    first_replicas_differ,
     legacy_owners,
 )
 from dynamo.core.cluster.site_layout import factor_of, site_map
@@ -187,6 +191,8 @@ class ClusterState:
             and self._unknown_partitions == self._config.partitions
         ):
             self._bootstrap(initial_members)
+        elif initial_members and self.confirmed:
+            self._pin_first_replicas(initial_members)
         for member in initial_members:
             # Operators may expect that listing a node joins it.
             if self.status(member.name) == OUT:
@@ -219,6 +225,19 @@ class ClusterState:
         self.changed_keys.clear()  # every initial member computes the same items
         if [member.name for member in initial_members] == [self.name]:
             self._confirm()  # there is no other node to hear from
+
+    def _pin_first_replicas(self, initial_members: Sequence[Member]) -> None:
+        """Reissue in phase DONE the first records for which an edited list gives other replicas.
+
+        Nodes that lose their disks compute the first table from that list. Its records could win by
+        tie-breaker, which would change replicas without moving data. Reissuing needs no vote (see
+        `_restore_legacy_order`).
+        """
+        first = OwnershipTable(initial_members, self._config.n, self._config.partitions)
+        for partition, computed in enumerate(first.ownerships):
+            held = self.table.ownerships[partition]
+            if first_replicas_differ(held, computed):
+                self._set(f"r/{partition}", held._replace(phase=DONE))
 
     def bootstrap(self, initial_members: Sequence[Member]) -> None:
         """Merge the initial state of a ring into a running node (see `bootstrap`)."""
@@ -512,6 +531,9 @@ class ClusterState:
         primaries without changing the ring version, so clients would disagree indefinitely.
         Instead, the older order is reissued in phase DONE, which supersedes both. This needs no
         vote: the replicas are the same, and every proposal has a higher version.
+
+        Only this partition is reissued. If the list of initial members was edited, the computed
+        table may have the wrong replicas for the others.
         """
         first, held = (FIRST_VER, STABLE), self.table.ownerships[partition]
         if (
@@ -522,15 +544,15 @@ class ClusterState:
             return False
         if sorted(held.current) != sorted(received.current):
             return False
-        legacy = legacy_owners(self._initial_members, self._config.n, self._config.partitions)
-        self._initial_members = ()  # planning is expensive, and once is enough
-        if legacy[partition] not in (held.current, received.current):
+        owners = self._legacy_owners[partition]
+        if owners not in (held.current, received.current):
             return False
-        for other, owners in enumerate(legacy):
-            ownership = self.table.ownerships[other]
-            if ownership.epoch == first and sorted(ownership.current) == sorted(owners):
-                self._set(f"r/{other}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
+        self._set(f"r/{partition}", Ownership(FIRST_VER, DONE, tie_of(owners, ()), owners, ()))
         return True
+
+    @cached_property
+    def _legacy_owners(self) -> list[tuple[str, ...]]:
+        return legacy_owners(self._initial_members, self._config.n, self._config.partitions)
 
     def adopt(self, partition: int, ownership: Ownership) -> bool:
         """Adopt an ownership record if it is newer (R3), and return whether it was."""
@@ -558,6 +580,19 @@ class ClusterState:
         if is_removed_owner and name != self.name and desired and desired.status == IN:
             self._set("w/" + name, desired)
             self._update_members()
+
+    def prefer_first_replicas(self, items: Iterable[Sequence[Any]]) -> None:
+        """On a node that is not confirmed, take a peer's first records where the replicas differ.
+
+        Its own come from a list of initial members that may have been edited since the ring was
+        created. Confirmed nodes merge by tie-breaker, so all nodes still reach the same table.
+        """
+        for key, item in items:
+            if str(key).startswith("r/"):
+                with suppress(Malformed):  # `merge_all` counts it
+                    received = self._parse_item(key, item)
+                    if first_replicas_differ(self.table.ownerships[int(key[2:])], received):
+                        self._set(key, received)
 
     def _refute(self, claimed: NodeRecord) -> bool:
         mine = self.records[self.name]
@@ -659,7 +694,7 @@ class ClusterState:
         if not self.table.ownerships[partition].ver:
             self._unknown_partitions -= 1
         before = self.table.writers(partition)
-        self.table.adopt(partition, ownership)
+        self.table.replace(partition, ownership)
         after = self.table.writers(partition)
         self._owned.subtract(before)
         self._owned.update(after)

@@ -395,6 +395,8 @@ class Gossip:
             for key, item in items:
                 if str(key).startswith("w/"):
                     self._cluster.reinstate(key[2:], _read("w", item))
+        if not self._cluster.confirmed:
+            self._cluster.prefer_first_replicas(items)
         merged, refused = self._cluster.merge_all(items)
         self.stats["gossip_items_taken"] += merged
         if refused:

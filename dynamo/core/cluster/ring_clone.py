@@ -26,7 +26,7 @@ from dynamo.core.cluster.items import (
     NodeRecord,
     ReplicationFactor,
 )
-from dynamo.core.cluster.ring import DONE, FIRST_VER, STABLE, Member, OwnershipTable
+from dynamo.core.cluster.ring import DONE, Member, OwnershipTable, first_replicas_differ
 
 DROPPED = "nwlkst"  # kinds of items
 # META rows about the nodes of the original ring.
@@ -90,8 +90,7 @@ def _pinned_ownerships(rows: Mapping[bytes, bytes], first: OwnershipTable) -> di
     return {
         f"r/{partition}".encode(): _encode(ownership._replace(phase=DONE))
         for partition, ownership in _items(rows, "r").items()
-        if ownership.epoch == (FIRST_VER, STABLE)
-        and sorted(ownership.current) != sorted(first.owners(int(partition)))
+        if first_replicas_differ(ownership, first.ownerships[int(partition)])
     }
 
 
