@@ -173,9 +173,8 @@ class Cache:
         if degraded:
             _warn_degraded_delete()
         if data is None and calls.has_several_sites():
-            self.delete_many(
-                [key]
-            )  # under last write wins, this removes a value that is in transit
+            # Under last write wins, this removes a value that is in transit from another site.
+            self.delete_many([key])
         return data is not None
 
     def increment(
