@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
+import sys
 import time
 from collections import deque
 from contextlib import suppress
@@ -320,7 +321,7 @@ class Connection(asyncio.Protocol):
             self._slot_bytes -= slot.size
             self._shared_slots -= slot.is_shared
             if slot.failure is not None:
-                self._pipeline.report(slot.failure, self._parser.received)
+                self._pipeline.report(slot.failure, self._parser.received + self._unread_bytes())
             reply.reverse()
             while reply and not self._is_lost:
                 output.add(reply.pop())  # one part at a time, so that it is not in memory twice
@@ -328,6 +329,20 @@ class Connection(asyncio.Protocol):
             self._transport.write(output.take())
             if self._session.client is not None:
                 self._stalled_s = 0
+
+    def _unread_bytes(self) -> int:
+        """The input that waits in the kernel. Its size is unknown with TLS, and on Windows."""
+        if self._is_lost or self._transport.get_extra_info("sslcontext") is not None:
+            return 0
+        with suppress(ImportError, OSError, ValueError):
+            import fcntl
+            import termios
+
+            count = fcntl.ioctl(
+                self._transport.get_extra_info("socket"), termios.FIONREAD, bytes(4)
+            )
+            return int.from_bytes(count, sys.byteorder)
+        return 0
 
     def _close(self) -> None:
         """With unread input, closing would reset the connection, which can discard replies."""

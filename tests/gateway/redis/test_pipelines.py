@@ -1,6 +1,8 @@
 """Commands on one key of one connection: what they share, and which of them fail together."""
 
 import asyncio
+import fcntl
+import termios
 import threading
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 import dynamo
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
+from dynamo.gateway.redis.output import CHUNK_BYTES
 from dynamo.testing import FakeAsyncClient
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener, request
@@ -29,6 +32,12 @@ def listening(fake):
 def run(redis, *commands):
     """Send a pipeline, and return its replies, with only the codes of errors."""
     return [getattr(x, "code", x) for x in redis.pipeline(*map(str.split, commands))]
+
+
+def deliver(redis, *commands):
+    """Send a pipeline, and wait until the gateway's side of the connection has received it."""
+    redis.send(b"".join(request(*command) for command in commands))
+    until(lambda: not any(fcntl.ioctl(redis.socket, termios.TIOCOUTQ, bytes(4))))
 
 
 def operations(fake):
@@ -118,13 +127,30 @@ def test_all_increments_of_a_shared_write_report_its_unknown_outcome(redis, fake
     ],
     ids=lambda command: f"{command[0]}-{len(request(*command))}",
 )
-def test_commands_queued_for_the_key_of_a_refused_one_are_not_run(redis, refused):
-    count = 2 * limits.SHARING_PIPELINE_MAX
-    first, *failed, last = redis.pipeline(
-        ("INCR", "n"), refused, *[("INCR", "n")] * count, ("INCR", "other")
-    )
+def test_commands_queued_for_the_key_of_a_refused_one_are_not_run(redis, refused, slow_key):
+    increments = [("INCR", "n")] * 2 * limits.SHARING_PIPELINE_MAX
+    commands = [("SET", "slow", 1), ("INCR", "n"), refused, *increments, ("INCR", "other")]
+    deliver(redis, *commands)
+    slow_key.set()
+    _, first, *failed, last = [redis.read() for _ in commands]
     assert (first, {error.code for error in failed}, last) == (1, {"UNSUPPORTED"}, 1)
     assert redis("INCR", "n") == 2  # it was sent after the error
+
+
+def test_a_command_that_waits_in_the_socket_when_the_error_is_sent_is_not_run(
+    listening, redis, slow_key
+):
+    # These fill the pipeline and the input buffer, so that the gateway stops reading.
+    filler = [("PING",)] * limits.PIPELINE_MAX + [("ECHO", bytes(CHUNK_BYTES))]
+    commands = [("SET", "slow", 1), ("SETNX", "n", 0), *filler]
+    deliver(redis, *commands)
+    with RedisClient(listening.port) as other:
+        assert other("PING") == "PONG"
+    deliver(redis, ("INCR", "n"))
+    slow_key.set()
+    for _ in commands:
+        redis.read()
+    assert (redis.read().code, redis("INCR", "n")) == ("UNSUPPORTED", 1)
 
 
 def test_a_command_that_began_to_arrive_before_the_error_is_not_run(redis):
