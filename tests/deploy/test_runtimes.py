@@ -270,7 +270,9 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kube
 
     # The pods return with empty volumes, and create a new ring.
     ring.ledger("write after-the-backup")
-    ring.run("kubectl delete pvc,pods --selector app.kubernetes.io/name=dynamo")
+    ring.run("kubectl delete pvc,pods --selector app.kubernetes.io/name=dynamo --wait=false")
+    logs = "kubectl logs --selector app.kubernetes.io/name=dynamo --since 20s --tail -1 || true"
+    ring.host.wait(lambda: "created a new one" in ring.run(logs))
     ring.follow("Restore a ring on Kubernetes", 1, 2, 3, 4, BACKUP="$BACKUP")
     ring.verify()
 
