@@ -18,6 +18,7 @@ from dynamo.core.cluster.failure_detector import (
     UP,
     FailureDetector,
 )
+from dynamo.core.cluster.ring import DONE, OwnershipTable
 from tests.support.failure_detector import CONFIG, fast_detector
 from tests.support.manual_ring import ManualRing
 
@@ -134,8 +135,12 @@ def test_configured_member_list_does_not_change_an_existing_ring():
     hand.kill("n1")
     hand.members.append(hand.members[0]._replace(name="n4"))
     node = hand.start("n1")
-    # The records that the new list would compute differently are reissued in a later phase.
-    assert [x._replace(phase=0) for x in node.table.ownerships] == ownerships
+    # Only the records that the new list would compute differently are reissued in a later phase.
+    edited = OwnershipTable(hand.members, node.table.n, len(ownerships))
+    assert node.table.ownerships == [
+        held if {*held.current} == {*edited.owners(partition)} else held._replace(phase=DONE)
+        for partition, held in enumerate(ownerships)
+    ]
     assert [event for event in node.events if event[0] == "listed and no member"] == [
         ("listed and no member", "n4")
     ]

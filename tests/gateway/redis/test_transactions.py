@@ -7,21 +7,11 @@ import pytest
 import dynamo
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
-from dynamo.testing import FakeAsyncClient
+from tests.gateway.redis.test_pipelines import fake as fake
+from tests.gateway.redis.test_pipelines import listening as listening
 from tests.support.redis_client import RedisClient, redis_listener
 
 pytestmark = pytest.mark.net
-
-
-@pytest.fixture
-def fake():
-    return FakeAsyncClient(bucket="redis0")
-
-
-@pytest.fixture
-def listening(fake):
-    with redis_listener(fake, allows_nx=False) as started:
-        yield started
 
 
 def codes(reply):
