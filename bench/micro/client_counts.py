@@ -1,0 +1,284 @@
+"""Counts the work that the client does for each request, without nodes and in virtual time.
+
+The real clients and the real importer talk to three scripted nodes over ZeroMQ's `inproc`
+transport. The nodes respond only when the client waits, so every run sends the same frames. Their
+work is not counted.
+
+    python -m bench.micro.client_counts [WORKLOAD ...]     bytecodes per request
+    python -m bench.micro.client_counts --profile WORKLOAD     the same, by function
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import selectors
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from types import CodeType, FrameType, SimpleNamespace
+from typing import Any, Protocol
+from unittest.mock import patch
+
+import zmq
+
+import dynamo
+from dynamo.bulk.import_items import RecordPosition
+from dynamo.bulk.import_job import open_import
+from dynamo.bulk.importing import Importer
+from dynamo.bulk.mapping import FieldOptions
+from dynamo.client import deadlines
+from dynamo.client.api.raw import Raw
+from dynamo.client.drivers.sockets import Sockets, shared_context
+from dynamo.client.drivers.thread_driver import BlockingDriver
+from dynamo.client.encoding.codec import Coder
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.datafiles import ReadOptions
+
+WORKLOADS = (
+    "get",
+    "put",
+    "get_many",
+    "put_many",
+    "async_get",
+    "async_put",
+    "tasks_get",
+    "tasks_put",
+    "import",
+)
+REQUESTS, SINGLE_REQUESTS = 256, 32  # per measurement
+TASKS = 64
+PARTITIONS = 16
+URL = "dynamo://127.0.0.1:1"  # replaced by an `inproc` address
+VALUE = b"v" * 100
+_TAG = b"scripted"
+_PAYLOAD = Coder().encode("", VALUE)
+_STAMP_MS = 1_800_000_000_000
+
+
+class Meter(Protocol):
+    """Counts work between each `start` and the next `stop`."""
+
+    def start(self) -> None: ...
+    def stop(self) -> None: ...
+
+
+class BytecodeMeter:
+    """Counts the bytecodes that run in the `dynamo` package, by function."""
+
+    def __init__(self) -> None:
+        self._counts: dict[CodeType, list[int]] = {}
+        self._package = str(Path(dynamo.__file__).parent)
+        self._previous = sys.gettrace()
+
+    def start(self) -> None:
+        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`
+        sys.settrace(self._on_call)
+
+    def stop(self) -> None:
+        sys.settrace(self._previous)
+
+    def _on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
+        if not frame.f_code.co_filename.startswith(self._package):
+            return None
+        count = self._counts.setdefault(frame.f_code, [0])
+
+        def on_step(frame: FrameType, event: str, argument: Any) -> None:
+            if event == "opcode":
+                count[0] += 1
+
+        frame.f_trace = on_step
+        frame.f_trace_opcodes, frame.f_trace_lines = True, False
+        return on_step
+
+    @property
+    def counts(self) -> Counter[CodeType]:
+        return Counter({code: count for code, (count,) in self._counts.items()})
+
+
+class ScriptedNodes:
+    """Three nodes at which every request succeeds, and the clock that their responses advance."""
+
+    def __init__(self) -> None:
+        self.meter: Meter | None = None
+        self.clock_ns = {deadlines._CLOCK: 10**15}
+        self._sockets = {f"n{i}": shared_context().socket(zmq.ROUTER) for i in (1, 2, 3)}
+        for name, socket in self._sockets.items():
+            socket.bind(self.endpoint(f"127.0.0.1:{name[1:]}"))
+
+    def endpoint(self, address: str) -> str:
+        return f"inproc://{id(self)}-{address}"
+
+    def close(self) -> None:
+        for socket in self._sockets.values():
+            socket.close(0)
+
+    def respond(self) -> None:
+        """Respond to each frame that has arrived."""
+        if self.meter is not None:
+            self.meter.stop()
+        self.clock_ns[deadlines._CLOCK] += 2_000_000
+        for name, socket in self._sockets.items():
+            while int(socket.getsockopt(zmq.EVENTS)) & zmq.POLLIN:
+                client, frame = socket.recv_multipart()
+                requests = frames.decode_frame(frame, b"", m.FROM_CLIENT)[3]
+                responses = [_response(name, request) for request in requests]
+                socket.send_multipart([client, frames.encode_frame(_TAG, name, 1, 0, responses)])
+        if self.meter is not None:
+            self.meter.start()
+
+    @contextmanager
+    def measuring(self, meter: Meter) -> Iterator[None]:
+        """Count the client's work in the block."""
+        self.meter = meter
+        meter.start()
+        try:
+            yield
+        finally:
+            meter.stop()
+            self.meter = None
+
+
+def _response(node: str, request: m.Request) -> m.Message:
+    if isinstance(request, m.Put):
+        return m.PutOk(request.req, request.key * 2, [], [node, "n2"], [], stamp_ms=_STAMP_MS)
+    if isinstance(request, m.Get):
+        part, check = (1 << 10 | 2, b"checksum") if request.flags & m.DIRECT else (0, b"")
+        if request.flags & m.BRIEF:
+            return m.GetOk(request.req, b"", [], [node], part, check)
+        return m.GetOk(request.req, request.key * 2, [[_STAMP_MS, _PAYLOAD]], [node], part, check)
+    if isinstance(request, m.Status):
+        return m.StatusIs(request.req, b'{"buckets": []}')
+    members = [[f"n{i}", "127.0.0.1", i] for i in (1, 2, 3)]
+    owners = bytes([3, 0, 0, 0, 1, 0, 2]) * PARTITIONS
+    limits = [1024, 4 << 20, 10_000]
+    return m.RingIs(request.req, "ring", 1, 3, PARTITIONS, 2, 2, members, owners, limits)
+
+
+@contextmanager
+def _scripted_nodes() -> Iterator[ScriptedNodes]:
+    """Connect new clients to scripted nodes, and make the blocking driver's waits serve them."""
+    with closing(ScriptedNodes()) as nodes, ExitStack() as stack:
+
+        def connect(_: Sockets, socket: zmq.Socket[bytes], address: str) -> None:
+            socket.connect(nodes.endpoint(address))
+
+        def after_responses(wait: Callable[..., Any]) -> Callable[..., Any]:
+            def respond_and_wait(*arguments: Any) -> Any:
+                nodes.respond()
+                return wait(*arguments)
+
+            return respond_and_wait
+
+        clock = SimpleNamespace(clock_gettime_ns=nodes.clock_ns.get, time_ns=time.time_ns)
+        stack.enter_context(patch.object(deadlines, "time", clock))
+        stack.enter_context(patch.object(Sockets, "_connect", connect))
+        for name in ("_select", "_poll_nodes"):
+            wait = after_responses(getattr(BlockingDriver, name))
+            stack.enter_context(patch.object(BlockingDriver, name, wait))
+        yield nodes
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    """An event loop in the nodes' time, in which they respond whenever it is idle."""
+
+    def __init__(self, nodes: ScriptedNodes) -> None:
+        class Selector(selectors.DefaultSelector):
+            def select(self, timeout: float | None = None) -> Any:
+                if timeout != 0:
+                    nodes.respond()
+                return super().select(0)
+
+        self._nodes = nodes
+        super().__init__(Selector())
+
+    def time(self) -> float:
+        return self._nodes.clock_ns[deadlines._CLOCK] / 1e9
+
+
+def _call(kv: Any, workload: str, keys: list[str], folder: str) -> Callable[[], Any]:
+    """Prepare a workload of the blocking client."""
+    if workload == "get":
+        return lambda: [kv.get(key) for key in keys]
+    if workload == "put":
+        return lambda: [kv.put(key, VALUE) for key in keys]
+    if workload == "get_many":
+        return lambda: kv.get_many(keys).check()
+    if workload == "put_many":
+        return lambda: kv.put_many(dict.fromkeys(keys, VALUE)).check()
+    file = Path(folder, "rows.jsonl")
+    file.write_text("".join(json.dumps({"key": x, "value": VALUE.decode()}) + "\n" for x in keys))
+
+    def store() -> None:
+        start = RecordPosition(1, 1)
+        with open_import(str(file), "default", ReadOptions(), FieldOptions(), start) as job:
+            importer = Importer(Raw(kv))
+            importer.store(job._reader.items(job._rows(lambda _: None)))
+            job._reader.find_duplicates()
+        assert importer.outcomes == {"written": len(keys)}, importer.outcomes
+
+    return store
+
+
+async def _run_tasks(kv: Any, workload: str, keys: list[str]) -> None:
+    remaining = iter(keys)
+
+    async def task() -> None:
+        for key in remaining:
+            await (kv.get(key) if workload.endswith("get") else kv.put(key, VALUE))
+
+    await asyncio.gather(*(task() for _ in range(TASKS if workload.startswith("tasks") else 1)))
+
+
+def measure(workload: str, meter: Meter, scale: int = 1) -> int:
+    """Run a workload after a warm-up, and return the number of requests that `meter` counted.
+
+    Gets read the keys that the warm-up has read, and puts write new keys.
+    """
+    is_single = workload.removeprefix("async_") in ("get", "put")
+    count = scale * (SINGLE_REQUESTS if is_single else REQUESTS)
+    first = [f"old{number}" for number in range(count)]
+    keys = first if "get" in workload else [f"new{number}" for number in range(count)]
+    with _scripted_nodes() as nodes, ExitStack() as stack:
+        if workload.startswith(("async", "tasks")):
+            loop = stack.enter_context(closing(_Loop(nodes)))
+            client = dynamo.connect_async(URL, key="")
+            stack.callback(lambda: loop.run_until_complete(client.aclose()))
+            loop.run_until_complete(_run_tasks(client, workload, first))
+            with nodes.measuring(meter):
+                loop.run_until_complete(_run_tasks(client, workload, keys))
+        else:
+            kv = stack.enter_context(dynamo.connect(URL, key=""))
+            folder = stack.enter_context(tempfile.TemporaryDirectory())
+            _call(kv, workload, first, folder)()
+            call = _call(kv, workload, keys, folder)
+            with nodes.measuring(meter):
+                call()
+    return count
+
+
+def bytecodes(workload: str) -> float:
+    """Return the client's bytecodes per request. They differ between versions of Python."""
+    meter = BytecodeMeter()
+    requests = measure(workload, meter)
+    return meter.counts.total() / requests
+
+
+def main(arguments: list[str]) -> None:
+    if arguments[:1] == ["--profile"]:
+        meter = BytecodeMeter()
+        requests = measure(arguments[1], meter)
+        for code, count in meter.counts.most_common(60):
+            print(f"{count / requests:7.1f}  {Path(code.co_filename).name}  {code.co_qualname}")
+        return
+    for workload in arguments or WORKLOADS:
+        print(f"{workload:10} {bytecodes(workload):7.1f}")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1:])
