@@ -365,6 +365,41 @@ def test_clock_difference_within_request_latency_is_not_skew() -> None:
     assert findings(given._replace(survey=given.survey._replace(query_s=1.0))) == {}
 
 
+@pytest.mark.parametrize(
+    ("host", "builds", "uncompiled"),
+    [
+        ("10.0.0.1", ("0a1b2c3d", "0a1b2c3d", "0a1b2c3d"), ["n1", "n2", "n3"]),
+        ("db.example", ("0a1b2c3d-compiled", "0a1b2c3d", None), ["n2"]),
+        ("10.0.0.1", ("0a1b2c3d-compiled",) * 3, []),
+        ("10.0.0.1", (None, None, None), []),
+        ("127.0.0.2", ("0a1b2c3d",) * 3, []),
+        ("localhost", ("0a1b2c3d",) * 3, []),
+    ],
+)
+def test_doctor_notes_uncompiled_nodes_unless_the_ring_is_on_loopback(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: Out,
+    host: str,
+    builds: tuple[str | None, ...],
+    uncompiled: list[str],
+) -> None:
+    replies = healthy_replies()
+    for name, build in zip(NAMES, builds, strict=True):
+        replies["status"][name] |= {"build": build} if build else {}
+    inputs = check_input(replies)
+    inputs.survey.ring.nodes["n1"] = Address(host, 1)
+    monkeypatch.setattr("dynamo.cli.monitor.doctor.collect_all", lambda _: inputs)
+    is_mixed = len({*builds}) > 1  # which the check of versions reports
+    code = exits.UNHEALTHY if is_mixed else exits.OK
+    report = run_json(capsys, "doctor", code=code)
+    assert report["uncompiled"] == uncompiled
+    assert [finding["check"] for finding in report["findings"]] == ["versions"] * is_mixed
+    text, _ = run_text(capsys, "doctor", code=code)
+    notes = [line for line in text.splitlines() if line.startswith("note")]
+    assert len(notes) == bool(uncompiled)
+    assert [name for name in NAMES if name in "".join(notes)] == uncompiled
+
+
 def test_doctor_shows_standard_names_and_keeps_those_of_its_json(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:

@@ -1,7 +1,7 @@
 """The runbooks, followed as root on Debian hosts with real systemd and SSH.
 
 Every command comes from the manual. A command is changed only where the manual tells the reader to
-change it: for another host, an earlier release, or another path.
+change it: for another host, an earlier release, another wheel, or another path.
 """
 
 from __future__ import annotations
@@ -62,8 +62,16 @@ def for_host(number: int, text: str, shown: int = 1) -> str:
     return re.sub(rf"(\bn|\b10\.0\.0\.){shown}\b", rf"\g<1>{number}", text)
 
 
+def for_wheel(release: str, text: str) -> str:
+    """Adapt commands that the manual shows for a compiled wheel to one of `build_wheels`."""
+    return re.sub(r"dynamo_ring-\S+\.whl", f"dynamo_ring-{release}-py3-none-any.whl", text)
+
+
 def build_wheels(folder: Path) -> None:
-    """Build both releases from git, and download their dependencies for Debian's Python."""
+    """Build both releases from git, and download their dependencies for Debian's Python.
+
+    The wheels are not compiled, because this Python may differ from that of the hosts.
+    """
     pip = [sys.executable, "-m", "pip", "--quiet"]
     for revision in (RELEASES[PREVIOUS], "HEAD"):
         source = folder / revision
@@ -92,7 +100,7 @@ class Operator(Terminal):
 
     def install(self, number: int, release: str) -> None:
         self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
-        self.hosts.run(number, text_of(THREE_HOSTS, "1. Install").replace(CURRENT, release))
+        self.hosts.run(number, for_wheel(release, text_of(THREE_HOSTS, "1. Install")))
 
     def new_host(self, number: int, release: str) -> None:
         self.hosts.boot(number)
@@ -159,8 +167,9 @@ def deploy(operator: Operator, release: str) -> str:
 def upgrade(operator: Operator) -> None:
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
     operator.run(f"pip install --quiet dynamo_ring-{CURRENT}-*.whl")
+    commands = for_wheel(CURRENT, text_of(UPGRADE, "Rolling upgrade"))
     for number in MEMBERS:
-        operator.type_in(for_host(number, text_of(UPGRADE, "Rolling upgrade")))
+        operator.type_in(for_host(number, commands))
         operator.write()
     assert PREVIOUS not in operator.run("dynamo version")
 

@@ -6,10 +6,15 @@ from typing import Any
 
 from dynamo.admin.health.checks import CHECKS, findings
 from dynamo.admin.health.collect import collect_all
+from dynamo.admin.health.deployment_checks import uncompiled_nodes
 from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import plural
+from dynamo.client.formatting import join_words, plural
+
+COMPILATION_ADVICE = (
+    "Compiled nodes need less CPU for each request; see `dynamo docs upgrade#rolling-upgrade`"
+)
 
 
 @command(
@@ -23,7 +28,7 @@ def doctor(shell: Shell) -> int:
 
     Unlike `dynamo health`, also warns of problems that have no effect yet. Changes nothing. Exits
     with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
-    reachable.
+    reachable. A note about uncompiled nodes does not affect the exit code.
     """
     inputs = collect_all(shell.connection)
     by_check = findings(inputs)
@@ -38,7 +43,8 @@ def doctor(shell: Shell) -> int:
         passed = [name for name in checks if not by_check[name]]
         unchecked = {check.name: names for check in CHECKS if (names := check.unchecked(inputs))}
         coverage = {"silent": inputs.survey.silent, "unchecked": unchecked}
-        shell.emit(head | {"checks": checks, "passed": passed} | coverage)
+        notes = {"uncompiled": uncompiled_nodes(inputs.survey)}
+        shell.emit(head | {"checks": checks, "passed": passed} | coverage | notes)
     else:
         _print(shell, inputs, by_check)
     return exits.UNHEALTHY if problems else exits.OK
@@ -61,6 +67,10 @@ def _print(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]])
             grid.add_row(show.text(mark), check.label, show.text(finding.message, means))
             if not finding.transient:
                 grid.add_row("", "", show.text(("Fix: ", "bold"), finding.fix))
+    if names := uncompiled_nodes(inputs.survey):
+        verb = "is" if len(names) == 1 else "are"
+        note = f"{join_words(names)} {verb} not compiled. {COMPILATION_ADVICE}"
+        grid.add_row(show.text(("note", "cyan")), "build", show.text(note))
     shell.print(grid)
     shell.print()
     count = sum(not finding.transient for each in by_check.values() for finding in each)
