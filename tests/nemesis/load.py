@@ -28,6 +28,8 @@ from tests.nemesis.notes import HistoryWriter, watch
 KEYS = 24  # shared by all users
 MERGED = 3  # number of counters, and of sets
 AMOUNT_MAX = 999
+BURST_KEYS = 64
+BURST_TTL_S = 86_400  # longer than any run
 TIMEOUT_S = 2.0
 SCAN_S = 60.0
 STRICT = {"r": "quorum", "w": "quorum", "pr": "quorum", "pw": "quorum", "sloppy": False}
@@ -62,6 +64,7 @@ class User:
             self.read: 26, self.put: 12, self.blind: 4, self.replace: 14, self.modify: 8,
             self.delete: 6, self.cold: 10, self.count: 6, self.tag: 6, self.alone: 10,
             self.loyal: 10, self.fresh: 1, self.scan: 1,
+            self.burst: 1 if load.kind == "tasks" else 0,
         }  # fmt: skip
 
     async def act(self) -> None:
@@ -107,6 +110,14 @@ class User:
     async def cold(self) -> None:
         """Write a key that is not read until the end of the run."""
         await self._put(self._view(), f"cold:{self._recorder.uid()}")
+
+    async def burst(self) -> None:
+        """Put many new keys at once, so that they share frames, and sometimes overwrite them."""
+        view = self._rng.choice((self._kv, self._kv, self._view()))
+        options = self._rng.choice(({}, {"ttl": BURST_TTL_S}))
+        keys = [f"cold:{self._recorder.uid()}" for _ in range(BURST_KEYS)]
+        for _ in range(self._rng.choice((1, 2))):
+            await asyncio.gather(*(self._put(view, key, **options) for key in keys))
 
     async def count(self) -> None:
         counter = self._view(codec="auto").counter(key := f"hits{self._rng.randrange(MERGED)}")
