@@ -1,26 +1,97 @@
 """`python -m bench.guard`: the performance regression check of `.ci/run`.
 
-It checks ratios of thread CPU time, so a slow or busy machine affects both sides. Each limit is
-about twice the measured ratio, and a check fails only after three attempts. A component may cost
-three times its baseline, because a busy machine alone has caused a factor of 1.9.
+It counts the bytecodes and calls per operation (see `bench.micro.counts`), and fails if a count
+differs from `micro/counts.json` by 3% or more. A decrease fails too, because an outdated baseline
+would hide a later regression. After a deliberate change, run `python -m bench.guard --save`.
+
+Counts miss the time inside a C function, such as a hash or a copy of all keys. A few ratios of
+thread CPU time detect large regressions there. Their limits are wide, because a busy machine alone
+has caused a factor of 1.9, and a ratio fails only after three attempts.
+
+The exit code is 1 if a check fails, and 2 if this installation cannot use the baseline.
 """
 
 from __future__ import annotations
 
+import argparse
+import json
+import platform
 import sys
 from collections.abc import Callable
+from functools import partial
+from pathlib import Path
 from time import thread_time
 from typing import NamedTuple
 
-from bench.micro import components as micro
+from bench.micro import components, counts
 from bench.micro.components import BATCH, InProcessRing, timed
-from dynamo.core.cluster import ring
-from dynamo.core.values import dvv
+from bench.micro.counts import Counts
 
-SECONDS = 0.3
+BASELINE = Path(__file__).parent / "micro" / "counts.json"
+PYTHON = (3, 14)  # other versions have other bytecodes, but patch releases do not
+TOLERANCE = 0.03
+SAVE_COMMAND = "python -m bench.guard --save"
+
+SECONDS = 0.05
 ATTEMPTS = 3
-COMPONENT_SECONDS = 0.05
-COMPONENT_LIMIT = 3.0
+GROWTH_LIMIT, COMPONENT_LIMIT = 1.6, 3.0
+# Components that spend much of their time in C functions, or are too large to count.
+TIMED_COMPONENTS = (
+    *("ring: key", "ring: storage", "record:", "context:", "frame:", "clock: encode"),
+    *("clock: decode", "step:", "planner: bootstrap 1,000"),
+)
+
+
+# --- counts ---------------------------------------------------------------------------------------
+
+
+def obstacle() -> str:
+    """Return why this process cannot use the baseline, or "" if it can."""
+    if sys.version_info[:2] != PYTHON:
+        required = ".".join(map(str, PYTHON))
+        return f"the baseline applies only to Python {required}, not {platform.python_version()}"
+    return counts.obstacle()
+
+
+def differences(before: Counts, after: Counts) -> list[str]:
+    """Describe each count that has changed by the tolerance or more."""
+    changes = []
+    for unit, now in after.items():
+        old = before[unit]
+        if now != old and round(abs(now - old) - TOLERANCE * old, 6) >= 0:
+            percent = f" ({now / old - 1:+.1%})" if old else ""
+            changes.append(f"{unit} {'rose' if now > old else 'fell'} from {old:,}{percent}")
+    return changes
+
+
+def check_counts() -> bool:
+    """Print each workload's counts, and return whether all of them match the baseline."""
+    baseline, workloads = json.loads(BASELINE.read_text("utf-8")), counts.workloads()
+    has_passed = True
+    for name, workload in workloads.items():
+        now = counts.count(workload)
+        changes = differences(baseline[name], now) if name in baseline else ["has no baseline"]
+        has_passed &= not changes
+        print(counts.row(name, now) + (f"  FAILED: {', '.join(changes)}" if changes else ""))
+    for name in sorted(baseline.keys() - workloads.keys()):
+        has_passed = False
+        print(f"{name}  FAILED: is only in the baseline")
+    if not has_passed:
+        print(
+            "To see the bytecodes by function, run `python -m bench.micro.counts --profile NAME`. "
+            f"If the change is intended, run `{SAVE_COMMAND}`, and commit {BASELINE.name}."
+        )
+    return has_passed
+
+
+def save_counts() -> None:
+    measured = {name: counts.count(workload) for name, workload in counts.workloads().items()}
+    lines = [f" {json.dumps(name)}: {json.dumps(each)}" for name, each in measured.items()]
+    BASELINE.write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
+    print(f"Wrote {BASELINE}")
+
+
+# --- time in C functions --------------------------------------------------------------------------
 
 
 class Ratio(NamedTuple):
@@ -29,38 +100,8 @@ class Ratio(NamedTuple):
     measure: Callable[[], float]
 
 
-def _best_us(call: Callable[[], object], per_call: int = 1) -> float:
-    return timed(call, per_call, SECONDS, thread_time)["best_us"]
-
-
-def reference_us() -> float:
-    """A yardstick for this machine: one key hashed, one clock encoded and decoded."""
-    clock: dvv.Clock = [(b"a" * dvv.ACTOR_BYTES, 1, [(b"i" * 16, 0, 1, 0, b"v" * 100)])]
-
-    def work() -> None:
-        ring.storage_key(b"\x07defaultuser:1", 256)
-        dvv.decode(dvv.encode(clock))
-
-    return _best_us(work)
-
-
-def batching() -> float:
-    """A put in a batch must cost less than a single put."""
-    alone, many = InProcessRing(), InProcessRing()
-    return _best_us(lambda: many.put(BATCH, same=False), BATCH) / _best_us(
-        lambda: alone.put(1, same=False)
-    )
-
-
-def put_cost() -> float:
-    trio = InProcessRing()
-    return _best_us(lambda: trio.put(BATCH, same=False), BATCH) / reference_us()
-
-
-def get_cost() -> float:
-    trio = InProcessRing()
-    trio.put(BATCH, same=True)
-    return _best_us(lambda: trio.get(BATCH), BATCH) / reference_us()
+def _best_us(call: Callable[[], object], per_call: int, seconds: float = SECONDS) -> float:
+    return timed(call, per_call, seconds, thread_time)["best_us"]
 
 
 def growth() -> float:
@@ -69,53 +110,55 @@ def growth() -> float:
     small.put(BATCH, same=True)
     for _ in range(30_000 // BATCH):
         large.put(BATCH, same=False)
-    return _best_us(lambda: large.get(BATCH), BATCH) / _best_us(lambda: small.get(BATCH), BATCH)
+    small_us, large_us = (_best_us(partial(x.get, BATCH), BATCH, 0.3) for x in (small, large))
+    return large_us / small_us
 
 
-RATIOS = (
-    Ratio("put among 64 / put alone", 0.8, batching),
-    Ratio("put on three nodes / yardstick", 65, put_cost),
-    Ratio("get on three nodes / yardstick", 30, get_cost),
-    Ratio("get with 30,000 keys / with 64", 1.6, growth),
-)
+def _change(before: float, call: Callable[[], object], per_call: int) -> float:
+    """Compare a component's time with its baseline, relative to the yardstick.
+
+    A long call is timed only once.
+    """
+    began = thread_time()
+    call()
+    taken_s = thread_time() - began
+    us = taken_s * 1e6 / per_call if taken_s > SECONDS else _best_us(call, per_call)
+    return us / components.reference_us(SECONDS, thread_time) / before
 
 
-def component_ratios() -> list[Ratio]:
-    """Compare each component with its baseline, relative to the yardstick."""
-    before = micro.baseline()
-    return [
-        Ratio(f"{name} / baseline", COMPONENT_LIMIT, _against(before[name], call, per_call))
-        for name, per_call, call in micro.all_cases()
-        if name in before
+def ratios() -> list[Ratio]:
+    before = components.baseline()
+    return [Ratio("get with 30,000 keys / with 64", GROWTH_LIMIT, growth)] + [
+        Ratio(f"{name} / baseline", COMPONENT_LIMIT, partial(_change, before[name], call, per_call))
+        for name, per_call, call in components.all_cases()
+        if name.startswith(TIMED_COMPONENTS)
     ]
 
 
-def _against(before: float, call: Callable[[], object], per_call: int) -> Callable[[], float]:
-    def measure() -> float:
-        unit = micro.reference_us(COMPONENT_SECONDS, thread_time)
-        return timed(call, per_call, COMPONENT_SECONDS, thread_time)["best_us"] / unit / before
-
-    return measure
-
-
-def verdict(ratio: Ratio) -> tuple[float, bool]:
-    """Return the lowest of up to three measurements, and whether it exceeds the limit."""
-    least = float("inf")
+def check_ratio(ratio: Ratio) -> bool:
+    """Print the lowest of up to three measurements, and return whether it is within the limit."""
+    lowest = float("inf")
     for _ in range(ATTEMPTS):
-        least = min(least, ratio.measure())
-        if least <= ratio.limit:
+        lowest = min(lowest, ratio.measure())
+        if lowest <= ratio.limit:
             break
-    return least, least > ratio.limit
+    has_passed = lowest <= ratio.limit
+    print(f"{ratio.name:56}{lowest:7.2f}  limit {ratio.limit:g}{'' if has_passed else '  FAILED'}")
+    return has_passed
 
 
-def main() -> int:
-    failed = False
-    for ratio in (*RATIOS, *component_ratios()):
-        lowest, over = verdict(ratio)
-        failed |= over
-        print(f"{ratio.name:54} {lowest:7.2f}  limit {ratio.limit:g}{'  OVER' if over else ''}")
-    return int(failed)
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench.guard", description=__doc__)
+    parser.add_argument("--save", action="store_true", help="rewrite the baseline of the counts")
+    options = parser.parse_args(arguments)
+    if reason := obstacle():
+        parser.error(f"nothing was measured: {reason}")
+    if options.save:
+        save_counts()
+        return 0
+    results = [check_counts(), *map(check_ratio, ratios())]
+    return 0 if all(results) else 1
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

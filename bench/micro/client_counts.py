@@ -3,9 +3,6 @@
 The real clients and the real importer talk to three scripted nodes over ZeroMQ's `inproc`
 transport. The nodes respond only when the client waits, so every run sends the same frames. Their
 work is not counted.
-
-    python -m bench.micro.client_counts [WORKLOAD ...]     bytecodes per request
-    python -m bench.micro.client_counts --profile WORKLOAD     the same, by function
 """
 
 from __future__ import annotations
@@ -13,20 +10,19 @@ from __future__ import annotations
 import asyncio
 import json
 import selectors
-import sys
 import tempfile
 import time
-from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
-from types import CodeType, FrameType, SimpleNamespace
-from typing import Any, Protocol
+from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
 import zmq
 
 import dynamo
+from bench.micro.meters import Meter
 from dynamo.bulk.import_items import RecordPosition
 from dynamo.bulk.import_job import open_import
 from dynamo.bulk.importing import Importer
@@ -59,46 +55,6 @@ VALUE = b"v" * 100
 _TAG = b"scripted"
 _PAYLOAD = Coder().encode("", VALUE)
 _STAMP_MS = 1_800_000_000_000
-
-
-class Meter(Protocol):
-    """Counts work between each `start` and the next `stop`."""
-
-    def start(self) -> None: ...
-    def stop(self) -> None: ...
-
-
-class BytecodeMeter:
-    """Counts the bytecodes that run in the `dynamo` package, by function."""
-
-    def __init__(self) -> None:
-        self._counts: dict[CodeType, list[int]] = {}
-        self._package = str(Path(dynamo.__file__).parent)
-        self._previous = sys.gettrace()
-
-    def start(self) -> None:
-        sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this before `settrace`
-        sys.settrace(self._on_call)
-
-    def stop(self) -> None:
-        sys.settrace(self._previous)
-
-    def _on_call(self, frame: FrameType, event: str, argument: Any) -> Any:
-        if not frame.f_code.co_filename.startswith(self._package):
-            return None
-        count = self._counts.setdefault(frame.f_code, [0])
-
-        def on_step(frame: FrameType, event: str, argument: Any) -> None:
-            if event == "opcode":
-                count[0] += 1
-
-        frame.f_trace = on_step
-        frame.f_trace_opcodes, frame.f_trace_lines = True, False
-        return on_step
-
-    @property
-    def counts(self) -> Counter[CodeType]:
-        return Counter({code: count for code, (count,) in self._counts.items()})
 
 
 class ScriptedNodes:
@@ -260,25 +216,3 @@ def measure(workload: str, meter: Meter, scale: int = 1) -> int:
             with nodes.measuring(meter):
                 call()
     return count
-
-
-def bytecodes(workload: str) -> float:
-    """Return the client's bytecodes per request. They differ between versions of Python."""
-    meter = BytecodeMeter()
-    requests = measure(workload, meter)
-    return meter.counts.total() / requests
-
-
-def main(arguments: list[str]) -> None:
-    if arguments[:1] == ["--profile"]:
-        meter = BytecodeMeter()
-        requests = measure(arguments[1], meter)
-        for code, count in meter.counts.most_common(60):
-            print(f"{count / requests:7.1f}  {Path(code.co_filename).name}  {code.co_qualname}")
-        return
-    for workload in arguments or WORKLOADS:
-        print(f"{workload:10} {bytecodes(workload):7.1f}")
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

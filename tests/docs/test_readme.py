@@ -60,9 +60,9 @@ def test_first_block_runs_the_demo_and_the_second_runs_the_tests(readme: str) ->
 
 def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None:
     script = (ROOT / ".ci" / "run").read_text("utf-8")
-    assert re.search(r'^ +step "tests" .*\n.* -c "\$command" ', script, re.MULTILINE)
+    assert re.search(r'^ +check "tests" .*\n.* -c "\$command"$', script, re.MULTILINE)
     # Only the README's command installs into its environment, so it must install all it needs.
-    assert re.findall(r"\.venv/bin/.*", script) == [".venv/bin/python -m bench.guard"]
+    assert re.findall(r"\.venv/bin/.*", script) == []
     assert f"^```({'|'.join(COMMANDS)})$" in (ROOT / ".ci" / "common").read_text("utf-8")
 
 
