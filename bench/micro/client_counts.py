@@ -18,6 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
+from uuid import uuid4
 
 import zmq
 
@@ -61,6 +62,7 @@ class ScriptedNodes:
     """Three nodes at which every request succeeds, and the clock that their responses advance."""
 
     def __init__(self) -> None:
+        self._id = uuid4().hex  # ZeroMQ releases the endpoints of closed sockets only later
         self.meter: Meter | None = None
         self.clock_ns = {deadlines._CLOCK: 10**15}
         self._sockets = {f"n{i}": shared_context().socket(zmq.ROUTER) for i in (1, 2, 3)}
@@ -68,7 +70,7 @@ class ScriptedNodes:
             socket.bind(self.endpoint(f"127.0.0.1:{name[1:]}"))
 
     def endpoint(self, address: str) -> str:
-        return f"inproc://{id(self)}-{address}"
+        return f"inproc://{self._id}-{address}"
 
     def close(self) -> None:
         for socket in self._sockets.values():
