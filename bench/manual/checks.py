@@ -41,7 +41,7 @@ def growth(result: Json) -> str:
 
 def soak(result: Json) -> str:
     if not result["converged"]:
-        return "the replicas differ after the run"
+        return "the replicas were not found equal after the run"
     if result["calls"]["failed"] or result["errors"]:
         return f"calls failed: {result['errors'] or result['calls']['failed']}"
     return ""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from statistics import median
 
-from bench.soak.target import NODES
+from bench.soak.target import NODES, Comparison
 from dynamo.bench.results.report import Report, Table, Verdict, compose, digits, others_busy
 from dynamo.bench.results.summary import Json
 
@@ -64,13 +64,24 @@ def verdicts(result: Json) -> list[Verdict]:
     trends.append(_recovered(result))
     if not _quarter(result, "clears", 4):
         trends.append((False, "No clear of the small bucket began and ended in the last quarter."))
-    state = "are equal" if result["converged"] else "DIFFER"
     return [
         _calls(result),
-        (result["converged"], f"The replicas {state} after the run."),
+        _converged(result),
         *[(good or (False if is_long else None), text) for good, text in trends],
         *[(None, f"A run under {JUDGED_S:,g} s is too short to judge growth.")] * (not is_long),
     ]
+
+
+def _converged(result: Json) -> Verdict:
+    """Only replicas that were found equal pass."""
+    is_equal, reason, waited_s = Comparison(
+        **result.get("comparison", {"is_equal": result["converged"]})
+    )
+    state = {True: "are equal", False: "DIFFER", None: "could NOT be compared"}[is_equal]
+    text = f"The replicas {state} after the run{': ' if reason else ''}{reason}."
+    if waited_s >= 1:
+        text += f" The comparison waited {waited_s:,.0f} s for the rebuild of Merkle trees."
+    return result["converged"], text
 
 
 def _calls(result: Json) -> Verdict:

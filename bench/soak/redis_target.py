@@ -15,7 +15,7 @@ from typing import Any
 from bench.peers import redis
 from bench.peers.servers import HOST, PeerFailed, Servers, servers
 from bench.soak.dataset import SESSIONS, SMALL, Sessions, key_of, value_of
-from bench.soak.target import NODES, NodeState
+from bench.soak.target import NODES, Comparison, NodeState
 from dynamo.bench.engine.loops import run_interruptible
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.summary import Json
@@ -140,12 +140,12 @@ class RedisTarget:
         is_rewriting = any(fields["aof_rewrite_in_progress"] == "1" for fields in self._infos())
         return self._is_replicated() and not is_rewriting
 
-    def is_converged(self) -> bool:
+    def compare(self, progress: Progress) -> Comparison:
         try:
             self._group.await_true("redis", self._is_replicated, CONVERGE_S)
-        except PeerFailed:
-            return False
-        return True
+        except PeerFailed as error:
+            return Comparison(False, str(error))
+        return Comparison(True)
 
     def diagnostics(self) -> Json:
         return {f"r{number}": redis.info(port) for number, port in enumerate(self.ports)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -12,7 +13,7 @@ from bench.common import bulk
 from bench.common.monitor import QUERY_TIMEOUT_S, addresses_of, pids_of
 from bench.soak import build
 from bench.soak.dataset import CACHE, SESSIONS, SMALL
-from bench.soak.target import NODES, NodeState
+from bench.soak.target import NODES, Comparison, NodeState
 from dynamo.admin.transport import AdminTransport
 from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.summary import Json
@@ -21,6 +22,7 @@ from dynamo.embedded.ring import Ring
 from dynamo.storage.engines import engine_of
 
 CONVERGE_S = 60.0
+STALL_S, POLL_S = 60.0, 1.0  # a rebuild without progress for STALL_S has stalled
 LOG_LINES_MAX = 30  # per node
 _WARNING = re.compile(r"^\S+ (?:WARNING|ERROR|CRITICAL) .*", re.MULTILINE)
 
@@ -105,12 +107,38 @@ class RingTarget:
             for reply in self._statuses().values()
         ]
 
-    def is_converged(self) -> bool:
+    def compare(self, progress: Progress) -> Comparison:
+        began = time.monotonic()
+        rebuilding = self._await_trees(progress)
+        waited_s = round(time.monotonic() - began, 1)
+        if rebuilding:
+            return Comparison(None, f"the rebuild has stalled: {_trees_left(rebuilding)}", waited_s)
+        progress("Comparing the replicas", 1.0)
         try:
             self._ring.wait_converged(CONVERGE_S)
-        except dynamo.DynamoError:
-            return False
-        return True
+        except dynamo.DynamoError as error:
+            if rebuilding := _rebuilding(self._statuses()):
+                return Comparison(None, f"{_trees_left(rebuilding)}; {error}", waited_s)
+            differ = isinstance(error, dynamo.NotConverged) and error.arcs
+            return Comparison(False if differ else None, str(error), waited_s)
+        return Comparison(True, "", waited_s)
+
+    def _await_trees(self, progress: Progress) -> dict[str, Json]:
+        """Wait for as long as a rebuild advances. Return the nodes whose rebuild has stalled."""
+        statuses: dict[str, Json] = {}  # a node that does not respond keeps its last one
+        most_left, furthest, advanced_at = 0, None, time.monotonic()
+        while True:
+            statuses |= self._statuses()
+            rebuilding = _rebuilding(statuses)
+            left = sum(reply["counting"] for reply in rebuilding.values())
+            position = -left, sum(reply["keys"] for reply in rebuilding.values())
+            if furthest is None or position > furthest:
+                furthest, advanced_at = position, time.monotonic()
+            if not left or time.monotonic() - advanced_at >= STALL_S:
+                return rebuilding
+            most_left = max(most_left, left)
+            progress(f"Waiting: {_trees_left(rebuilding)}", 1 - left / most_left)
+            time.sleep(POLL_S)
 
     def diagnostics(self) -> Json:
         replies, details = self._statuses(), {}
@@ -119,3 +147,13 @@ class RingTarget:
             warnings = _WARNING.findall(log)[-LOG_LINES_MAX:]
             details[name] = {"warnings": warnings, "status": replies.get(name)}
         return details
+
+
+def _rebuilding(statuses: dict[str, Json]) -> dict[str, Json]:
+    """Return the statuses of the nodes that are rebuilding Merkle trees."""
+    return {name: reply for name, reply in statuses.items() if reply["counting"]}
+
+
+def _trees_left(statuses: dict[str, Json]) -> str:
+    counts = (f"{name} has {reply['counting']:,}" for name, reply in statuses.items())
+    return f"{' and '.join(counts)} Merkle trees left to rebuild"

@@ -69,8 +69,9 @@ def run(config: Config, progress: Progress) -> Json:
     with _started(config, sessions, progress) as (target, sessions):
         prepared_s = round(time.monotonic() - began)
         measured = run_interruptible(_measure(config, target, sessions, progress))
-        progress("Comparing the replicas", 1.0)
-        measured |= {"converged": target.is_converged(), "diagnostics": target.diagnostics()}
+        comparison = target.compare(progress)
+        measured |= {"converged": bool(comparison.is_equal), "comparison": comparison._asdict()}
+        measured["diagnostics"] = target.diagnostics()
     about = f"{target.about}, {config.durability}; {stored}, cache entries of "
     about += f"{config.cache_size:,} B; {config.rate:,g} calls/s for {config.seconds:,g} s"
     result = document("soak", config, about=about, prepared_s=prepared_s, **measured)

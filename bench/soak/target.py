@@ -6,6 +6,7 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from dynamo.bench.engine.pool import Progress
 from dynamo.bench.results.summary import Json
 
 NODES = 3
@@ -18,6 +19,14 @@ class NodeState(NamedTuple):
     is_current: bool  # it has caught up with the others
     tombstones: int = 0  # deleted and expired keys that it has yet to purge
     hints: int = 0
+
+
+class Comparison(NamedTuple):
+    """Whether the replicas are equal after a run."""
+
+    is_equal: bool | None  # None if they could not be compared
+    reason: str = ""  # unless they are equal
+    rebuild_wait_s: float = 0.0  # how long the comparison waited for Merkle trees
 
 
 class SoakClient(Protocol):
@@ -45,8 +54,8 @@ class SoakTarget(Protocol):
     def states(self) -> list[NodeState]:
         """Return the state of each node that responds."""
 
-    def is_converged(self) -> bool:
-        """Wait for a limited time until all replicas are equal, and return whether they are."""
+    def compare(self, progress: Progress) -> Comparison:
+        """Wait until the replicas can be compared, and for a limited time until they are equal."""
 
     def diagnostics(self) -> Json:
         """Return details for the result file that help to explain a failure."""

@@ -7,12 +7,14 @@ import json
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+import dynamo
 from bench import __main__ as command
-from bench.soak import checks
+from bench.soak import checks, ring_target
 from bench.soak.dataset import Sessions
 from bench.soak.mix import Mix
 
@@ -69,6 +71,58 @@ def test_a_call_may_cost_half_as_much_again_in_the_larger_store(
     (tmp_path / "small").write_text(json.dumps(result_of()))
     (tmp_path / "large").write_text(json.dumps(result_of(10_000, cores=lambda _: cores)))
     assert command.main(["soak-ratios", str(tmp_path / "small"), str(tmp_path / "large")]) == code
+
+
+DIFFERENT = dynamo.NotConverged("1 partitions differ", arcs=[7])
+
+
+class RebuildingRing(ring_target.RingTarget):
+    """Reports the next of `trees_left` in each second of a virtual clock. None is no response."""
+
+    def __init__(self, trees_left: list[int | None], error: Exception | None) -> None:
+        self._ring: Any = self
+        self.trees_left, self.error, self.now_s = trees_left, error, 0
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += int(seconds)
+
+    def _statuses(self) -> dict[str, Json]:
+        left = self.trees_left[min(self.now_s, len(self.trees_left) - 1)]
+        return {} if left is None else {"n3": {"counting": left, "keys": 0}}
+
+    def wait_converged(self, timeout: float) -> None:
+        self.now_s += 1
+        if self._statuses()["n3"]["counting"]:
+            raise DIFFERENT
+        if self.error:
+            raise self.error
+
+
+@pytest.mark.parametrize(
+    ("trees_left", "error", "is_good", "phrases"),
+    [
+        ([*range(300, 0, -1), None, 0], None, True, ["are equal", "waited 301 s"]),
+        ([2, 1, 0], DIFFERENT, False, ["DIFFER", "1 partitions differ"]),
+        ([9, 8], None, False, ["could NOT be compared", "stalled", "n3 has 8"]),
+        ([None, 8], None, False, ["could NOT be compared", "n3 has 8"]),
+        ([0], dynamo.NotConverged("hints left"), False, ["could NOT be compared", "hints left"]),
+    ],
+)
+def test_the_comparison_waits_for_a_rebuild_and_passes_only_equal_replicas(
+    monkeypatch: pytest.MonkeyPatch,
+    trees_left: list[int | None],
+    error: Exception | None,
+    is_good: bool,
+    phrases: list[str],
+) -> None:
+    ring = RebuildingRing(trees_left, error)
+    clock = SimpleNamespace(monotonic=lambda: ring.now_s, sleep=ring.sleep)
+    monkeypatch.setattr(ring_target, "time", clock)
+    comparison = ring.compare(lambda text, share: None)
+    outcome = {"converged": bool(comparison.is_equal), "comparison": comparison._asdict()}
+    good, text = checks.verdicts(result_of() | outcome)[1]
+    assert good is is_good
+    assert all(phrase in text for phrase in phrases), text
 
 
 class ForgetfulClient:
