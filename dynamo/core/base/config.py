@@ -111,8 +111,8 @@ class Config:
     exchange_arcs: int = 32
     # The repair rate limit, in object bytes (each row counts as 512 more). Lower: replicas converge
     # later. Higher: more client latency, although repair backs off when requests queue. It also
-    # scales the rate of rebuilding Merkle trees after an unclean shutdown, unless reads are waiting
-    # for them.
+    # scales the minimum rate of rebuilding Merkle trees after an unclean shutdown, unless reads are
+    # waiting for them. Below the default, they are rebuilt only at that rate.
     exchange_bytes_per_s: int = 8 << 20
 
     # --- Sites: must be equal on every member --------------------------------------------------

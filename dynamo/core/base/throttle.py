@@ -86,7 +86,7 @@ class RepairThrottle:
 
     def __init__(self, bytes_per_s: int, now_ms: int) -> None:
         self._bucket = TokenBucket(bytes_per_s, now_ms, PACE_BURST_MS)
-        self._last_request_ms = now_ms - BUSY_MS
+        self._last_request_ms = self._last_message_ms = now_ms - BUSY_MS
         self._wait_ms = 0.0
         self.paused = False
         self.resume_ms = now_ms  # when the pause for the latest client request ends
@@ -101,7 +101,8 @@ class RepairThrottle:
         self._bucket.rate = bytes_per_s
 
     def record_queue_delay(self, wait_ms: int, now_ms: int) -> None:
-        """Record this step's longest client queuing delay, or -1 if there were no requests."""
+        """Record a step's longest client queuing delay, or -1 if only peers sent messages."""
+        self._last_message_ms = now_ms
         if wait_ms >= 0:
             self._last_request_ms = now_ms
             if self._pause_paid_ms < now_ms + PAUSE_BURST_MS:
@@ -115,6 +116,14 @@ class RepairThrottle:
     def is_busy(self, now_ms: int) -> bool:
         """Whether there were recent client requests."""
         return now_ms - self._last_request_ms < BUSY_MS
+
+    def idle_at_ms(self) -> int:
+        """Return the time from which the node counts as idle, unless another message arrives.
+
+        The gaps between requests that are queuing do not count, because the CPU is then scarce.
+        """
+        idle_ms = self._last_message_ms + PAUSE_MS
+        return max(idle_ms, self._last_request_ms + BUSY_MS) if self.backoff > 1 else idle_ms
 
     @property
     def backoff(self) -> float:

@@ -37,11 +37,12 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.store import Store
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.values import dvv
-from dynamo.core.values.records import CHECKSUM_BYTES, intact
+from dynamo.core.values.records import CHECKSUM_BYTES, digest, intact
 
 DELETED, EXPIRING, EXPIRING_HINT, SIBLING = range(4)
 PURGED_KINDS = (DELETED, EXPIRING)
 SEEK_COST_ROWS = 16  # the cost of finding a queue's next entry, in rows
+VERIFIED_MAX = 1 << 16  # entries whose hashes are kept during checks, at about 100 bytes each
 
 _PREFIX_BYTES = 3  # the partition and the kind
 _POSITION = Struct(">2sBQ")
@@ -162,6 +163,10 @@ class ExpiryIndex:
         self.rows_to_check: dict[int, bytes] = {}
         self.entries_to_check: dict[int, bytes] = {}
         self.incomplete: dict[int, None] = {}  # partitions that are known to need the former
+        # Partition -> hashes of the entries whose rows the current check has read. A write removes
+        # its row's entry, so those that still exist are correct.
+        self._verified: dict[int, set[bytes]] = {}
+        self._verified_count = 0
 
     def begin(self, now_ms: int) -> None:
         """Record the start time of this run."""
@@ -248,6 +253,7 @@ class ExpiryIndex:
     def schedule_check(self, partition: int) -> None:
         """Have a partition's entries compared with its rows."""
         self.rows_to_check[partition] = b""
+        self.forget_verified(partition)  # a row may be gone without its entry
 
     def lose(self, partition_ids: Iterable[int]) -> None:
         """Have these partitions indexed again, also after a restart."""
@@ -260,7 +266,18 @@ class ExpiryIndex:
     ) -> bool:
         """Write the entries that a row lacks, and return whether there were any."""
         keys = _row_key(storage_key, clock, superseded), _sibling_key(storage_key, clock)
+        if keys[0] and self._verified_count < VERIFIED_MAX and not self.is_verified(keys[0]):
+            partition = partition_of_storage_key(storage_key)
+            self._verified.setdefault(partition, set()).add(digest(keys[0]))
+            self._verified_count += 1
         return sum(self._add_once(key, now_ms) for key in keys if key) > 0
+
+    def is_verified(self, key: bytes) -> bool:
+        """Whether `add_if_missing` has seen this entry's row, which need not be read again."""
+        return digest(key) in self._verified.get(partition_of_storage_key(key), ())
+
+    def forget_verified(self, partition: int) -> None:
+        self._verified_count -= len(self._verified.pop(partition, ()))
 
     def remove_if_stale(self, entry: ExpiryEntry, clock: dvv.Clock, superseded: Any) -> bool:
         """Remove an entry unless it is that of the row `clock`, and return whether it did."""

@@ -4,9 +4,10 @@ The index is known to be complete only if the previous run maintained it, and th
 restored, repaired or converted since. Each run therefore records its boot number, which older
 releases raise as well, and the partitions that are still incomplete.
 
-An incomplete partition is checked in two passes, and so is one that the scrub has read. The first
-adds the entries that rows lack, and the second removes the entries that lack a row. In the
-meantime, some of its rows may wait for their purge (Y7).
+An incomplete partition is checked in two passes. The first adds the entries that rows lack. The
+second removes the entries that lack a row, and reads only the rows of entries that the first has
+not verified. In the meantime, some rows may wait for their purge (Y7). The scrub makes the first
+pass over every partition, with the rows that it reads anyway (`verify`).
 
 Releases up to 0.6.0 have another index. Without its `INDEX_COMPLETE` row they rebuild it, so the
 store can still be downgraded.
@@ -17,6 +18,7 @@ from __future__ import annotations
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
+from dynamo.core.base.store import Row
 from dynamo.core.base.throttle import RepairThrottle
 from dynamo.core.cluster import ring
 from dynamo.core.rows.expiry_index import SEEK_COST_ROWS, row_entry_range, row_of_entry
@@ -90,7 +92,7 @@ class ExpiryRebuilder:
                     break
                 self._slice_ms = now_ms + pause_ms
                 check = self._check_rows if index.rows_to_check else self._check_entries
-                left -= check(rows_max, now_ms) + SEEK_COST_ROWS
+                left -= check(rows_max) + SEEK_COST_ROWS
                 if self._size >= SLICE_BYTES:
                     break
         if not index.is_empty and now_ms >= self._count_ms:
@@ -116,20 +118,40 @@ class ExpiryRebuilder:
             return self._read_ahead.rows("expiry check", OBJECTS, [(at or low, end)], limit)
         low, end = row_entry_range(partition)
         ranges = [(at or low, end)]
-        return self._read_ahead.rows("expiry check", DUE, ranges, limit, referenced=row_of_entry)
+        return self._read_ahead.rows("expiry check", DUE, ranges, limit, referenced=self._to_load)
 
-    def _check_rows(self, rows_max: int, now_ms: int) -> int:
+    def _to_load(self, key: bytes, stored: bytes) -> tuple[int, bytes]:
+        """Return the row that the check of an entry reads, or else the entry itself."""
+        return (DUE, key) if self._index.is_verified(key) else row_of_entry(key, stored)
+
+    def verify(self, partition: int, rows: list[Row], is_first: bool, is_last: bool) -> None:
+        """Check the next rows that the scrub has read in this step, and then the entries."""
+        index = self._index
+        if is_first:
+            index.forget_verified(partition)
+        if partition in index.rows_to_check:
+            return  # it is being checked anyway, and some of these rows may have just been lost
+        for storage_key, record in rows:
+            self._check_row(partition, storage_key, record)
+        if is_last:
+            index.entries_to_check[partition] = b""
+
+    def _check_row(self, partition: int, storage_key: bytes, record: bytes) -> None:
+        """Add the entries that a row lacks."""
+        if intact(storage_key, record):  # the scrub handles the others
+            clock, superseded = dvv.decode(record[CHECKSUM_BYTES:]), self._replica.superseded_ids
+            if self._index.add_if_missing(storage_key, clock, superseded, self._turn.now_ms):
+                self._count_correction(partition)
+
+    def _check_rows(self, rows_max: int) -> int:
         """Add the missing entries of the next rows, and return the number of rows read."""
-        index, replica = self._index, self._replica
+        index = self._index
         partition, at = next(iter(index.rows_to_check.items()))
         low, end = ring.partition_range(partition)
         rows = 0
         for storage_key, record in self._store.scan(OBJECTS, at or low, end, rows_max):
             rows += 1
-            if intact(storage_key, record):  # the scrub handles the others
-                clock = dvv.decode(record[CHECKSUM_BYTES:])
-                if index.add_if_missing(storage_key, clock, replica.superseded_ids, now_ms):
-                    self._count_correction(partition)
+            self._check_row(partition, storage_key, record)
             self._size += len(record)
             if rows == rows_max or self._size >= SLICE_BYTES:
                 index.rows_to_check[partition] = storage_key + b"\0"
@@ -142,23 +164,25 @@ class ExpiryRebuilder:
             self._save()
         return rows
 
-    def _check_entries(self, rows_max: int, now_ms: int) -> int:
+    def _check_entries(self, rows_max: int) -> int:
         """Remove those of the next entries that lack their row, and return the number read."""
         index, replica = self._index, self._replica
         partition, at = next(iter(index.entries_to_check.items()))
         low, end = row_entry_range(partition)
         entries = index.page(at or low, end, rows_max)
         for rows, entry in enumerate(entries, 1):
-            obj = replica.obj(entry.storage_key)
-            if index.remove_if_stale(entry, dvv.decode(obj), replica.superseded_ids):
-                self._count_correction(partition)
-            self._size += len(obj)
+            if not index.is_verified(entry.key):
+                obj = replica.obj(entry.storage_key)
+                if index.remove_if_stale(entry, dvv.decode(obj), replica.superseded_ids):
+                    self._count_correction(partition)
+                self._size += len(obj)
             if rows == rows_max or self._size >= SLICE_BYTES:
                 index.entries_to_check[partition] = entry.key + b"\0"
                 return rows
         del index.entries_to_check[partition]
+        index.forget_verified(partition)
         index.recount(partition)
-        self._count_ms = min(self._count_ms, now_ms)
+        self._count_ms = min(self._count_ms, self._turn.now_ms)
         return len(entries)
 
     def _count_correction(self, partition: int) -> None:

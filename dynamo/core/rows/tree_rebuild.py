@@ -5,13 +5,16 @@ rebuilt SLICE_ROWS or SLICE_BYTES at a time while the node serves. A partition i
 its tree is complete (M3). A shutdown saves the trees that are complete, so that a node which only
 runs briefly finishes over several runs.
 
+Slices are short, so that a request waits little for one. An idle node runs one every millisecond,
+including in the gaps between requests. A node without such gaps rebuilds at a minimum pace.
+
 A saved tree is never older than the rows (M2): it records the boot that wrote it and is deleted in
 the next run's first batch. A tree that missed a write would hide it from repair permanently
 (riak_kv#473).
 
-`MerkleTrees.start_rebuild` verifies a tree in the same way, using the old one until the new one is
-complete. A mismatch means corruption or a bug. It is counted as `trees_wrong`, and the new tree is
-used.
+The scrub verifies a tree by building another from the rows that it reads (`verify`). The old one is
+used until the new one is complete. A mismatch means corruption or a bug. It is counted as
+`trees_wrong`, and the new tree is used.
 
 Bucket summaries and conflict counts are saved after BOOT_KEY, where releases up to 0.6.0 delete
 them unread. Each names the root of its tree. A tree that is loaded without them is used, and
@@ -20,7 +23,7 @@ rebuilt to gain them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
@@ -33,17 +36,19 @@ from dynamo.core.cluster import ring
 from dynamo.core.rows.bucket_summary import BucketSummary
 from dynamo.core.rows.conflict_counts import ConflictCounts, entry_of_record
 from dynamo.core.rows.replica import Replica
-from dynamo.core.rows.trees import MerkleTree
+from dynamo.core.rows.trees import MerkleTree, PartialTree
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
-# Rows per rebuild slice, and the pause between slices at the default repair rate. Lowering that
-# rate slows rebuilds too. The pause is longer while there are client requests, and up to
-# BACKOFF_MAX times longer again while they are queuing. Five nodes that share two cores and all
-# rebuild lose 5 to 7% of their throughput (`python -m bench reunion`).
-SLICE_ROWS = 350
-SLICE_BYTES = 4 << 20
-SLICE_MS = 10
-BUSY_SLICE_MS = 40
+# A slice takes about half a millisecond. It is longer at startup, when no request can be waiting,
+# and on a slow disk, where larger reads are more efficient.
+SLICE_ROWS = 96
+SLICE_BYTES = 1 << 20
+LONG_SLICE_FACTOR = 4
+# The minimum pace: the longest pause between slices at the default repair rate. It is longer while
+# there are client requests, and up to BACKOFF_MAX times longer again while they are queuing. A
+# lower repair rate lengthens it, and idle time is then not used.
+SLICE_MS = 3
+BUSY_SLICE_MS = 11
 BACKOFF_MAX = 4.0
 PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 PROBE_BYTES = 16 << 20  # of rows read at startup to find the empty partitions
@@ -53,6 +58,17 @@ CONFLICTS_PREFIX = BOOT_KEY + b"\xff\xff\xff"  # sorts after all bucket summarie
 BOOT_BYTES = 8
 PARTIAL = b"partial"  # follows the boot if some trees are missing; earlier releases then load none
 ROOT_BYTES = 8
+
+
+def take_rows(scan: Iterable[Row], bytes_max: int) -> tuple[list[Row], int]:
+    """Return the rows of a scan up to the one that reaches `bytes_max`, and their size."""
+    rows, size = [], 0
+    for row in scan:
+        rows.append(row)
+        size += len(row[0]) + len(row[1])
+        if size >= bytes_max:
+            break
+    return rows, size
 
 
 class TreeRebuilder:
@@ -68,6 +84,7 @@ class TreeRebuilder:
         self._trees = self._replica.trees
         self._ran_ms = self._pause_ms = 0
         self._urgent = False
+        self._scrubbed: PartialTree | None = None  # the rebuild whose rows the scrub supplies
         whole = self._load()
         context.store.delete_range(TREES, b"", None)
         for partition in self._trees.roots():
@@ -78,7 +95,7 @@ class TreeRebuilder:
             for partition in self._populated():
                 if not self._trees.rows_of(partition):
                     self._trees.begin(partition)
-            self.run(0, lambda: False)
+            self._slice(0, LONG_SLICE_FACTOR * SLICE_ROWS)
 
     def _load(self) -> bool:
         """Load the trees saved by the previous run, and return whether that is all of them."""
@@ -146,53 +163,78 @@ class TreeRebuilder:
         `is_missed` says whether reads depend on the rebuild, as after a power failure. If so, it
         does not back off for waiting clients.
         """
-        rebuilding = self._trees.rebuilding
-        self._urgent = urgent = bool(rebuilding) and is_missed()
-        if not rebuilding or now_ms < self.next_due_ms():
+        if self._next_partition() is None:
             return
-        spare = self._throttle.is_busy(now_ms) and not urgent
-        rows_left, bytes_left = SLICE_ROWS, SLICE_BYTES
-        while rebuilding and rows_left > 0 and bytes_left > 0:
+        self._urgent = is_missed()
+        if now_ms >= self.next_due_ms():
+            self._slice(now_ms, SLICE_ROWS * (LONG_SLICE_FACTOR if self._read_ahead.is_slow else 1))
+
+    def _next_partition(self) -> int | None:
+        """Return the partition to read next. Unknown trees go first: anti-entropy needs them."""
+        rebuilding = self._trees.rebuilding
+        for partition in self._trees.unknown or rebuilding:
+            if rebuilding[partition] is not self._scrubbed:
+                return partition
+        return None
+
+    def _slice(self, now_ms: int, rows_max: int) -> None:
+        """Add up to `rows_max` rows of the next partitions to their new trees."""
+        is_busy = self._throttle.is_busy(now_ms) and not self._urgent
+        rows_left, bytes_left = rows_max, SLICE_BYTES
+        while rows_left > 0 and bytes_left > 0:
             if self._replica.has_lost_rows:  # record the loss before its tree counts it
                 self._replica.handle_lost_rows()
-            # Unknown trees come first, because anti-entropy waits for them.
-            partition = next(iter(self._trees.unknown or rebuilding))
-            rest = rebuilding[partition].at, ring.partition_range(partition)[1]
-            if not (rows_max := self._read_ahead.rows("trees", OBJECTS, [rest], rows_left)):
+            if (partition := self._next_partition()) is None:
                 return
-            self._ran_ms, self._pause_ms = now_ms, BUSY_SLICE_MS if spare else SLICE_MS
-            rows, size = self._slice(partition, rows_max, bytes_left)
-            rows_left -= rows + PARTITION_COST_ROWS
+            rebuild, end = self._trees.rebuilding[partition], ring.partition_range(partition)[1]
+            limit = self._read_ahead.rows("trees", OBJECTS, [(rebuild.at, end)], rows_left)
+            if not limit:
+                return
+            self._ran_ms, self._pause_ms = now_ms, BUSY_SLICE_MS if is_busy else SLICE_MS
+            rows, size = take_rows(self._store.scan(OBJECTS, rebuild.at, end, limit), bytes_left)
+            # If the scan has found lost rows, the rebuild has started again.
+            if self._trees.rebuilding.get(partition) is rebuild:
+                self._add_rows(partition, rows, len(rows) < limit and size < bytes_left)
+            rows_left -= len(rows) + PARTITION_COST_ROWS
             bytes_left -= size
 
-    def _slice(self, partition: int, rows_max: int, bytes_max: int) -> tuple[int, int]:
-        """Add a partition's next rows to its new tree, and return their number and size."""
-        rebuild, end = self._trees.rebuilding[partition], ring.partition_range(partition)[1]
-        rows: list[Row] = []
-        size = 0
-        for row in self._store.scan(OBJECTS, rebuild.at, end, rows_max):
-            rows.append(row)
-            size += len(row[1])
-            if size >= bytes_max:
-                break
-        if self._trees.rebuilding.get(partition) is not rebuild:
-            return len(rows), size  # the scan found lost rows, which restarted the rebuild
-        at = rows[-1][0] + b"\0" if len(rows) == rows_max or size >= bytes_max else b""
-        assert rebuild.tree.conflicts is not None, "only a loaded tree lacks its counts"
+    def verify(self, partition: int, rows: list[Row], is_first: bool, is_last: bool) -> None:
+        """Add the next rows that the scrub has read in this step to a partition's new tree.
+
+        If the scrub cannot supply all of its rows, as after a restart within the partition, they
+        are read again after the last one.
+        """
+        rebuilding = self._trees.rebuilding
+        if is_first and partition not in rebuilding:
+            self._trees.start_rebuild(partition)
+            self._scrubbed = rebuilding[partition]
+        if partition not in rebuilding:
+            if is_last:
+                self._trees.start_rebuild(partition)
+        elif rebuilding[partition] is self._scrubbed:
+            self._add_rows(partition, rows, is_last)
+
+    def _add_rows(self, partition: int, rows: list[Row], is_last: bool) -> None:
+        """Add a partition's next rows to its new tree, which is complete after the last."""
+        conflicts = self._trees.rebuilding[partition].tree.conflicts
+        assert conflicts is not None, "only a loaded tree lacks its counts"
         for storage_key, record in rows:
             if entry := entry_of_record(storage_key, record):
-                rebuild.tree.conflicts.replace(0, entry)
+                conflicts.replace(0, entry)
         checksums = ((storage_key, tree_hash(record)) for storage_key, record in rows)
+        at = b"" if is_last else rows[-1][0] + b"\0"
         if self._trees.rebuild_slice(partition, checksums, at) is False:
             self.stats["trees_wrong"] += 1
-        return len(rows), size
 
     def next_due_ms(self) -> int:
         """Return when `run` is next due."""
-        if not self._trees.rebuilding:
+        if self._next_partition() is None:
             return NEVER_MS
         throttle = self._throttle
         slower = min(throttle.backoff, BACKOFF_MAX)
         if not self._urgent:
             slower *= DEFAULT_BYTES_PER_S / throttle.rate
-        return self._ran_ms + int(self._pause_ms * slower)
+        due_ms = self._ran_ms + int(self._pause_ms * slower)
+        if self._urgent or throttle.rate >= DEFAULT_BYTES_PER_S:
+            due_ms = min(due_ms, throttle.idle_at_ms())
+        return max(due_ms, self._ran_ms + 1)

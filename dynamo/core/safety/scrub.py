@@ -2,14 +2,14 @@
 
 Rows and hints are read in key order, in slices of up to SLICE_ROWS or SLICE_BYTES. A corrupt record
 is quarantined, as on any read. It is treated as unknown rather than absent, and its partition does
-not count in reads until anti-entropy has run. Each partition's Merkle tree is then verified against
-its rows, and so is its expiry index (see `tree_rebuild` and `expiry_rebuild`).
+not count in reads until anti-entropy has run. The same read of each row verifies its partition's
+Merkle tree and expiry index (see `tree_rebuild` and `expiry_rebuild`).
 
 A pass takes `scrub_ms`, or less with fewer than SLICES_MIN rows. Slices are at least SLICE_MS
 apart, except after `hurry`. The position is saved once per partition, so a node that restarts daily
 still completes a pass. An embedded node, which may run for only one slice, saves it after each.
 
-Cost: 2 us per cached 1 kB row. A million rows per week is 1.7 rows per second.
+Cost: 10 to 20 us per cached row. A million rows per week is 1.7 rows per second.
 
 Sources: riak_kv's active anti-entropy and bitcask's CRCs.
 """
@@ -20,9 +20,14 @@ from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
-from dynamo.core.base.storage_keys import partition_prefix_of
+from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.store import Row
+from dynamo.core.cluster.ring import partition_range
 from dynamo.core.hints.hints import Hints
+from dynamo.core.rows.expiry_index import entry_of_row
+from dynamo.core.rows.expiry_rebuild import ExpiryRebuilder
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.tree_rebuild import TreeRebuilder, take_rows
 from dynamo.core.values.records import intact
 
 SLICE_ROWS = 128
@@ -31,6 +36,7 @@ SLICE_MS = 20
 SLICES_MIN = 100  # minimum slices per pass; the pace is recomputed after each
 
 _POSITION_KEY = b"scrub"
+_PARTITION_BYTES = 2
 _SPACES = (OBJECTS, HINTS)
 
 
@@ -44,6 +50,8 @@ class Scrub:
         self._replica = context.component(Replica)
         self._read_ahead = context.component(ReadAhead)
         self._hints = context.component(Hints)
+        self._tree_rebuilder = context.component(TreeRebuilder)
+        self._expiry_rebuilder = context.component(ExpiryRebuilder)
         position = context.store.get(META, _POSITION_KEY) or b"\0"
         self._space, self._at = position[0], position[1:]
         self._now_ms = context.started_ms
@@ -78,7 +86,9 @@ class Scrub:
             return
         total = self._replica.keys + sum(self._hints.counts().values())
         rows = SLICE_ROWS if self._hurried else max(1, min(SLICE_ROWS, total // SLICES_MIN))
-        rows = self._read_ahead.rows("scrub", _SPACES[self._space], [(self._at, None)], rows)
+        space = _SPACES[self._space]
+        entries = entry_of_row if space == OBJECTS else None
+        rows = self._read_ahead.rows("scrub", space, [(self._at, None)], rows, referenced=entries)
         if not rows:
             return
         if self._hurried:
@@ -92,29 +102,22 @@ class Scrub:
         self._due_ms = now_ms + max(SLICE_MS, pause_ms)
 
     def _slice(self, rows_max: int) -> int:
-        """Read up to `rows_max` rows, quarantine the corrupt ones and return the number read."""
-        rows = size = 0
-        corrupt: list[bytes] = []
-        partition = partition_prefix_of(self._at)
-        for storage_key, record in self._store.scan(_SPACES[self._space], self._at, None, rows_max):
-            if partition_prefix_of(storage_key) != partition:
-                self._end_partition(partition)
-                partition = partition_prefix_of(storage_key)
-            rows += 1
-            size += len(record)
-            if not intact(storage_key, record):
-                corrupt.append(storage_key)
-            self._at = storage_key + b"\0"
-            if size >= SLICE_BYTES:
-                break
-        for storage_key in corrupt:
+        """Read and verify up to `rows_max` rows, and return the number read."""
+        space = _SPACES[self._space]
+        rows, size = take_rows(self._store.scan(space, self._at, None, rows_max), SLICE_BYTES)
+        is_last = len(rows) < rows_max and size < SLICE_BYTES
+        corrupt = [storage_key for storage_key, record in rows if not intact(storage_key, record)]
+        for storage_key in corrupt:  # first, so that no tree is completed with a corrupt row
             self._quarantine(storage_key)
-        self.rows += rows
-        self.stats["rows_scrubbed"] += rows
-        if rows < rows_max and size < SLICE_BYTES:
-            self._end_partition(partition)
+        if space == OBJECTS:
+            self._verify_partitions(rows, is_last)
+        self.rows += len(rows)
+        self.stats["rows_scrubbed"] += len(rows)
+        if is_last:
             self._end_space()
-        return rows
+        else:
+            self._at = rows[-1][0] + b"\0"
+        return len(rows)
 
     def _quarantine(self, storage_key: bytes) -> None:
         self.stats["rot_scrubbed"] += 1
@@ -123,12 +126,21 @@ class Scrub:
         else:
             self._hints.row(storage_key)
 
-    def _end_partition(self, partition: bytes) -> None:
-        if partition and _SPACES[self._space] == OBJECTS:
-            number = int.from_bytes(partition, "big")
-            self._replica.trees.start_rebuild(number)
-            self._replica.expiry_index.schedule_check(number)
-            self._save_position()
+    def _verify_partitions(self, rows: list[Row], is_last: bool) -> None:
+        """Pass the rows to the trees and the expiry index, and finish the partitions that end."""
+        # A position that is longer than a partition's prefix follows one of its rows.
+        begun = partition_of_storage_key(self._at) if len(self._at) > _PARTITION_BYTES else None
+        by_partition: dict[int, list[Row]] = {} if begun is None else {begun: []}
+        for row in rows:
+            by_partition.setdefault(partition_of_storage_key(row[0]), []).append(row)
+        for partition, its_rows in by_partition.items():
+            is_first = partition != begun
+            is_finished = is_last or partition != partition_of_storage_key(rows[-1][0])
+            self._tree_rebuilder.verify(partition, its_rows, is_first, is_finished)
+            self._expiry_rebuilder.verify(partition, its_rows, is_first, is_finished)
+            if is_finished:
+                self._at = partition_range(partition)[1]
+                self._save_position()
 
     def _save_position(self) -> None:
         self._store.put(META, _POSITION_KEY, bytes([self._space]) + self._at)

@@ -42,8 +42,9 @@ from dynamo.core.hints import hints
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows import retired_actors, tree_rebuild
+from dynamo.core.rows import retired_actors
 from dynamo.core.rows.replica import Replica
+from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.core.safety.paxos import Acceptor
 from dynamo.sim.hardware.slow_pages import WAIT_US, SlowLoader
 
@@ -285,6 +286,11 @@ def _tree_forgotten(real: Real, roll: Roll) -> Real:
     return begin_step
 
 
+def _slow_slice(real: Real, roll: Roll) -> Real:
+    """A slice of a Merkle tree rebuild reads one row, and ends 9 ms after it began."""
+    return lambda self, now_ms, rows_max: real(self, now_ms + 9, 1)
+
+
 def _few_rows(real: int, roll: Roll) -> int:
     """A background job reads one row at a time."""
     return 1
@@ -341,7 +347,7 @@ POINTS: dict[str, Point] = {
 # These use their own generator, so that existing seeds stay unchanged.
 OF_TREES: dict[str, Point] = {
     "tree forgotten": Point(Replica, "begin_step", _tree_forgotten, 0.01),
-    "trees grow slowly": Point(tree_rebuild, "SLICE_ROWS", _few_rows, 1.0),
+    "trees grow slowly": Point(TreeRebuilder, "_slice", _slow_slice, 1.0),
     "leaves lost": Point(WalkSchedule, "on_leaves", _dropped, 0.3),
     "parents lost": Point(ExchangeReplies, "on_parents", _dropped, 0.3),
 }

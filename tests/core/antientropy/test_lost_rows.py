@@ -157,7 +157,7 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     storage_keys = [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
     trees.start_rebuild(0)
     hand.nodes["n1"].exchange.wake()
-    while trees.rebuilding[0].at <= storage_keys[0]:
+    while trees.rebuilding[0].at <= storage_keys[100]:
         hand.run(1)
     assert storage_keys[100] < trees.rebuilding[0].at < storage_keys[500]
     hand.stores["n1"].corrupt_range(OBJECTS, storage_keys[100], storage_keys[500])

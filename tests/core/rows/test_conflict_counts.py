@@ -15,7 +15,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import change_bucket
 from dynamo.core.node import Node
 from dynamo.core.rows.conflict_counts import ConflictCounts, entry_of_record
-from dynamo.core.rows.tree_rebuild import CONFLICTS_PREFIX, SLICE_ROWS
+from dynamo.core.rows.tree_rebuild import CONFLICTS_PREFIX, LONG_SLICE_FACTOR, SLICE_ROWS
 from dynamo.core.values import crdt, dvv, web_session
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.runs import simulation
@@ -117,7 +117,7 @@ def test_a_hidden_dot_of_a_superseded_put_is_not_counted(hand):
 @pytest.mark.parametrize("last_run", ["clean", "crash", "saved by 0.6.0"])
 def test_the_count_is_right_after_a_restart_with_writes_during_the_recount(hand, last_run):
     node, store, rng = hand.nodes["n1"], hand.stores["n1"], random.Random(1)
-    names = [f"k{number}" for number in range(3 * SLICE_ROWS)]
+    names = [f"k{number}" for number in range(3 * LONG_SLICE_FACTOR * SLICE_ROWS)]
     for name in names:
         write(node, hand.full(name), TWO)
     store.commit()

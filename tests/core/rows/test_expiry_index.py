@@ -10,6 +10,8 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import DUE, EXPIRY, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
+from dynamo.core.base.turn import NEVER_MS
+from dynamo.core.rows import expiry_index
 from dynamo.core.rows.expiry_rebuild import INDEX_COMPLETE, SLICE_ROWS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
@@ -143,6 +145,114 @@ def test_the_scrub_corrects_an_index_that_is_wrong():
     for name, node in hand.nodes.items():
         assert node.stats["expiry_entries_corrected"]
         assert list(hand.stores[name].scan(DUE)) == []
+
+
+def finish_scrub(hand) -> None:
+    """Run until the current pass of n1, and the checks that follow it, have ended."""
+    node = hand.nodes["n1"]
+    passes, index = node.stats["scrubs"], node.replica.expiry_index
+    for _ in range(5_000):
+        hand.run(1)
+        is_checking = index.rows_to_check or index.entries_to_check
+        is_rebuilding = node.tree_rebuilder.next_due_ms() < NEVER_MS
+        if node.stats["scrubs"] > passes and not is_checking and not is_rebuilding:
+            return
+    raise AssertionError("the scrub has not ended")
+
+
+def begin_scrub(rows: int = 500, partitions: int = 1):
+    """Return a node with expiring rows that is about to read the first slice of a pass."""
+    hand = collecting_ring(1, partitions=partitions)
+    hand.nodes["n1"].scrub.read_all()
+    fill(hand, "session", rows, HOUR_MS)
+    hand.nodes["n1"].scrub.hurry()
+    return hand
+
+
+def read_one_slice(hand) -> list[bytes]:
+    """Return the storage keys, of which the scrub has then read the first but not the last."""
+    while not hand.nodes["n1"].scrub.rows:
+        hand.run(1)
+    return [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
+
+
+@pytest.mark.parametrize(("verified_max", "read_again"), [(500, 0), (200, 300)])
+def test_a_scrub_reads_each_row_once_if_its_entry_fits_in_memory(
+    verified_max, read_again, monkeypatch
+):
+    monkeypatch.setattr(expiry_index, "VERIFIED_MAX", verified_max)
+    hand = begin_scrub()
+    reads = count_reads(hand.stores["n1"], monkeypatch)
+    for passes in (1, 2):
+        finish_scrub(hand)
+        assert reads[OBJECTS] == passes * (500 + read_again)
+        hand.nodes["n1"].scrub.hurry()
+
+
+def test_one_read_of_each_row_corrects_the_trees_and_the_index(monkeypatch):
+    hand = begin_scrub(partitions=4)
+    node, store = hand.nodes["n1"], hand.stores["n1"]
+    entries = [key for key, _ in store.scan(DUE)]
+    store.delete(DUE, entries[0])
+    later = dvv.decode(obj(hand, "stale", 2 * HOUR_MS))
+    for key in ("session1", "absent"):
+        node.replica.expiry_index.update(hand.storage_key(key), [], later, (), 0)
+    for partition in range(4):
+        node.replica.trees.change(bytes([0, partition, 0, 0]), 1, 0)
+    reads = count_reads(store, monkeypatch)
+    finish_scrub(hand)
+    assert reads[OBJECTS] == 500 + 2, "and the rows of the stale entries"
+    assert (node.stats["trees_wrong"], node.stats["expiry_entries_corrected"]) == (4, 3)
+    assert [key for key, _ in store.scan(DUE)] == entries
+    node.check_rows()
+
+
+def test_writes_on_both_sides_of_the_scrub_need_no_correction():
+    hand = begin_scrub()
+    node, storage_keys = hand.nodes["n1"], read_one_slice(hand)
+    for storage_key in (storage_keys[0], storage_keys[-1]):
+        node.replica.purge(storage_key, node.replica.record(storage_key))
+    for number in range(20):
+        hand.put("n1", f"v{number}", key=f"session{number}", ttl_ms=number % 2 * HOUR_MS, ms=1)
+        hand.put("n1", f"w{number}", key=f"new{number}", ttl_ms=HOUR_MS, ms=1)
+    assert node.scrub.hurried
+    finish_scrub(hand)
+    assert (node.stats["trees_wrong"], node.stats["expiry_entries_corrected"]) == (0, 0)
+    node.check_rows()
+    node.replica.expiry_index.check()
+
+
+@pytest.mark.parametrize("damage", ["corrupt", "vanished"])
+def test_the_entry_of_a_row_that_is_lost_behind_the_scrub_is_removed(damage):
+    hand = begin_scrub()
+    node, store, first = hand.nodes["n1"], hand.stores["n1"], read_one_slice(hand)[0]
+    if damage == "corrupt":
+        store.put(OBJECTS, first, b"corrupt record")
+        node.replica.record(first)
+        node.scrub.paused = True
+    else:
+        store.delete(OBJECTS, first)
+        node.scrub.read_all()
+    hand.run(50)
+    assert len(list(store.scan(DUE))) == 499
+
+
+def test_a_tree_is_verified_after_a_restart_within_its_partition():
+    hand = begin_scrub()
+    read_one_slice(hand)
+    hand.nodes["n1"].scrub._save_position()  # as an embedded node does
+    hand.nodes["n1"].replica.trees.change(bytes(4), 1, 0)
+    hand.nodes["n1"].close()
+    hand.kill("n1")
+    hand.stores["n1"].fresh = hand.stores["n1"].unclean = False
+    node = hand.start("n1")
+    node.scrub.hurry()
+    while not node.stats["scrubs"]:
+        hand.run(1)
+    node.scrub.paused = True
+    hand.run(50)
+    assert (node.stats["trees_wrong"], node.replica.keys) == (1, 500)
+    node.check_rows()
 
 
 @pytest.mark.parametrize("seed", range(5))

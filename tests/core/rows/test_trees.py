@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sys
 from array import array
+from itertools import pairwise
 
 import pytest
 from hypothesis import given, settings
@@ -263,12 +264,54 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
     def set_rate(bytes_per_s: int) -> None:
         node.changes.handlers["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
 
-    usual = grown(100)
-    set_rate(node.throttle.rate // 100)
+    usual, rate = grown(100), node.throttle.rate
+    set_rate(rate // 100)
     assert grown(500) <= 1
-    set_rate(node.throttle.rate * 100)
+    set_rate(rate)
     assert usual >= 5
     assert grown(100) >= usual - 1  # without waiting out the long pause
+
+
+def slice_times(monkeypatch, every_ms: int, sender: str = "client", wait_ms: int = 0) -> list[int]:
+    """Return when a rebuild reads rows within 100 ms, beside requests that begin at time 0."""
+    hand = ManualRing(nodes=2, n=2, partitions=1)
+    for i in range(150):
+        hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
+    hand.kill("n1")
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
+    node, times = hand.start("n1"), []
+    hand.run(1)
+    for _ in range(100):
+        node.throttle.record_queue_delay(wait_ms if sender == "client" else -1, hand.now)
+    request = m.Status(1, 1_000, "roots") if sender == "client" else m.Ping(1)
+    for elapsed_ms in range(100):
+        now_ms, rows = hand.now + 1 + elapsed_ms, node.replica.keys
+        inbox = [(b"client" if sender == "client" else sender, request, now_ms - wait_ms)]
+        if elapsed_ms % every_ms == 0 or node.next_due_ms() <= now_ms:
+            node.step(now_ms, [] if elapsed_ms % every_ms else inbox)
+        if node.replica.keys > rows:
+            times.append(elapsed_ms)
+            assert node.tree_rebuilder.next_due_ms() > now_ms, "one slice per millisecond"
+    return times
+
+
+def test_tree_rebuild_uses_the_time_between_requests(monkeypatch):
+    """It pauses after each request, because the responses of the other replicas soon follow."""
+    assert slice_times(monkeypatch, every_ms=10) == [x for x in range(100) if x % 10 >= 2]
+
+
+@pytest.mark.parametrize(
+    ("load", "pause_ms"),
+    [
+        ({"every_ms": 1}, tree_rebuild.BUSY_SLICE_MS),
+        ({"every_ms": 1, "sender": "n2"}, tree_rebuild.SLICE_MS),
+        ({"every_ms": 10, "wait_ms": 20}, tree_rebuild.BUSY_SLICE_MS * tree_rebuild.BACKOFF_MAX),
+    ],
+    ids=["clients", "peers", "queuing"],
+)
+def test_tree_rebuild_keeps_a_minimum_pace_under_load(monkeypatch, load, pause_ms):
+    times = slice_times(monkeypatch, **load)
+    assert {later - earlier for earlier, later in pairwise(times)} == {pause_ms}
 
 
 def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch):
@@ -289,9 +332,9 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
             node.throttle.set_rate(node.throttle.rate // 100)
             node.exchange.peer_progress.peers["n2"].unsynced[0] = None
         before = node.replica.trees.rows
-        for _ in range(10):
+        for _ in range(60):
             node.throttle.record_queue_delay(0, hand.now)
-            hand.run(20)
+            hand.run(1)
         grown.append(node.replica.trees.rows - before)
     assert 3 * grown[0] <= grown[1] >= 15
 
@@ -302,10 +345,10 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     for i in range(30):
         hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
-    monkeypatch.setattr(tree_rebuild, "SLICE_MS", 100_000)
     for name in hand.names:
         hand.kill(name)
         hand.start(name)
+    monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.nodes["n1"]
     assert node.replica.trees.unknown
     node.trust.report_partition(WRITES_MISSED, 0)
@@ -313,8 +356,6 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     hand.run(3_000)
     assert not node.trust.synced(0)
     monkeypatch.undo()
-    for each in hand.nodes.values():
-        each.tree_rebuilder._pause_ms = 0
     hand.run(3_000)
     assert node.trust.synced(0)
 
