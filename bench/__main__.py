@@ -12,7 +12,7 @@ from bench import arguments, listing
 from bench.backups import suite as backups
 from bench.common import machine
 from bench.compare import suite as compare
-from bench.faults import bad_node, outage, overload, reunion, slow_scans
+from bench.faults import bad_node, outage, overload, rebuild, reunion, slow_scans
 from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys, quick, run, sweep
@@ -46,7 +46,7 @@ SUITES = {
     "hot": hot_keys, "sites": sites, "scatter": scatter, "bad-node": bad_node,
     "slow-member": slow_member, "drain": drain, "soak": soak, "soak-ratios": ratios,
     "large": large, "cold-reads": cold_reads,
-    "slow-scans": slow_scans, "gateway": gateway, "backups": backups,
+    "slow-scans": slow_scans, "gateway": gateway, "backups": backups, "rebuild": rebuild,
 }  # fmt: skip
 LOGGED = ("run", "sweep", "peers", "outage")  # with --out, these log every operation
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from bench.backups import suite as backups
 from bench.compare import suite as compare
-from bench.faults import bad_node, impairments, outage, overload, reunion, slow_scans
+from bench.faults import bad_node, impairments, outage, overload, rebuild, reunion, slow_scans
 from bench.gateway import suite as gateway
 from bench.large import suite as large
 from bench.load import hot_keys
@@ -205,6 +205,12 @@ def _fault_commands(command: Callable[..., Command]) -> None:
     add("--engines", listed(engine), f"any of {', '.join(ENGINES)}")
     add("--read-ms", number(0.1, 100), "the delay of each disk read")
     add("--idle", bool, "send no gets, and only time the activities")
+
+    about = "measure the rebuild of Merkle trees after SIGKILL, and the gets beside it"
+    add = command("rebuild", about, rebuild.Config, f"--keys --size --repeats {OUTPUT}")
+    add("--base", str, "another checkout to measure in turn")
+    add("--rate", number(1.0, 1_000), "the most gets per second, one at a time")
+    add("--seconds", SECONDS, "seconds of gets in each repeat, with and without a rebuild")
 
     about = "measure goodput during an overload, and the recovery"
     add = command(

@@ -46,6 +46,11 @@ GOALS = (
         "backups --base BASE",
     ),
     Goal(
+        "the rebuild of Merkle trees beside 50 gets a second",
+        "3 times as fast as in 0.7.0, and at most twice the gets' usual p99",
+        "rebuild --base BASE",
+    ),
+    Goal(
         "bytes that nodes send per large put, N=3",
         "at most 2.3 copies, with no failed small call",
         "large",
