@@ -39,16 +39,17 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.trees import MerkleTree, PartialTree
 from dynamo.core.values.records import CHECKSUM_BYTES, encode_record, intact, tree_hash
 
-# A slice takes about half a millisecond. It is longer at startup, when no request can be waiting,
-# and on a slow disk, where larger reads are more efficient.
-SLICE_ROWS = 96
+# A slice takes about half a millisecond, so the thread often sleeps before the next. Otherwise the
+# threads that carry requests would wait for a core. A slice is longer at startup, when no request
+# can be waiting, and on a slow disk, where larger reads are more efficient.
+SLICE_ROWS = 64
 SLICE_BYTES = 1 << 20
-LONG_SLICE_FACTOR = 4
+LONG_SLICE_FACTOR = 6
 # The minimum pace: the longest pause between slices at the default repair rate. It is longer while
 # there are client requests, and up to BACKOFF_MAX times longer again while they are queuing. A
 # lower repair rate lengthens it, and idle time is then not used.
-SLICE_MS = 3
-BUSY_SLICE_MS = 11
+SLICE_MS = 2
+BUSY_SLICE_MS = 7
 BACKOFF_MAX = 4.0
 PARTITION_COST_ROWS = 16  # the fixed cost of starting a partition, in rows
 PROBE_BYTES = 16 << 20  # of rows read at startup to find the empty partitions
