@@ -83,7 +83,7 @@ class TreeRebuilder:
         self._replica = context.component(Replica)
         self._read_ahead = context.component(ReadAhead)
         self._trees = self._replica.trees
-        self._ran_ms = self._pause_ms = 0
+        self._ran_ms = 0
         self._urgent = False
         self._scrubbed: PartialTree | None = None  # the rebuild whose rows the scrub supplies
         whole = self._load()
@@ -180,7 +180,6 @@ class TreeRebuilder:
 
     def _slice(self, now_ms: int, rows_max: int) -> None:
         """Add up to `rows_max` rows of the next partitions to their new trees."""
-        is_busy = self._throttle.is_busy(now_ms) and not self._urgent
         rows_left, bytes_left = rows_max, SLICE_BYTES
         while rows_left > 0 and bytes_left > 0:
             if self._replica.has_lost_rows:  # record the loss before its tree counts it
@@ -191,7 +190,7 @@ class TreeRebuilder:
             limit = self._read_ahead.rows("trees", OBJECTS, [(rebuild.at, end)], rows_left)
             if not limit:
                 return
-            self._ran_ms, self._pause_ms = now_ms, BUSY_SLICE_MS if is_busy else SLICE_MS
+            self._ran_ms = now_ms
             rows, size = take_rows(self._store.scan(OBJECTS, rebuild.at, end, limit), bytes_left)
             # If the scan has found lost rows, the rebuild has started again.
             if self._trees.rebuilding.get(partition) is rebuild:
@@ -232,10 +231,12 @@ class TreeRebuilder:
         if self._next_partition() is None:
             return NEVER_MS
         throttle = self._throttle
-        slower = min(throttle.backoff, BACKOFF_MAX)
+        pause_ms, slower = SLICE_MS, min(throttle.backoff, BACKOFF_MAX)
         if not self._urgent:
+            if throttle.is_busy(self._ran_ms):  # then or since
+                pause_ms = BUSY_SLICE_MS
             slower *= DEFAULT_BYTES_PER_S / throttle.rate
-        due_ms = self._ran_ms + int(self._pause_ms * slower)
+        due_ms = self._ran_ms + int(pause_ms * slower)
         if self._urgent or throttle.rate >= DEFAULT_BYTES_PER_S:
             due_ms = min(due_ms, throttle.idle_at_ms())
         return max(due_ms, self._ran_ms + 1)

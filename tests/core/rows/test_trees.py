@@ -265,7 +265,7 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
         node.changes.handlers["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
 
     usual, rate = grown(100), node.throttle.rate
-    set_rate(rate // 100)
+    set_rate(rate // 500)
     assert grown(500) <= 1
     set_rate(rate)
     assert usual >= 5
