@@ -50,6 +50,8 @@ _REQUESTS = {
     m.RangeListed,
     m.Replicate,
     m.ReplicateOk,
+    m.ReplicateBatch,
+    m.BatchOk,
     m.Fetch,
     m.Fetched,
     m.AskId,
@@ -107,6 +109,12 @@ class Components(Protocol):
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk, sent_at_ms: int) -> None:
         """Route an acknowledgement to the operation or hint delivery that is waiting for it."""
 
+    def on_replicate_batch(self, sender: str, batch: m.ReplicateBatch, sent_at_ms: int) -> None:
+        """Store the rows of several puts."""
+
+    def on_batch_ok(self, sender: str, message: m.BatchOk, sent_at_ms: int) -> None:
+        """Count the acknowledgements of several puts."""
+
     def on_chunk(self, sender: str, chunk: m.Chunk, sent_at_ms: int) -> None:
         """Handle a large message once its last chunk has arrived."""
 
@@ -143,6 +151,8 @@ def peer_handlers(node: Components) -> dict[type[m.Message], HandlerEntry]:
         {
             m.Replicate: node.serving.on_replicate,
             m.ReplicateOk: node.on_replicate_ok,
+            m.ReplicateBatch: node.on_replicate_batch,
+            m.BatchOk: node.on_batch_ok,
             m.Fetch: node.serving.on_fetch,
             m.Fetched: node.reads.on_fetched,
             m.AskId: node.serving.on_ask_id,

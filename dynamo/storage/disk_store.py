@@ -315,6 +315,27 @@ class DiskStore(ABC):
             self.read_speed.is_timing = True
         return value
 
+    def get_many(self, space: int, keys: list[bytes]) -> list[bytes | None]:
+        if not self._open:
+            self._raise_closed()
+        values: list[bytes | None] = []
+        speed, is_changed = self.read_speed, not self._dirty[space].keys().isdisjoint(keys)
+        if not (is_changed or self._deleted_ranges or speed.is_timing):
+            read, prefix, began_s = self._read, _PREFIX[space], perf_counter()
+            for key in keys:
+                values.append(read(prefix + key))
+                now_s = perf_counter()
+                if now_s - began_s >= WAIT_S_MIN:
+                    speed.is_timing = True
+                    break
+                began_s = now_s
+        blocked_reads = speed.blocked_reads
+        for key in keys[len(values) :]:
+            values.append(self.get(space, key))
+            if speed.blocked_reads != blocked_reads:
+                break
+        return values
+
     def put(self, space: int, key: bytes, value: bytes) -> None:
         if not self._open:
             self._raise_closed()
@@ -324,6 +345,15 @@ class DiskStore(ABC):
             self._measure(space, key, len(key) + len(value))
         self._dirty[space][key] = value
         self._batch_bytes += len(key) + len(value)
+
+    def put_many(self, space: int, rows: dict[bytes, bytes]) -> None:
+        if not self._open:
+            self._raise_closed()
+        if space in _MEASURED_SPACES:
+            for key, value in rows.items():
+                self._measure(space, key, len(key) + len(value))
+        self._dirty[space].update(rows)
+        self._batch_bytes += sum(map(len, rows)) + sum(map(len, rows.values()))
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:

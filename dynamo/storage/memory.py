@@ -94,6 +94,9 @@ class MemoryStore:
             return None
         return value
 
+    def get_many(self, space: int, keys: list[bytes]) -> list[bytes | None]:
+        return [self.get(space, key) for key in keys]
+
     def put(self, space: int, key: bytes, value: bytes) -> None:
         if not self._open:
             self._raise_closed()
@@ -105,6 +108,10 @@ class MemoryStore:
         if old is None:
             self._unsorted[space][key] = None
         rows[key] = value
+
+    def put_many(self, space: int, rows: Rows) -> None:
+        for key, value in rows.items():
+            self.put(space, key, value)
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:

@@ -117,7 +117,7 @@ class SiteLag:
         if own in held or hints.uncounted or not sites.knows(list(hints.pending)):
             return
         times = {site: now_ms for site in self._complete_sites() if site not in (own, *held)}
-        for op in self._operations.pending.values() if times else ():
+        for op in self._operations.individual() if times else ():
             if isinstance(op, PutOperation) and op.phase == REPLICATE:
                 for site in map(sites.of, op.replication.outstanding):
                     if site in times:

@@ -106,6 +106,11 @@ def label(full: bytes) -> str:
     return (group or key).decode(errors="replace")
 
 
+def bucket_prefix(full: bytes) -> bytes:
+    """Return what a valid full key shares with its bucket's other plain, or grouped, keys."""
+    return full[: 1 + (full[0] or 1 + full[1])]
+
+
 def mark_in_use(store: Store, turn: Turn) -> None:
     """Record permanently that the ring has groups, at the latest in the batch of the first row.
 

@@ -21,11 +21,14 @@ REPLICATE_OK.
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from dynamo.core.base import client_messages, peer_messages
 from dynamo.core.base.client_messages import *  # noqa: F403
 from dynamo.core.base.client_messages import FROM_CLIENT, TO_CLIENT, Kinds, Message
 from dynamo.core.base.peer_messages import *  # noqa: F403
+
+Inbox = list[tuple[Any, Message, int]]  # sender, message, sent_at_ms (see `Node.prepare`)
 
 KINDS: dict[int, type[Message]] = {
     kind.__struct_config__.tag: kind

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -31,6 +31,24 @@ class ReplicateOk(Message, tag=33):
     seen: int
     obj: bytes  # the stored object; b"" if it equals the one sent
     ahead: int = 0  # 1: `obj` has newer values, rather than those of a fork; 0 before 0.7.0
+
+
+# The fields of a `Replicate` that differ within a batch: req, key, ver, phase, actor, dead and obj.
+_FullKey = Annotated[bytes, msgspec.Meta(min_length=3)]
+_PutId = Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
+BatchRow = tuple[int, _FullKey, int, int, bytes, list[_PutId], bytes]
+
+
+class ReplicateBatch(Request, tag=98):
+    """Stands for one REPLICATE per row (see `batch_messages`). Unknown before 0.8.0."""
+
+    rows: list[BatchRow]
+
+
+class BatchOk(Message, tag=99):
+    """Stands for one REPLICATE_OK per request, each with STORED and no other information."""
+
+    reqs: list[int]
 
 
 class Fetch(Request, tag=34):
@@ -507,6 +525,7 @@ FROM_GHOST: Kinds = frozenset((Buckets, Claim))
 ROW_MESSAGES: Kinds = frozenset(
     (
         Replicate,
+        ReplicateBatch,
         Fetch,
         AskId,
         AskIdUnlessSame,
@@ -526,6 +545,7 @@ ROW_MESSAGES: Kinds = frozenset(
         ListRange,
         AskLag,
         ReplicateOk,
+        BatchOk,
         Fetched,
         IdIs,
         RangeListed,

@@ -17,11 +17,14 @@ class LocalReplicas:
         "default_r",
         "default_read_size",
         "default_w",
+        "default_write_size",
         "others",
+        "peers",
         "readers",
         "refusal",
         "remote",
         "site",
+        "steady_primary",
         "targets",
         "write_sets",
         "writers",
@@ -37,6 +40,7 @@ class LocalReplicas:
         self.writers = _union(self.write_sets)
         self.remote = tuple([name for name in _union(write_sets) if name not in self.writers])
         self.targets = self.writers + self.remote  # every write is sent to all of them
+        self.peers = tuple([name for name in self.targets if name != me])
         # In cyclic name order after `me`, a node uses the same neighbour for most partitions, which
         # batches requests into fewer frames while still spreading the load over all nodes.
         self.others = sorted(
@@ -46,6 +50,7 @@ class LocalReplicas:
         self.default_r = default_level(config, config.r, most)
         self.default_read_size = resolve_level(0, self.default_r, len(self.readers))
         self.default_w = default_level(config, config.w, most)
+        self.default_write_size = resolve_level(0, self.default_w, most)
         self.refusal = ""  # why the node cannot serve the partition yet
         if not readers or not sites.knows(self.targets):
             self.refusal = f"{me} does not yet know this key's replicas"
@@ -53,6 +58,9 @@ class LocalReplicas:
             own not in (self.site, "", *sites.retired)
         ):
             self.refusal = f"the site {own} is still receiving its replicas"
+        # The first replica, or "" if the partition is being moved or cannot be served.
+        is_steady = write_sets == (readers,) and not self.refusal
+        self.steady_primary = self.targets[0] if is_steady else ""
 
 
 def _union(lists: tuple[Names, ...]) -> Names:

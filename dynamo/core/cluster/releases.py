@@ -47,6 +47,7 @@ CHUNKS = 6  # a node reassembles large messages, and knows IN_PROGRESS and ASK_I
 RENEWED_STATES = 7  # a merge prefers the later expiry of a CRDT state
 PURGE_BESIDE_HINTS = 7  # a member with refused hints confirms each key of a purge
 EXPIRY_CHANGES = 7  # an expiry change is ordered by the time at which its payload was written
+BATCHES = 7  # a node knows REPLICATE_BATCH
 
 _KEY = b"releases"  # in META: name -> level
 _LEVEL_MAX = 255

@@ -114,6 +114,8 @@ class Admission:
                 self._credit += 1_000 - part  # `admit` has charged a whole request
             elif type(message) is m.Replicate and message.actor:  # not a repair or a handoff
                 self._credit = max(self._credit - part, -self._per_s * BURST_MS)
+            elif type(message) is m.ReplicateBatch:
+                self._credit = max(self._credit - part * len(message.rows), -self._per_s * BURST_MS)
 
     def poll_timeout_ms(self) -> int:
         """How long the next poll may block while requests are queued."""

@@ -71,9 +71,9 @@ class Dispatch:
         if len(self._operations.pending) >= self._config.pending_ops_max:
             return None
         try:
-            self._check_key(request.key)
+            self.check_key(request.key)
             if self._cluster.properties:
-                request = cast(m.Get, self._with_bucket_defaults(request, forwarded=False))
+                request = cast(m.Get, self.with_bucket_defaults(request, forwarded=False))
         except Rejected:
             return None
         return self._serving.direct_read(request)
@@ -120,7 +120,7 @@ class Dispatch:
                 self._pacer.submit(client, request, deadline_ms, start)
                 return
             if self._cluster.properties:  # of any bucket
-                request = self._with_bucket_defaults(request, forwarded)
+                request = self.with_bucket_defaults(request, forwarded)
             if isinstance(request, m.Put):
                 if request.ttl_ms and (why := self._releases.why_ttl_unsupported(request)):
                     raise Rejected(INVALID, why)
@@ -156,9 +156,10 @@ class Dispatch:
 
     def _admit(self, reader: Client | None, key: bytes) -> None:
         self.check_load(reader)
-        self._check_key(key)
+        self.check_key(key)
 
-    def _check_key(self, key: bytes) -> None:
+    def check_key(self, key: bytes) -> None:
+        """Raise `Rejected` unless this is a valid full key."""
         config = self._config
         if 2 < len(key) <= config.key_bytes_max and 0 < key[0] < len(key) - 1 <= BUCKET_BYTES_MAX:
             return  # a short plain key is valid without being split
@@ -174,7 +175,7 @@ class Dispatch:
                 KEY_TOO_LONG, f"the key has {size} bytes; the limit is {config.key_bytes_max}"
             )
 
-    def _with_bucket_defaults(self, request: m.Put | m.Get, forwarded: bool) -> m.Put | m.Get:
+    def with_bucket_defaults(self, request: m.Put | m.Get, forwarded: bool) -> m.Put | m.Get:
         """Return the request, with its bucket's properties as the defaults."""
         properties = properties_of(self._cluster.properties, request.key)
         if properties is NO_PROPERTIES:

@@ -63,7 +63,7 @@ class EpochCheck:
             self.stats["registers_taught"] += 1
             # Sent before the commit, like the retry below, which would otherwise overtake it.
             self._replies.ahead.append((sender, m.Register(0, partition, **ours.fields)))
-        op = self._operations.pending.get(message.req)
+        op = self._operations.find(message.req)
         if op is None or op.partition != partition or sender not in op.waiting:
             return
         op.refusals += 1

@@ -125,6 +125,19 @@ class Fanout:
         self.replicate(op)
         self.progress(op)
 
+    def adopt(self, op: PutOperation, acked: list[str], awaited: list[str]) -> None:
+        """Continue a put that a batch has sent to all replicas (see `batches`)."""
+        op.enter(REPLICATE, self)
+        state = op.replication
+        state.contacted = dict.fromkeys(op.owners)
+        for name in acked:
+            op.count_ack(name, "")
+        for name in awaited:
+            state.outstanding[name], op.waiting[name] = None, ""
+            if name in self._detector.links.distant:
+                round_trip_ms = self._detector.round_trip_ms([name])
+                op.retry_at_ms[name] = self._timeout_ms(op, state.stored_ms, round_trip_ms)
+
     def _mark_resent(self, op: PutOperation) -> None:
         """Record, here and on every receiver, that another node may have a second dot (D5)."""
         if op.at_most_once:

@@ -75,6 +75,11 @@ class Reservations:
             return is_delete
         return not (op.request.reservation and dvv.is_covered(clock, op.context))
 
+    def is_free_for(self, storage_key: bytes, put_id: bytes) -> bool:
+        """Whether no other put has reserved the key or waits for it."""
+        reservation = self.reserved.get(storage_key)
+        return storage_key not in self.waiting and (reservation is None or reservation[0] == put_id)
+
     def wait(self, op: PutOperation, resume: Callable[[PutOperation], None]) -> None:
         """Hold a put until it is overwritten, or pass it to `resume`."""
         self._stats["puts_queued"] += 1

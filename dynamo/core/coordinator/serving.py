@@ -116,6 +116,27 @@ class Serving:
             if returned:
                 self._budget.charge_response(sender, len(returned), self._turn.step)
 
+    def store_batch(self, sender: str, batch: m.ReplicateBatch) -> list[m.BatchRow]:
+        """Store the rows that simply replace the local ones, and return the others."""
+        if self._turn.is_paused or not self.store.has_free_space():
+            return batch.rows
+        ownerships, partitions, me = self._table.ownerships, self._table.partitions, self._me
+        rows: dict[bytes, m.BatchRow] = {}
+        others: list[m.BatchRow] = []
+        for row in batch.rows:
+            _, key, ver, phase, _, _, _ = row
+            storage_key = ring.storage_key(key, partitions)
+            ownership = ownerships[storage_key[0] * 256 + storage_key[1]]
+            is_current = ownership.ver == ver and ownership.phase == phase  # F1
+            if is_current and me in ownership.current and storage_key not in rows:
+                rows[storage_key] = row
+            else:
+                others.append(row)
+        reqs = [rows.pop(storage_key)[0] for storage_key in self._replica.overwrite_many(rows)]
+        if reqs:
+            self._replies.outbox.append((sender, m.BatchOk(reqs=reqs)))
+        return [*rows.values(), *others]
+
     def on_fetch(self, sender: str, message: m.Fetch, sent_at_ms: int) -> None:
         """Return the local object and whether it counts toward R.
 

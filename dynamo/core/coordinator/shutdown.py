@@ -64,11 +64,11 @@ class Shutdown:
             isinstance(op, PutOperation)
             and op.phase == REPLICATE
             and self._detector.any_up(x for x in op.awaited if x in op.replication.outstanding)
-            for op in self._operations.pending.values()
+            for op in self._operations.individual()
         )
 
     def is_complete(self, now_ms: int) -> bool:
         """Whether the node can stop without leaving the outcome of a put unknown."""
         if self.delayed or now_ms < self._failback.forwards_until_ms or self._is_replicating():
             return False
-        return all(op.done for op in self._operations.pending.values())
+        return all(op.done for op in self._operations.individual())

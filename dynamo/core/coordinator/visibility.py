@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.buckets import is_last_write_wins
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.context import seal
+from dynamo.core.values.context import seal, unseal
 from dynamo.core.values.visible import visible_values
 
 
@@ -46,3 +47,12 @@ class Visibility:
     def seal_context(self, key: bytes, clock: dvv.Clock) -> bytes:
         """The context that goes with everything in `clock`."""
         return seal(self.secret, key, clock)
+
+    def unseal(self, key: bytes, token: bytes) -> dvv.Context:
+        """Verify and decode a client's context. Raises `Malformed`."""
+        try:
+            return unseal(self.secret, key, token)
+        except Malformed:
+            if not self.other_secret:
+                raise
+        return unseal(self.other_secret, key, token)

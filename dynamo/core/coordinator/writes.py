@@ -99,7 +99,6 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.context import unseal
 from dynamo.core.values.crdt_siblings import tombstone_payload
 from dynamo.core.values.expiry import as_expiry_change, with_expiry
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
@@ -111,6 +110,11 @@ LATE_MS, LATE_SHARE = 10, 20
 ATTEMPTS_MAX = 1 << 16
 # A context keeps this many purged actors, so that sessions and watches need no purge check.
 PURGED_ACTORS_MAX = 8
+
+
+def timely_timeout_ms(age_ms: int) -> int:
+    """Return the shortest timeout with which a put of this age is not late."""
+    return 0 if age_ms < LATE_MS else (age_ms + 1) * LATE_SHARE
 
 
 class Writes:
@@ -193,7 +197,7 @@ class Writes:
         max_ms = self._config.timeout_ms_max
         timeout_ms = request.timeout_ms if request.timeout_ms < max_ms else max_ms
         age_ms = timeout_ms - (deadline_ms - self._turn.now_ms)
-        if request.attempt or age_ms < LATE_MS or age_ms < timeout_ms // LATE_SHARE:
+        if request.attempt or timeout_ms >= timely_timeout_ms(age_ms):
             return request
         self._stats["late_puts"] += 1
         return replace(request, attempt=1)
@@ -211,7 +215,8 @@ class Writes:
             return True  # it was the fallback for the first attempt, and is now a replica
         return not replica.ids.is_complete_since(op.partition, earliest_ms)
 
-    def _validate(self, request: m.Put) -> None:
+    def validate(self, request: m.Put) -> None:
+        """Raise `Rejected` if a put is invalid, or if there is no disk space for it."""
         config, payload, flags = self._config, request.value, request.flags
         if len(payload) > config.value_bytes_max:
             raise Rejected(
@@ -249,12 +254,12 @@ class Writes:
     ) -> PutOperation:
         key, flags, payload = request.key, request.flags, request.value
         config = self._config
-        self._validate(request)
+        self.validate(request)
         options = options_of(request)
         op = PutOperation(client, request, options, storage_key, ownership, deadline_ms)
         op.last_write_wins = self._visibility.is_last_write_wins(key)
         try:
-            op.context = self._unseal(key, request.context) if request.context else {}
+            op.context = self._visibility.unseal(key, request.context) if request.context else {}
         except Malformed as error:
             raise Rejected(BAD_CONTEXT, str(error)) from None
         self._set_levels(op)
@@ -282,14 +287,6 @@ class Writes:
             payload,
         )
         return op
-
-    def _unseal(self, key: bytes, token: bytes) -> dvv.Context:
-        try:
-            return unseal(self._visibility.secret, key, token)
-        except Malformed:
-            if not self._visibility.other_secret:
-                raise
-        return unseal(self._visibility.other_secret, key, token)
 
     def _set_levels(self, op: PutOperation) -> None:
         options = op.options

@@ -258,7 +258,7 @@ class RowHandover:
     def _finish(self, handover: _Handover, now_ms: int) -> None:
         """Drop a partition that all replicas have confirmed, unless it is still in use."""
         partition = handover.partition
-        if any(op.partition == partition for op in self._operations.pending.values()):  # O3
+        if any(op.partition == partition for op in self._operations.individual()):  # O3
             handover.why = "an operation on the partition is in flight"
         elif self._hints.has_pending(partition):
             handover.why = "the partition's hints must be delivered first"

@@ -68,6 +68,14 @@ def _tag(key: bytes, at: int) -> int:
     return _hash(key[at:end]) & TAG_MASK
 
 
+def tag_of(storage_key: bytes) -> int:
+    """The tag of a row."""
+    try:  # `_tag`, inlined for speed
+        return _hash(storage_key[4 : 5 + (storage_key[4] or 1 + storage_key[5])]) & TAG_MASK
+    except IndexError:
+        return 0
+
+
 def _position(shard: array[int], entry: int) -> int:
     """Like `shard.index`, which is far slower, but -1 if the entry is absent."""
     raw, wanted = shard.tobytes(), array("I", [entry]).tobytes()
@@ -113,12 +121,8 @@ class BucketSummary:
 
     # --- updates
 
-    def add(self, storage_key: bytes, leaf: int) -> None:
-        """Record a new row, given its `leaf_of`."""
-        try:  # `_tag`, inlined for speed
-            tag = _hash(storage_key[4 : 5 + (storage_key[4] or 1 + storage_key[5])]) & TAG_MASK
-        except IndexError:
-            tag = 0
+    def add(self, tag: int, leaf: int) -> None:
+        """Record a new row, given its `tag_of` and its `leaf_of`."""
         if tag in self._tables:
             table = self._tables[tag]
             table.rows += 1
@@ -133,7 +137,7 @@ class BucketSummary:
 
     def remove(self, storage_key: bytes) -> None:
         """Record the removal of a row."""
-        tag, leaf = _tag(storage_key, POSITION_BYTES), leaf_of(storage_key)
+        tag, leaf = tag_of(storage_key), leaf_of(storage_key)
         table, shard = self._tables.get(tag), self._shards.get(tag >> SHARD_SHIFT)
         if table is not None and table.counts[leaf]:
             table.rows -= 1

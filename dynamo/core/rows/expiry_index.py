@@ -82,6 +82,14 @@ def _row_key(storage_key: bytes, clock: dvv.Clock, superseded: Any) -> bytes:
     return _entry_key(storage_key, DELETED, times[1])
 
 
+def _sole_expiry(clock: dvv.Clock) -> int:
+    """The expiry of a row's only value, which is 0 for none, or -1 for any other kind of row."""
+    if len(clock) != 1 or len(values := clock[0][dvv.VALUES]) != 1:
+        return -1
+    _, flags, _, expires_ms, _ = values[0]
+    return -1 if flags & dvv.TOMBSTONE else expires_ms
+
+
 def _possible_row_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
     """The key that a row's entry has if it has one, whichever puts were known to be superseded."""
     return _row_key(storage_key, clock, dvv.ids_of(clock))
@@ -107,7 +115,8 @@ def _sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
 
 
 def _time_of(key: bytes) -> int:
-    return int.from_bytes(key[_PREFIX_BYTES : _POSITION.size], "big")
+    at_ms: int = _POSITION.unpack_from(key)[2] if len(key) >= _POSITION.size else 0
+    return at_ms
 
 
 class Queue:
@@ -178,6 +187,13 @@ class ExpiryIndex:
         self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock, superseded: Any, now_ms: int
     ) -> None:
         """Update the index for a row that changes from `old` to `new`. Either may be empty."""
+        old_ms, new_ms = _sole_expiry(old) if old else 0, _sole_expiry(new)
+        if old_ms >= 0 and new_ms >= 0:  # nearly every put; the general case is twice as slow
+            if old_ms:
+                self.remove(_entry_key(storage_key, EXPIRING, old_ms))
+            if new_ms:
+                self._add(_entry_key(storage_key, EXPIRING, new_ms), now_ms)
+            return
         if old and (key := _possible_row_key(storage_key, old)):
             self.remove(key)
         if key := _row_key(storage_key, new, superseded):
@@ -220,9 +236,10 @@ class ExpiryIndex:
                 queue.mark_empty()
         if key < queue.counted:
             queue.due += 1
-        else:
-            queue.next_ms = min(queue.next_ms, _time_of(key))
-        queue.first = min(queue.first, key)
+        elif (at_ms := _time_of(key)) < queue.next_ms:
+            queue.next_ms = at_ms
+        if key < queue.first:
+            queue.first = key
         self.is_empty = False
         self.added += 1
 

@@ -15,9 +15,10 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from typing import Any
 
 from dynamo.core.base import groups
+from dynamo.core.base.messages import BatchRow, Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import ASIDE, COMPARED, CORRUPT, OBJECTS
-from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
+from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
@@ -44,6 +45,7 @@ from dynamo.core.values.records import (
 
 HINT_PARTITION = 1 << PARTITION_BITS  # a pseudo-partition for the hint space
 
+RowChange = tuple[bytes, bytes, bytes]  # the storage key, the old record and the new object
 # The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
 StoredPut = tuple[dvv.Clock, bytes, bytes, int, list[bytes]]
 
@@ -118,6 +120,17 @@ class Replica:
             return record
         self._isolate_corrupt(storage_key, record)
         return b""
+
+    def records(self, storage_keys: list[bytes]) -> list[bytes]:
+        """Like `record` for each key, but it stops at a slow read, and before a damaged row."""
+        records = [record or b"" for record in self._store.get_many(OBJECTS, storage_keys)]
+        if self.has_lost_rows:
+            return []
+        if any(records):
+            for at, record in enumerate(records):
+                if record and not intact(storage_keys[at], record):
+                    return records[:at]
+        return records
 
     def obj(self, storage_key: bytes) -> bytes:
         """The stored object, b"" for none."""
@@ -196,6 +209,27 @@ class Replica:
             self.net_bytes += len(storage_key)
             self.trees.change(storage_key, tree_hash(checksum), 1)
         return obj
+
+    def write_many(self, changes: list[RowChange]) -> None:
+        """Like `_write` for the rows of several puts, whose keys differ."""
+        if len(changes) < 2 or self.missing or self.ledger.losses or not self.trust.has_new_data:
+            for storage_key, old, obj in changes:
+                self._write(storage_key, old, obj, True)
+            return
+        records, checksums, net_bytes = {}, [], 0
+        for storage_key, old, obj in changes:
+            checksum = digest(obj, seed(storage_key))[:CHECKSUM_BYTES]
+            checksums.append(checksum)
+            records[storage_key] = checksum + obj
+            net_bytes += -len(old) if old else len(storage_key)
+            if not storage_key[POSITION_BYTES]:
+                groups.mark_in_use(self._store, self.turn)
+        self._store.put_many(OBJECTS, records)
+        self.turn.wrote = True
+        self.net_bytes += net_bytes + sum(map(len, records.values()))
+        if self.watched:
+            self.written += records
+        self.trees.write_many(changes, checksums)
 
     def _count_conflict(self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock) -> None:
         """Update the conflict counts after a write."""
@@ -327,6 +361,9 @@ class Replica:
         """
         if update is not None:
             context = update.prepare(clock)
+        elif not (clock or context or purged_actor):  # a new key
+            actor = self.identity.prefix(partition) + self._rng.randbytes(6)
+            return [(actor, 1, [value])], actor, 1
         if context:
             self.retire_if_context_ahead(partition, clock, context)
         prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
@@ -359,6 +396,23 @@ class Replica:
         separate_actor: bool = False,
     ) -> StoredPut:
         """Store a client's value. `old` is the current record and `clock` is its clock."""
+        stored = self.prepare_put(
+            partition, storage_key, clock, context, value, update, separate_actor
+        )
+        self._write(storage_key, old, stored[1], True)
+        return stored
+
+    def prepare_put(
+        self,
+        partition: int,
+        storage_key: bytes,
+        clock: dvv.Clock,
+        context: dvv.Context,
+        value: dvv.Value,
+        update: dvv.ValueBuilder | None,
+        separate_actor: bool,
+    ) -> StoredPut:
+        """Like `put`, but the caller must pass the row to `write_many`."""
         superseded: list[bytes] = []
         if update is None and clock and (actor := self._overwrite_actor(partition, clock, context)):
             n = context[actor] + 1
@@ -374,15 +428,14 @@ class Replica:
             new, actor, n = self.assign_dot(
                 partition, clock, context, value, update, separate_actor, purged_actor
             )
-            if may_conflict := bool(clock):
+            if may_conflict := len(clock) > 0:
                 new, superseded = self.apply_superseded(storage_key, clock, new)
         index = self.expiry_index
         if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
             index.update(storage_key, clock, new, self.superseded_ids, self._now)
-        obj = self._write(storage_key, old, dvv.encode(new), True)
         if may_conflict:
             self._count_conflict(storage_key, clock, new)
-        return new, obj, actor, n, superseded
+        return new, dvv.encode(new), actor, n, superseded
 
     def _overwrite_actor(self, partition: int, clock: dvv.Clock, context: dvv.Context) -> bytes:
         """This node's current actor in a row that `context` covers exactly, or b"".
@@ -455,21 +508,8 @@ class Replica:
             return obj, 0
         theirs = dvv.decode(obj)
         mine = dvv.decode(stored) if stored else []
-        if (at := self._overwriting_entry(partition, mine, theirs)) >= 0:
-            if superseded:
-                self.ids.remember_all(superseded, partition, storage_key)
-            if mine:
-                for lost in mine[at][dvv.VALUES]:
-                    if lost[dvv.PUT_ID] not in self.superseded_ids:
-                        self.ids.remember_all((lost[dvv.PUT_ID],), partition, storage_key)
-            value = theirs[at][dvv.VALUES][0]
-            index = self.expiry_index
-            if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
-                index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
-            obj = self._write(storage_key, old, dvv.encode(theirs), actor != b"")
-            if mine and len(mine[at][dvv.VALUES]) > 1:
-                self._count_conflict(storage_key, mine, theirs)
-            return obj, 0
+        if self._prepare_overwrite(partition, storage_key, mine, theirs, superseded):
+            return self._write(storage_key, old, dvv.encode(theirs), actor != b""), 0
         if actor and mine:
             seen = self.detect_reused_dot(mine, theirs, actor)
             if seen:
@@ -503,31 +543,62 @@ class Replica:
         self._count_conflict(storage_key, mine, merged)
         return obj, 0
 
-    def _overwriting_entry(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> int:
-        """The index of the entry whose single new value replaces the whole row, or -1.
+    def overwrite_many(self, rows: dict[bytes, BatchRow]) -> list[bytes]:
+        """Store the objects that `accept` would make the row, and return their storage keys."""
+        changes: list[RowChange] = []
+        for (storage_key, row), old in zip(rows.items(), self.records([*rows]), strict=False):
+            _, _, _, _, _, superseded, obj = row
+            try:
+                theirs, mine = dvv.decode(obj), dvv.decode(old[CHECKSUM_BYTES:]) if old else []
+            except Malformed:
+                continue
+            partition = storage_key[0] * 256 + storage_key[1]
+            if self._prepare_overwrite(partition, storage_key, mine, theirs, superseded):
+                changes.append((storage_key, old, obj))
+        self.write_many(changes)
+        return [change[0] for change in changes]
+
+    def _prepare_overwrite(
+        self,
+        partition: int,
+        storage_key: bytes,
+        mine: dvv.Clock,
+        theirs: dvv.Clock,
+        superseded: Iterable[bytes],
+    ) -> bool:
+        """If one new value replaces the whole row, update all but the row, and return True.
 
         Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
         true of nearly every put. A full merge gives the same result three times slower.
         """
         if len(theirs) != (len(mine) or 1):
-            return -1
+            return False
         at = 0
         if len(theirs) > 1:
-            at = -1
-            for index, entry in enumerate(theirs):
-                if entry[dvv.VALUES] or entry != mine[index]:
-                    if at >= 0:
-                        return -1
-                    at = index
+            changed = [i for i, x in enumerate(theirs) if x[dvv.VALUES] or x != mine[i]]
+            if len(changed) != 1:
+                return False
+            at = changed[0]
         actor, n, values = theirs[at]
-        if (
-            len(values) != 1
-            or values[0][dvv.PUT_ID] in self.superseded_ids
-            or actor.startswith(self.identity.prefix(partition))
-            or (mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n))
-        ):
-            return -1
-        return at
+        if len(values) != 1 or actor.startswith(self.identity.prefix(partition)):
+            return False
+        put_id, flags, _, expires_ms, _ = values[0]
+        if put_id in self.superseded_ids:
+            return False
+        if mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n):
+            return False
+        if superseded:
+            self.ids.remember_all(superseded, partition, storage_key)
+        if mine:
+            replaced = mine[at][dvv.VALUES]
+            for lost in replaced:
+                if lost[dvv.PUT_ID] not in self.superseded_ids:
+                    self.ids.remember_all((lost[dvv.PUT_ID],), partition, storage_key)
+            if len(replaced) > 1:
+                self._count_conflict(storage_key, mine, theirs)
+        if expires_ms or flags & ~dvv.PLAIN or not self.expiry_index.is_empty:
+            self.expiry_index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
+        return True
 
     def retire_if_peer_ahead(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:
         """Retire the partition's actors if `theirs` is ahead for one. Return whether it was.

@@ -40,8 +40,10 @@ from array import array
 from collections.abc import Iterable
 
 from dynamo.core.base import groups
-from dynamo.core.rows.bucket_summary import BucketSummary
+from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of
+from dynamo.core.rows.bucket_summary import BucketSummary, tag_of
 from dynamo.core.rows.conflict_counts import ConflictCounts
+from dynamo.core.values.records import tree_hash, tree_hashes
 
 FANOUT = 64  # parents per root, and leaves per parent
 GROUP_BYTES = 8 * FANOUT
@@ -98,8 +100,9 @@ class MerkleTree:
         # of the cost of syncing a partition.
         self._parents: array[int] | None = None
 
-    def change(self, storage_key: bytes, delta: int, rows: int) -> None:
-        leaf = storage_key[2] << 8 | storage_key[3]  # `leaf_of`, inlined for speed
+    def change(self, storage_key: bytes, delta: int, rows: int, plain_tag: int = -1) -> None:
+        """A caller that knows the key to be plain may pass its `tag_of`."""
+        leaf = storage_key[2] * 256 + storage_key[3]  # `leaf_of`, inlined for speed
         number = leaf >> 6
         group = self.groups[number]
         if group is None:
@@ -111,11 +114,11 @@ class MerkleTree:
         if not rows:
             return
         self.rows += rows
-        if storage_key[4:5] == b"\0":
+        if plain_tag < 0 and storage_key[4:5] == b"\0":
             self._count_grouped(leaf, rows)
         if self.buckets is not None:
             if rows > 0:
-                self.buckets.add(storage_key, leaf)
+                self.buckets.add(tag_of(storage_key) if plain_tag < 0 else plain_tag, leaf)
             else:
                 self.buckets.remove(storage_key)
 
@@ -260,7 +263,7 @@ class MerkleTrees:
 
     def change(self, storage_key: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        partition = storage_key[0] << 8 | storage_key[1]  # likewise inlined
+        partition = storage_key[0] * 256 + storage_key[1]  # likewise inlined
         if partition not in self.unknown:
             tree = self._trees.get(partition)
             if tree is None:
@@ -274,6 +277,22 @@ class MerkleTrees:
             rebuild = self.rebuilding.get(partition)
             if rebuild is not None and storage_key < rebuild.at:
                 rebuild.tree.change(storage_key, delta, rows)
+
+    def write_many(self, changes: list[tuple[bytes, bytes, bytes]], checksums: list[bytes]) -> None:
+        """Apply the `change` for each `replica.RowChange`, given the checksum of its new record."""
+        trees, rebuilding, bucket, tag = self._trees, self.rebuilding, b"", -1
+        for (storage_key, old, _), delta in zip(changes, tree_hashes(checksums), strict=True):
+            partition = storage_key[0] * 256 + storage_key[1]
+            tree = trees.get(partition)
+            if tree is None or partition in rebuilding:
+                self.change(storage_key, delta ^ tree_hash(old), 0 if old else 1)
+            elif old:
+                tree.change(storage_key, delta ^ tree_hash(old), 0)
+            else:
+                if tag < 0 or not storage_key.startswith(bucket, POSITION_BYTES):
+                    bucket = groups.bucket_prefix(full_key_of(storage_key))
+                    tag = tag_of(storage_key) if bucket[0] else -1
+                tree.change(storage_key, delta, 1, tag)
 
     def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
         """Replace a row's `conflict_entry`, after its `change`."""

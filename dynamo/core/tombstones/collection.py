@@ -388,7 +388,7 @@ class TombstoneGC:
     def _check_partitions(
         self, leader: str, number: int, partition_ids: list[list[int]]
     ) -> list[list[int]]:
-        busy = {op.partition for op in self._operations.pending.values()}
+        busy = {op.partition for op in self._operations.individual()}
         in_transit = self._sender.streams.partitions_in_transit()
         answered = self._answered.setdefault(leader, {})
         again = number in answered

@@ -13,6 +13,7 @@ from __future__ import annotations
 from functools import lru_cache
 from hashlib import blake2b
 from hmac import compare_digest
+from struct import Struct
 
 import msgspec
 
@@ -24,16 +25,18 @@ TAG_BYTES = 10
 _START = 1 + TAG_BYTES
 ONE_ACTOR = b"\x92"  # first byte of a body with one (actor, counter) pair
 
+_key_size = Struct(">H").pack
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes | int]).decode
 
 
 def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
     """Return the client context that covers every write in `clock`."""
-    flat: list[bytes | int] = []
-    for actor, n, _ in clock:
-        flat += (actor, n)
-    body = _encode(flat)
+    if len(clock) == 1:
+        actor, n, _ = clock[0]
+        body = _encode((actor, n))
+    else:
+        body = _encode([part for actor, n, _ in clock for part in (actor, n)])
     return b"\x01" + _tag(secret, key, body) + body
 
 
@@ -86,5 +89,5 @@ def _keyed(secret: bytes) -> blake2b:
 
 def _tag(secret: bytes, key: bytes, body: bytes) -> bytes:
     tag = _keyed(secret).copy()
-    tag.update((len(key) & 0xFFFF).to_bytes(2, "big") + key + body)
+    tag.update(_key_size(len(key) & 0xFFFF) + key + body)
     return tag.digest()

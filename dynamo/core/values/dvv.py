@@ -40,7 +40,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from itertools import pairwise
-from typing import Final, Protocol
+from typing import Annotated, Any, Final, Protocol
 
 import msgspec
 
@@ -87,7 +87,9 @@ ACTOR_BYTES = 12
 COUNTER_MAX = 1 << 62
 
 encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, int, list[Value]]]).decode
+_Actor: Any = Annotated[bytes, msgspec.Meta(min_length=ACTOR_BYTES, max_length=ACTOR_BYTES)]
+_Counter: Any = Annotated[int, msgspec.Meta(ge=1, le=COUNTER_MAX)]
+_decode = msgspec.msgpack.Decoder(list[tuple[_Actor, _Counter, list[Value]]]).decode
 
 
 def decode(obj: bytes) -> Clock:
@@ -103,9 +105,9 @@ def decode(obj: bytes) -> Clock:
         raise Malformed(f"not a clock: {error}") from None
     last = b""
     for actor, n, values in clock:
-        if len(actor) != ACTOR_BYTES or actor <= last:
+        if actor <= last:
             raise Malformed("clock entries out of order")
-        if not len(values) <= n <= COUNTER_MAX or n < 1:
+        if len(values) > n:
             raise Malformed("clock counter out of range")
         last = actor
     return clock

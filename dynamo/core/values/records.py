@@ -8,6 +8,7 @@ using 8 bytes. `tree_hash` defines its contribution to the Merkle tree (see `tre
 
 from __future__ import annotations
 
+import struct
 from typing import NamedTuple
 
 import mmh3
@@ -17,6 +18,7 @@ CHECKSUM_BYTES = 8
 
 digest = mmh3.mmh3_x64_128_digest
 seed = mmh3.mmh3_32_uintdigest
+_from_bytes = int.from_bytes  # big-endian; looking it up costs half as much as the call
 
 
 def encode_record(storage_key: bytes, body: bytes) -> bytes:
@@ -34,12 +36,17 @@ def intact(storage_key: bytes, record: bytes) -> bool:
 
 def tree_hash(record: bytes) -> int:
     """A record's contribution to its Merkle tree, or 0 if it is excluded."""
-    return int.from_bytes(record[:CHECKSUM_BYTES], "big")
+    return _from_bytes(record[:CHECKSUM_BYTES])
+
+
+def tree_hashes(checksums: list[bytes]) -> tuple[int, ...]:
+    """The `tree_hash` of each of these checksums."""
+    return struct.unpack(f">{len(checksums)}Q", b"".join(checksums))
 
 
 def tree_delta(old: bytes, new: bytes) -> int:
     """The Merkle tree delta for replacing one record with another."""
-    return int.from_bytes(old[:CHECKSUM_BYTES], "big") ^ int.from_bytes(new[:CHECKSUM_BYTES], "big")
+    return _from_bytes(old[:CHECKSUM_BYTES]) ^ _from_bytes(new[:CHECKSUM_BYTES])
 
 
 class HintRow(NamedTuple):

@@ -22,11 +22,13 @@ are rejected as overloaded. Peer messages are never rejected: at the bounds, the
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import expand
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.spaces import DUE, HINTS, OBJECTS
@@ -52,7 +54,7 @@ UNORDERED: m.Kinds = frozenset(
     (
         *(m.Ping, m.Pong, m.PingFor, m.PongFor, m.Claim, m.Ring, m.Status, m.Change),
         *(m.ReplicateOk, m.Fetched, m.IdIs, m.Forwarded, m.ListRange, m.RangeListed),
-        *(m.Chunk, m.ChunkOk, m.Busy),
+        *(m.BatchOk, m.Chunk, m.ChunkOk, m.Busy),
         *(m.RelayScan, m.RelayedScan, m.Refused, m.Goal, m.Register),
     )
 )
@@ -120,7 +122,7 @@ class Prefetcher:
         if not is_serving or not (self._speed.is_slow or self._held):
             return ready + inbox
         is_behind = self._is_behind(now_ms)
-        for incoming in inbox:
+        for incoming in _without_batches(inbox):
             if type(incoming[1]) in UNORDERED:
                 ready.append(incoming)
                 continue
@@ -140,6 +142,8 @@ class Prefetcher:
         is_serving = self._node.cluster.closed is None
         if not self.is_active or not is_serving or type(incoming[1]) in UNORDERED:
             return False
+        if type(incoming[1]) is m.ReplicateBatch:
+            return False  # the node offers its rows one by one
         held = self._describe(incoming, self._node.turn.now_ms)
         self._read_rows(held)
         return self._keep_if_waiting(held)
@@ -255,6 +259,16 @@ class Prefetcher:
         if record and held.writes and space == OBJECTS and not index.is_empty:
             with suppress(Malformed):
                 held.rows += [(DUE, key) for key in index.counted_entries(storage_key, record)]
+
+
+def _without_batches(inbox: list[Incoming]) -> Iterator[Incoming]:
+    """Replace each REPLICATE_BATCH by its messages, which wait for their own rows."""
+    for incoming in inbox:
+        sender, message, sent_at_ms = incoming
+        if type(message) is m.ReplicateBatch:
+            yield from [(sender, each, sent_at_ms) for each in expand(message)]
+        else:
+            yield incoming
 
 
 def _value(request: Message) -> bytes:

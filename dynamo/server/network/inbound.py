@@ -21,6 +21,7 @@ from typing import Any
 import zmq
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import count_messages
 from dynamo.core.base.frames import (
     CLAIM_KINDS,
     NO_TAG,
@@ -98,10 +99,11 @@ class Inbound:
         self._client_ages = DelayEstimator()
         self.hot_keys = HotKeys(random.Random(), monotonic_ms())
 
-    def drain_peers(self, inbox: list[tuple[Any, Message, int]], now_ms: int) -> None:
-        socket, budget = self._pull, TURN_PEER_BYTES
+    def drain_peers(self, inbox: list[tuple[Any, Message, int]], now_ms: int) -> int:
+        """Add the peers' messages to `inbox`, and return their `count_messages`."""
+        socket, budget, count = self._pull, TURN_PEER_BYTES, 0
         try:
-            while budget > 0 and len(inbox) < TURN_MESSAGES:
+            while budget > 0 and count < TURN_MESSAGES:
                 frame = socket.recv(NOW, False)
                 data = frame.bytes
                 budget -= len(data) + FRAME_COST
@@ -109,11 +111,12 @@ class Inbound:
                     budget -= self._reject_parts("peer", socket, now_ms)
                 else:
                     public = "" if self._guard is None else sender_key(frame)
-                    self._on_peer_frame(data, public, inbox, now_ms)
+                    count += self._on_peer_frame(data, public, inbox, now_ms)
                 if not self._poller.has_input(socket):
-                    return
+                    break
         except zmq.Again:
-            return
+            pass
+        return count
 
     def drain_clients(self, inbox: list[tuple[Any, m.Request, int]], now_ms: int) -> None:
         budget = TURN_CLIENT_BYTES
@@ -147,33 +150,34 @@ class Inbound:
 
     def _on_peer_frame(
         self, frame: bytes, public: str, inbox: list[tuple[Any, Message, int]], now_ms: int
-    ) -> None:
+    ) -> int:
         try:
             sender, boot, sent_ms, messages = decode_frame(frame, self._tag, FROM_PEER)
         except Malformed as error:
             self._reject_frame("peer", error.reason, str(error), now_ms)
-            return
+            return 0
         claims = bool(messages) and type(messages[-1]) in CLAIM_KINDS and only_claims(messages)
         if not claims and not self._peers.is_valid_sender(sender):
             self._reject_frame(
                 "peer", "stranger", f"sender {sender[:64]!r} is not a valid peer name", now_ms
             )
-            return
+            return 0
         if self._guard is not None and not self._guard.speaks_for(public, sender, now_ms):
-            return
+            return 0
         if sender in self._peers.blocked:
             self._stats["frames_blocked"] += 1
-            return
+            return 0
         if self._lineage is not None:
             messages = self._lineage.admit(sender, messages, now_ms)
             if not messages:
-                return
+                return 0
         if not claims and self._peers.is_stale_boot(sender, boot, now_ms):
             self._stats["frames_of_ghosts"] += 1
             messages = [message for message in messages if type(message) in FROM_GHOST]
         sent_at_ms = now_ms - self._ages.age_ms(sender, boot, sent_ms, now_ms)
         for message in messages:
             inbox.append((sender, message, sent_at_ms))
+        return count_messages(messages)
 
     def _on_client_frame(
         self,

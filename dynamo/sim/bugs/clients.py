@@ -13,7 +13,7 @@ from dynamo.client.protocol.op import Attempt
 from dynamo.client.protocol.retries import Retries
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
-from dynamo.core.coordinator import writes
+from dynamo.core.coordinator import visibility
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
@@ -142,7 +142,7 @@ def contexts_not_checked(patcher: Patcher) -> None:
         except m.Malformed:
             return {}
 
-    patcher.set(writes, "unseal", unseal)
+    patcher.set(visibility, "unseal", unseal)
 
 
 @bug("an expired value must not be returned", "I3", "I36", trigger=scenario_with(mortal=0.5))

@@ -29,6 +29,7 @@ from dynamo.core.antientropy.peer_progress import REQUESTS_KEPT
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
+from dynamo.core.coordinator.batches import PutBatch
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import GetOperation
 from dynamo.core.node import EVENTS_MAX, Node
@@ -516,8 +517,10 @@ def _walks(exchange: Exchange) -> int:
 def _bytes_besides_largest(node: Node) -> int:
     """Measure the values and rows of a node's operations. The largest may exceed the budget."""
     sizes = [0]
-    for op in node.operations.pending.values():
-        if isinstance(op, GetOperation):  # a merge replaces the row that was admitted
+    for req, op in node.operations.pending.items():
+        if isinstance(op, PutBatch):
+            sizes.append(len(op.puts[req].request.value))
+        elif isinstance(op, GetOperation):  # a merge replaces the row that was admitted
             sizes.append(0 if op.done or op.repairing else len(op.local))
         else:
             sizes.append(len(op.request.value) if isinstance(op, PutOperation) else op.size)

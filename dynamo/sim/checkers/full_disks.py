@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from dynamo.core.base.spaces import ASIDE, HINTS, META, OBJECTS, RING
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
-from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.rows.disk_reserve import AMPLE_SHARE
 from dynamo.core.tombstones import marks
 from dynamo.core.values import dvv
@@ -64,8 +63,7 @@ class FullDiskChecker(Checker):
         return bool(ownership.next) or is_left_behind or _was_unsynced(host, first, partition)
 
     def _is_being_put(self, host: Host, storage_key: bytes) -> bool:
-        operations = host.disk.operations
-        return any(isinstance(x, PutOperation) and x.storage_key == storage_key for x in operations)
+        return storage_key in host.disk.keys_being_put
 
     def _check_values(self, host: Host, first: Changes, space: int, storage_key: bytes) -> None:
         """A value may move between a key's row, its hint and the quarantine."""

@@ -31,7 +31,9 @@ from dynamo.core.base.large_messages import LARGE_BYTES, announcements, value_by
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.speed import LONG_STEP_MS
 from dynamo.core.coordinator.admission import Admission
+from dynamo.core.coordinator.batches import PutBatch
 from dynamo.core.coordinator.forwarding import FORWARDED
+from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.node import Node
 from dynamo.sim.checkers.acks import AckChecker
 from dynamo.sim.checkers.checker import Checker, CheckerDispatcher
@@ -442,7 +444,7 @@ class World:
         self.oracle.expiry.note_step(host, node, inbox, clock_ms)
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
-        disk.operations = list(node.operations.pending.values()) if disk.disk_full else []
+        disk.keys_being_put = _keys_being_put(node) if disk.disk_full else set()
         outbox: list[tuple[Any, Message]] = []
         syncs_begun = disk.syncs_begun
         try:
@@ -730,6 +732,16 @@ class World:
     def unsettled(self) -> tuple[str, str]:
         """Return the invariant id and reason why the ring has not converged, or ("", "")."""
         return unsettled(self, self.running)
+
+
+def _keys_being_put(node: Node) -> set[bytes]:
+    """Return the storage keys of the puts in flight, without separating those in batches."""
+    puts = [
+        op.puts[req] if isinstance(op, PutBatch) else op
+        for req, op in node.operations.pending.items()
+        if isinstance(op, PutBatch | PutOperation)
+    ]
+    return {put.storage_key for put in puts}
 
 
 def _completed_forward(node: Node, target: str, message: Message) -> m.Forward | None:

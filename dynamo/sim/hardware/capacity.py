@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import count_messages
 from dynamo.core.cluster.speed import STEP_COST
 from dynamo.core.coordinator.admission import MEASURED_MIN, Admission
 from dynamo.core.coordinator.requests import RETRY_AFTER_MS
@@ -36,9 +37,11 @@ class Capacity:
         requests: list[Any] = [x for x in inbox if type(x[0]) is bytes]
         inbox = [x for x in inbox if type(x[0]) is not bytes]
         admission.measure(MEASURED_MIN * max(1, self.message_us), MEASURED_MIN)
-        inbox += admission.admit(requests, len(inbox), clock_ms)
+        inbox += admission.admit(requests, count_messages([x[1] for x in inbox]), clock_ms)
         rejected, admission.rejected = admission.rejected, []
-        messages = len(inbox) + STEP_COST + len(rejected) / REJECTION_SHARE
+        messages = (
+            count_messages([x[1] for x in inbox]) + STEP_COST + len(rejected) / REJECTION_SHARE
+        )
         self._work_us = int(self.message_us * messages)
         return inbox, [
             (client, m.Failed(x.req, m.OVERLOADED, "overloaded", retry_after_ms=RETRY_AFTER_MS))

@@ -36,7 +36,6 @@ from collections.abc import Callable
 
 from dynamo.core.base import frames
 from dynamo.core.base.spaces import ALL, DEFERRABLE, HINTS, OBJECTS
-from dynamo.core.coordinator.requests import Operation
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.capacity import Capacity
@@ -80,7 +79,7 @@ class Disk(MemoryStore):
         self.watch: Callable[[list[Change], bool], None] | None = None
         self.now_ms = 0  # set by the world before each step
         self.stepping = False  # a step is running, so reads come from the node
-        self.operations: list[Operation] = []  # if it is full, those in flight before that step
+        self.keys_being_put: set[bytes] = set()  # if it is full, before that step
         self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as stored
         self.forgotten: dict[tuple[int, bytes], bytes | None] = {}  # records that `forget` removed
         # When a compaction finds all corruption: in the next "write" or "commit".

@@ -45,7 +45,7 @@ def history(seed: int) -> list[Any]:
 def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = history(seed)
     monkeypatch.setattr(Replica, "_overwrite_actor", lambda *_: b"")
-    monkeypatch.setattr(Replica, "_overwriting_entry", lambda *_: -1)
+    monkeypatch.setattr(Replica, "_prepare_overwrite", lambda *_: False)
     assert history(seed) == expected
 
 

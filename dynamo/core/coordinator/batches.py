@@ -1,0 +1,440 @@
+"""Coordinates consecutive ordinary puts as one operation, with one timer.
+
+A put is ordinary if it is a first attempt on the key's primary, has only the options in
+`batched_put`, and leaves its value as the only one in the row. A batch has the puts of one bucket,
+with equal options, that arrive in one frame or in the same step. Their options are checked once.
+
+    client -> a  PUT x 64          a stores them, and adds one `PutBatch` to the table
+    a -> b, c    REPLICATE_BATCH   64 rows, each with a request number of its own
+    b -> a       BATCH_OK          the client gets 64 PUT_OK
+    c -> a       BATCH_OK          the batch is complete
+
+A put that turns out not to be ordinary has had no effect, and goes to `Writes` after the batch.
+Likewise, a replica handles each row that needs a merge as an individual REPLICATE. A key occurs
+only once in a batch, so the puts of one key keep their order.
+
+A batch handles only plain acknowledgements. After any other response, and when the timer expires,
+a put becomes a `PutOperation` in the state that `Fanout` would have reached. Hints, retries,
+partition moves and rollbacks therefore have one implementation.
+
+Invariant
+  C7  A put gets the same response and leaves the same rows in a batch as it would by itself.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import cast
+
+from msgspec.structs import replace
+
+from dynamo.core.base import groups
+from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import plain_ack, replicate_of
+from dynamo.core.base.messages import Inbox, Malformed
+from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.turn import Turn
+from dynamo.core.cluster import ring
+from dynamo.core.cluster.buckets import properties_of
+from dynamo.core.cluster.cluster_state import ClusterState
+from dynamo.core.cluster.failure_detector import FailureDetector
+from dynamo.core.cluster.flow_control import BackgroundSender
+from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES
+from dynamo.core.cluster.local_replicas import LocalReplicas
+from dynamo.core.cluster.releases import BATCHES
+from dynamo.core.cluster.ring import OwnershipTable
+from dynamo.core.coordinator.batched_put import BatchedPut, has_batched_options, shared_fields
+from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.failback import Failback
+from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.coordinator.put_options import options_of
+from dynamo.core.coordinator.put_state import PutOperation, Replication
+from dynamo.core.coordinator.replies import Replies
+from dynamo.core.coordinator.requests import Batch, Operation, Operations, Rejected
+from dynamo.core.coordinator.reservations import Reservations
+from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.coordinator.writes import Writes, timely_timeout_ms
+from dynamo.core.quorum.levels import resolve_level
+from dynamo.core.quorum.write_quorum import quorum_for_write
+from dynamo.core.rows.put_ids import PUT_ID_BYTES
+from dynamo.core.rows.replica import Replica, RowChange
+from dynamo.core.values import dvv
+from dynamo.core.values.context import seal
+from dynamo.core.values.crdt import CRDT_TAG
+from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.last_write_wins import LastWritePut
+from dynamo.core.values.records import CHECKSUM_BYTES
+
+# Nodes check their free disk space, and the length of a turn, only between batches.
+BATCH_BYTES_MAX, BATCH_PUTS_MAX = 128 << 10, 512
+BATCH_PUTS_MIN = 2  # a single put is no faster in a batch
+SLACK_MS = 10  # the puts of a batch share the earliest of their deadlines, within this margin
+
+IncomingPut = tuple[bytes, m.Put, int]  # client, message, sent_at_ms
+# An ordinary put with its storage key, partition, replicas, current record and clock, and context.
+Selected = tuple[IncomingPut, bytes, int, LocalReplicas, bytes, dvv.Clock, dvv.Context]
+
+
+class PutBatch(Batch):
+    """Consecutive puts of one step, with the same bucket and options."""
+
+    __slots__ = (
+        "_batches",
+        "expires_ms",
+        "left_ms",
+        "puts",
+        "request",
+        "stamp_ms",
+        "stored_ms",
+        "ttl_start_ms",
+        "value_flags",
+    )
+
+    def __init__(self, batches: Batches, request: m.Put, deadline_ms: int, turn: Turn) -> None:
+        Batch.__init__(self)
+        self._batches = batches
+        self.request = request  # the first put, with its bucket's defaults
+        self.left_ms = deadline_ms - turn.now_ms
+        self.step = turn.step
+        self.stored_ms = turn.now_ms
+        self.ttl_start_ms = turn.latest_ms
+        self.last_write_wins = False
+        # The fields that all values share.
+        self.value_flags = dvv.PLAIN if request.flags & m.PLAIN else 0
+        self.stamp_ms = turn.wall_ms
+        self.expires_ms = 0
+        self.puts: dict[int, BatchedPut] = {}  # those that still wait, by request number
+
+    def separate(self, req: int) -> Operation:
+        """Turn one put into an individual operation."""
+        return self._batches.separate(self, req)
+
+    def on_timeout(self, now_ms: int) -> int:
+        """Separate all puts. Their own timers expire in this step."""
+        for req in list(self.puts):
+            self.separate(req)
+        return now_ms
+
+    def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
+        """Handle the response to one put, which is all that a node before 0.8.0 sends."""
+        if message == plain_ack(message.req):
+            self._batches.count_acks(sender, [message.req])
+        else:
+            self.separate(message.req).on_replicate_ok(sender, message)
+
+
+class Batches:
+    """Stores and replicates ordinary puts, and counts their acknowledgements."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._config = context.config
+        self._me = context.name
+        self._turn = context.turn
+        self._stats = context.stats
+        self._budget = context.budget
+        self._cluster = context.component(ClusterState)
+        self._releases = context.component(Gossip).releases
+        self._table = context.component(OwnershipTable)
+        self._replica = context.component(Replica)
+        self._detector = context.component(FailureDetector)
+        self._sender = context.component(BackgroundSender)
+        self._operations = context.component(Operations)
+        self._replies = context.component(Replies)
+        self._routing = context.component(Routing)
+        self._visibility = context.component(Visibility)
+        self._failback = context.component(Failback)
+        self._fanout = context.component(Fanout)
+        self._reservations = context.component(Reservations)
+        self._writes = context.component(Writes)
+        self._dispatch = context.component(Dispatch)
+
+    # --- selecting the puts -----------------------------------------------------------------------
+
+    def coordinate(self, inbox: Inbox, start: int) -> tuple[int, Inbox]:
+        """Coordinate a batch that begins with the put `inbox[start]`.
+
+        Returns the number of messages that it took, which may be 0, and those among them that
+        were not ordinary. The caller must handle these next.
+        """
+        end = start + BATCH_PUTS_MIN
+        if end > len(inbox) or type(inbox[end - 1][1]) is not m.Put:
+            return 0, []
+        _, first, sent_at_ms = inbox[start]
+        request = cast(m.Put, first)
+        if not has_batched_options(request) or not self._is_steady():
+            return 0, []
+        try:
+            batch = self._create_batch(request, sent_at_ms)
+        except Rejected:
+            return 0, []
+        requests = self._similar_puts(batch, inbox, start)
+        others: Inbox = []
+        if selected := self._ordinary_puts(batch, requests, others):
+            self._store(batch, selected)
+            self._stats["puts_batched"] += len(selected)
+        return len(requests), others
+
+    def _is_steady(self) -> bool:
+        """Whether this node is sure to coordinate the keys whose primary it is."""
+        cluster = self._cluster
+        if cluster.closed is not None or cluster.draining or self._detector.one_way:
+            return False
+        return self._turn.now_ms >= self._failback.until_ms and not self._routing.is_avoided
+
+    def _create_batch(self, request: m.Put, sent_at_ms: int) -> PutBatch:
+        """Validate the first put, and derive what the others share with it. Raises `Rejected`."""
+        properties = NO_PROPERTIES
+        self._dispatch.check_key(request.key)
+        if self._cluster.properties:
+            properties = properties_of(self._cluster.properties, request.key)
+            request = cast(m.Put, self._dispatch.with_bucket_defaults(request, False))
+        self._writes.validate(request)
+        deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
+        batch = PutBatch(self, request, deadline_ms, self._turn)
+        batch.last_write_wins = properties.conflicts == NEWEST
+        if request.ttl_ms:
+            start_ms = batch.ttl_start_ms
+            expires_ms = request.expires_ms or start_ms + request.ttl_ms
+            value = b"", batch.value_flags, batch.stamp_ms, expires_ms, b""
+            value = with_expiry(value, request.flags, [], {}, [], properties.ttl_ms, start_ms)
+            batch.value_flags, batch.expires_ms = value[dvv.FLAGS], value[dvv.EXPIRES_MS]
+        return batch
+
+    def _similar_puts(self, batch: PutBatch, inbox: Inbox, start: int) -> dict[bytes, IncomingPut]:
+        """Return the next puts that the checks of the first cover, by storage key."""
+        config, budget, partitions = self._config, self._budget, self._table.partitions
+        _, first, sent_at_ms = inbox[start]
+        requests: dict[bytes, IncomingPut] = {}
+        age_ms, timeout_ms = batch.stored_ms - sent_at_ms, batch.request.timeout_ms
+        if batch.left_ms <= config.replica_timeout_ms:
+            return requests  # the deadline would precede the timer
+        if batch.left_ms + age_ms < timely_timeout_ms(age_ms):
+            return requests
+        shared, bucket = shared_fields(first), groups.bucket_prefix(batch.request.key)
+        # Longer keys, and all those in groups, need the complete check.
+        key_bytes_min, key_bytes_max = len(bucket) + 1, config.key_bytes_max if bucket[0] else 0
+        latest_ms, value_bytes_max = sent_at_ms + timeout_ms + SLACK_MS, config.value_bytes_max
+        bytes_left = min(BATCH_BYTES_MAX, budget.ample_bytes - budget.bytes_held)
+        room = min(BATCH_PUTS_MAX, config.pending_ops_max - len(self._operations.pending))
+        for at in range(start, min(len(inbox), start + room)):
+            client, request, sent_ms = inbox[at]
+            if type(request) is not m.Put or type(client) is not bytes:
+                break
+            key, payload = request.key, request.value
+            if shared_fields(request) != shared or not key.startswith(bucket):
+                break
+            if sent_ms < sent_at_ms or not timeout_ms <= request.timeout_ms <= latest_ms - sent_ms:
+                break  # it is older than the first, or has another deadline
+            bytes_left -= len(key) + len(payload)
+            if bytes_left <= 0 or len(payload) > value_bytes_max or payload.startswith(CRDT_TAG):
+                break
+            if not key_bytes_min <= len(key) <= key_bytes_max and not self._is_valid(key):
+                break
+            storage_key = ring.storage_key(key, partitions)
+            if storage_key in requests or len(request.put_id) != PUT_ID_BYTES:
+                break
+            requests[storage_key] = client, request, sent_ms
+        return requests
+
+    def _is_valid(self, key: bytes) -> bool:
+        try:
+            self._dispatch.check_key(key)
+        except Rejected:
+            return False
+        return True
+
+    def _ordinary_puts(
+        self, batch: PutBatch, requests: dict[bytes, IncomingPut], others: Inbox
+    ) -> list[Selected]:
+        """Read the rows of these puts. Return the ordinary ones, and add the rest to `others`."""
+        table, serves_reads, me = self._table, self._replica.trust.serves_reads, self._me
+        reservations, selected = self._reservations, []
+        is_contended = bool(reservations.reserved or reservations.waiting)
+        has_exceptions = is_contended or batch.request.w != 0 or self._detector.peers_not_up > 0
+        records = self._replica.records([*requests])
+        for (storage_key, incoming), record in zip(requests.items(), records, strict=False):
+            request, partition = incoming[1], storage_key[0] * 256 + storage_key[1]
+            local = table.local(partition)
+            is_ready = local.steady_primary == me and serves_reads(partition)
+            if is_ready and (has_exceptions or local.remote):
+                is_ready = self._may_send(batch, local, storage_key, request.put_id)
+            if not is_ready:
+                others.append(incoming)
+            elif not record and not request.context:
+                selected.append((incoming, storage_key, partition, local, record, [], {}))
+            elif (replaced := self._replaced(batch, request, record)) is not None:
+                selected.append((incoming, storage_key, partition, local, record, *replaced))
+            else:
+                others.append(incoming)
+        if len(records) < len(requests):
+            others += list(requests.values())[len(records) :]
+        return selected
+
+    def _may_send(
+        self, batch: PutBatch, local: LocalReplicas, storage_key: bytes, put_id: bytes
+    ) -> bool:
+        """Whether a put can go to all replicas at once, without a hint, a wait or an error."""
+        if not m.ALL <= batch.request.w <= len(local.writers):
+            return False
+        if local.remote and any(map(self._sender.is_congested, local.remote)):
+            return False
+        if self._detector.peers_not_up and not all(map(self._detector.usable, local.peers)):
+            return False
+        return self._reservations.is_free_for(storage_key, put_id)
+
+    def _replaced(
+        self, batch: PutBatch, request: m.Put, record: bytes
+    ) -> tuple[dvv.Clock, dvv.Context] | None:
+        """Return the row and the context of a put that is new and replaces all of the row."""
+        put_id, token = request.put_id, request.context
+        try:
+            context = self._visibility.unseal(request.key, token) if token else {}
+            clock = dvv.decode(record[CHECKSUM_BYTES:])
+        except Malformed:
+            return None
+        if len(context) > len(clock) or put_id in self._replica.superseded_ids:
+            return None
+        for _, _, values in clock:
+            for value in values:
+                if value[dvv.FLAGS] & dvv.CRDT or value[dvv.PUT_ID] == put_id:
+                    return None
+        if batch.last_write_wins and not request.flags & m.IF_SAME:
+            return clock, context
+        is_covered = request.mode != m.BLIND and dvv.is_covered(clock, context)
+        return (clock, context) if is_covered else None
+
+    # --- storing ----------------------------------------------------------------------------------
+
+    def _store(self, batch: PutBatch, selected: list[Selected]) -> None:
+        """Store the puts, replicate them, and enter them into the table."""
+        operations, ownerships, me = self._operations, self._table.ownerships, self._me
+        prepare_put, pending, puts = self._replica.prepare_put, operations.pending, batch.puts
+        flags, stamp_ms, expires_ms = batch.value_flags, batch.stamp_ms, batch.expires_ms
+        w, separate = batch.request.w, batch.request.mode != m.BLIND
+        changes: list[RowChange] = []
+        rows: defaultdict[str, list[m.BatchRow]] = defaultdict(list)
+        req, held_bytes = operations.last_req, 0
+        for (client, request, _), storage_key, partition, local, record, clock, context in selected:
+            value, replaced = (request.put_id, flags, stamp_ms, expires_ms, request.value), context
+            if clock and batch.last_write_wins:
+                update = LastWritePut(context, first=True)
+                replaced = update.prepare(clock)
+                value = update.build(value, b"", 0)
+            stored = prepare_put(partition, storage_key, clock, replaced, value, None, separate)
+            _, obj, actor, _, superseded = stored
+            changes.append((storage_key, record, obj))
+            req += 1
+            ownership, peers = ownerships[partition], local.peers
+            row = req, request.key, ownership.ver, ownership.phase, actor, superseded, obj
+            for name in peers:
+                rows[name].append(row)
+            size = local.default_write_size
+            if w:
+                size = resolve_level(w, local.default_w, len(local.writers))
+            put = BatchedPut(
+                client, request, storage_key, ownership, local, context, stored,
+                [me], [*peers], size - 1,
+            )  # fmt: skip
+            if peers:
+                puts[req], pending[req] = put, batch
+                held_bytes += len(request.value)
+            if size == 1:
+                self._respond(batch, put)
+        operations.last_req = req
+        self._budget.charge(None, held_bytes)
+        self._replica.write_many(changes)
+        for name, its_rows in rows.items():
+            self._replicate(name, its_rows, batch.left_ms)
+        if puts:
+            operations.add_batch(batch, batch.stored_ms + self._config.replica_timeout_ms)
+        if self._reservations.reserved:
+            for storage_key, _, _ in changes:
+                self._reservations.release(storage_key)
+
+    def _replicate(self, name: str, rows: list[m.BatchRow], timeout_ms: int) -> None:
+        ahead = self._replies.ahead
+        if len(rows) > 1 and self._releases.has_reported(name, BATCHES):
+            ahead.append((name, m.ReplicateBatch(req=0, timeout_ms=timeout_ms, rows=rows)))
+        else:
+            for row in rows:
+                ahead.append((name, replicate_of(row, timeout_ms)))
+
+    # --- acknowledgements -------------------------------------------------------------------------
+
+    def count_acks(self, sender: str, reqs: list[int]) -> None:
+        """Handle a plain acknowledgement of each of these requests."""
+        pending = self._operations.pending
+        for req in reqs:
+            batch = pending.get(req)
+            if type(batch) is not PutBatch:
+                if batch is not None:
+                    batch.on_replicate_ok(sender, plain_ack(req))
+                continue
+            put = batch.puts[req]
+            awaited = put.awaited
+            if sender not in awaited:
+                continue  # C2
+            awaited.remove(sender)
+            if put.needed:
+                put.acked.append(sender)
+                if sender not in put.local.remote:
+                    put.needed -= 1
+                    if not put.needed:
+                        self._respond(batch, put)
+            if not awaited:
+                del pending[req], batch.puts[req]
+                self._budget.bytes_held -= len(put.request.value)
+                if not batch.puts:
+                    batch.open = False
+
+    def _respond(self, batch: PutBatch, put: BatchedPut) -> None:
+        request, clock, stamp_ms = put.request, put.stored[0], batch.stamp_ms
+        if batch.last_write_wins:  # the timestamp may have been raised
+            stamp_ms = dvv.values_of(clock)[0][dvv.STAMP_MS]
+        response = m.PutOk(
+            req=request.req,
+            context=seal(self._visibility.secret, request.key, clock),
+            values=[],
+            acked=put.acked,
+            stand_ins=[],
+            stamp_ms=0 if 0 < batch.expires_ms <= self._turn.wall_ms else stamp_ms,
+        )
+        self._replies.reply(put.client, response, batch.step)
+
+    def separate(self, batch: PutBatch, req: int) -> PutOperation:
+        """Replace a put of a batch by an individual operation in the same state."""
+        put = batch.puts.pop(req)
+        batch.open = bool(batch.puts)
+        self._stats["puts_separated"] += 1
+        first, local, config = batch.request, put.local, self._config
+        request = replace(put.request, w=first.w, ttl_ms=first.ttl_ms, flags=first.flags)
+        deadline_ms = batch.stored_ms + batch.left_ms
+        op = PutOperation(
+            put.client, request, options_of(request), put.storage_key, put.ownership, deadline_ms
+        )
+        op.context, op.ttl_start_ms = put.context, batch.ttl_start_ms
+        op.value = (
+            request.put_id,
+            batch.value_flags,
+            batch.stamp_ms,
+            batch.expires_ms,
+            request.value,
+        )
+        if batch.last_write_wins:
+            op.last_write_wins, op.update = True, LastWritePut(put.context, first=True)
+        op.local, op.owners, op.is_owner = local, local.targets, True
+        op.quorum = quorum_for_write(local.default_w, local.write_sets, request.w, 0)
+        op.replication = Replication(put.stored, batch.stored_ms, True)
+        op.step, op.done = batch.step, not put.needed
+        self._fanout.adopt(op, put.acked, put.awaited)
+        self._operations.replace(req, op, batch.stored_ms + config.replica_timeout_ms)
+        return op
+
+    def check(self) -> None:
+        """Assert that the table has exactly the puts that wait for a replica."""
+        pending = self._operations.pending
+        for req, batch in pending.items():
+            if isinstance(batch, PutBatch):
+                assert batch.puts[req].awaited, "C1: ended puts leave the table"
