@@ -365,7 +365,7 @@ class Batches:
 
     def count_acks(self, sender: str, reqs: list[int]) -> None:
         """Handle a plain acknowledgement of each of these requests."""
-        pending = self._operations.pending
+        pending, ended_bytes = self._operations.pending, 0
         for req in reqs:
             batch = pending.get(req)
             if type(batch) is not PutBatch:
@@ -385,9 +385,10 @@ class Batches:
                         self._respond(batch, put)
             if not awaited:
                 del pending[req], batch.puts[req]
-                self._budget.bytes_held -= len(put.request.value)
+                ended_bytes += len(put.request.value)
                 if not batch.puts:
                     batch.open = False
+        self._budget.release(None, ended_bytes)
 
     def _respond(self, batch: PutBatch, put: BatchedPut) -> None:
         request, clock, stamp_ms = put.request, put.stored[0], batch.stamp_ms

@@ -115,8 +115,7 @@ def _sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
 
 
 def _time_of(key: bytes) -> int:
-    at_ms: int = _POSITION.unpack_from(key)[2] if len(key) >= _POSITION.size else 0
-    return at_ms
+    return int.from_bytes(key[_PREFIX_BYTES : _POSITION.size], "big")
 
 
 class Queue:
@@ -236,7 +235,7 @@ class ExpiryIndex:
                 queue.mark_empty()
         if key < queue.counted:
             queue.due += 1
-        elif (at_ms := _time_of(key)) < queue.next_ms:
+        elif (at_ms := _POSITION.unpack_from(key)[2]) < queue.next_ms:
             queue.next_ms = at_ms
         if key < queue.first:
             queue.first = key

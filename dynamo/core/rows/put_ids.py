@@ -183,7 +183,7 @@ class PutIds:
         for put_id in put_ids:
             if put_id not in superseded:
                 self._index(put_id, partition, self.now_ms + self._memory_ms)
-                self._store.put(IDS, put_id, partition.to_bytes(2, "big") + storage_key)
+                self._store.put(IDS, put_id, partition.to_bytes(2) + storage_key)
                 if len(superseded) > self._config.ids_max:
                     self.expire_due_ms = 0
 
@@ -382,7 +382,9 @@ class PutIds:
 
 
 def _enqueue(queue: ExpiryQueue, put_id: bytes, due_ms: int) -> None:
-    if queue and queue[-1][0] == due_ms and len(queue[-1][1]) < GROUP_IDS_MAX:
-        queue[-1][1].append(put_id)
-    else:
-        queue.append((due_ms, [put_id]))
+    if queue:
+        last_ms, ids = queue[-1]
+        if last_ms == due_ms and len(ids) < GROUP_IDS_MAX:
+            ids.append(put_id)
+            return
+    queue.append((due_ms, [put_id]))

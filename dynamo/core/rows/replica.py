@@ -44,6 +44,8 @@ from dynamo.core.values.records import (
 )
 
 HINT_PARTITION = 1 << PARTITION_BITS  # a pseudo-partition for the hint space
+# The flags of a value that has an entry in the expiry index only if it expires.
+_LIVE_FLAGS = (dvv.PLAIN, 0)
 
 RowChange = tuple[bytes, bytes, bytes]  # the storage key, the old record and the new object
 # The result of `put`: the new clock, its bytes, the dot (actor, n), and the superseded put ids.
@@ -123,13 +125,16 @@ class Replica:
 
     def records(self, storage_keys: list[bytes]) -> list[bytes]:
         """Like `record` for each key, but it stops at a slow read, and before a damaged row."""
-        records = [record or b"" for record in self._store.get_many(OBJECTS, storage_keys)]
+        stored = self._store.get_many(OBJECTS, storage_keys)
         if self.has_lost_rows:
             return []
-        if any(records):
-            for at, record in enumerate(records):
-                if record and not intact(storage_keys[at], record):
-                    return records[:at]
+        records = [b""] * len(stored)
+        if stored.count(None) < len(stored):
+            for at, record in enumerate(stored):
+                if record is not None:
+                    if not intact(storage_keys[at], record):
+                        return records[:at]
+                    records[at] = record
         return records
 
     def obj(self, storage_key: bytes) -> bytes:
@@ -431,7 +436,7 @@ class Replica:
             if may_conflict := len(clock) > 0:
                 new, superseded = self.apply_superseded(storage_key, clock, new)
         index = self.expiry_index
-        if value[dvv.FLAGS] & ~dvv.PLAIN or value[dvv.EXPIRES_MS] or not index.is_empty:
+        if value[dvv.EXPIRES_MS] or value[dvv.FLAGS] not in _LIVE_FLAGS or not index.is_empty:
             index.update(storage_key, clock, new, self.superseded_ids, self._now)
         if may_conflict:
             self._count_conflict(storage_key, clock, new)
@@ -571,32 +576,26 @@ class Replica:
         Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
         true of nearly every put. A full merge gives the same result three times slower.
         """
-        if len(theirs) != (len(mine) or 1):
+        at = 0 if len(theirs) == 1 and len(mine) < 2 else _changed_entry(mine, theirs)
+        if at < 0:
             return False
-        at = 0
-        if len(theirs) > 1:
-            changed = [i for i, x in enumerate(theirs) if x[dvv.VALUES] or x != mine[i]]
-            if len(changed) != 1:
-                return False
-            at = changed[0]
         actor, n, values = theirs[at]
         if len(values) != 1 or actor.startswith(self.identity.prefix(partition)):
             return False
         put_id, flags, _, expires_ms, _ = values[0]
         if put_id in self.superseded_ids:
             return False
-        if mine and (mine[at][dvv.ACTOR] != actor or mine[at][dvv.COUNTER] >= n):
-            return False
-        if superseded:
-            self.ids.remember_all(superseded, partition, storage_key)
         if mine:
-            replaced = mine[at][dvv.VALUES]
-            for lost in replaced:
-                if lost[dvv.PUT_ID] not in self.superseded_ids:
-                    self.ids.remember_all((lost[dvv.PUT_ID],), partition, storage_key)
+            known, count, replaced = mine[at]
+            if known != actor or count >= n:
+                return False
+            lost = [value[dvv.PUT_ID] for value in replaced]
+            superseded = lost if lost == superseded else [*superseded, *lost]
             if len(replaced) > 1:
                 self._count_conflict(storage_key, mine, theirs)
-        if expires_ms or flags & ~dvv.PLAIN or not self.expiry_index.is_empty:
+        if superseded:
+            self.ids.remember_all(superseded, partition, storage_key)
+        if expires_ms or flags not in _LIVE_FLAGS or not self.expiry_index.is_empty:
             self.expiry_index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
         return True
 
@@ -742,6 +741,14 @@ class Replica:
         for partition in summed:
             tree = self.trees.tree(partition)
             assert tree.summary_covers(trees.tree(partition)), "M4: a summary names every row"
+
+
+def _changed_entry(mine: dvv.Clock, theirs: dvv.Clock) -> int:
+    """The index of the only entry of `theirs` that has values or differs from `mine`, or -1."""
+    if len(theirs) != len(mine):
+        return -1
+    changed = [at for at, entry in enumerate(theirs) if entry[dvv.VALUES] or entry != mine[at]]
+    return changed[0] if len(changed) == 1 else -1
 
 
 def _seems_purged(partition: int, counter: int, values: list[dvv.Value]) -> bool:

@@ -100,8 +100,22 @@ class MerkleTree:
         # of the cost of syncing a partition.
         self._parents: array[int] | None = None
 
-    def change(self, storage_key: bytes, delta: int, rows: int, plain_tag: int = -1) -> None:
-        """A caller that knows the key to be plain may pass its `tag_of`."""
+    def change(self, storage_key: bytes, delta: int, rows: int) -> None:
+        """Apply a checksum delta and a change in row count."""
+        leaf = self.change_hashes(storage_key, delta)
+        if not rows:
+            return
+        self.rows += rows
+        if storage_key[4:5] == b"\0":
+            self._count_grouped(leaf, rows)
+        if self.buckets is not None:
+            if rows > 0:
+                self.buckets.add(tag_of(storage_key), leaf)
+            else:
+                self.buckets.remove(storage_key)
+
+    def change_hashes(self, storage_key: bytes, delta: int) -> int:
+        """Apply a checksum delta, and return the row's leaf."""
         leaf = storage_key[2] * 256 + storage_key[3]  # `leaf_of`, inlined for speed
         number = leaf >> 6
         group = self.groups[number]
@@ -111,16 +125,7 @@ class MerkleTree:
         if self._parents is not None:
             self._parents[number] ^= delta
         self.root ^= delta
-        if not rows:
-            return
-        self.rows += rows
-        if plain_tag < 0 and storage_key[4:5] == b"\0":
-            self._count_grouped(leaf, rows)
-        if self.buckets is not None:
-            if rows > 0:
-                self.buckets.add(tag_of(storage_key) if plain_tag < 0 else plain_tag, leaf)
-            else:
-                self.buckets.remove(storage_key)
+        return leaf
 
     def _count_grouped(self, leaf: int, rows: int) -> None:
         counts = self.grouped_rows.get(leaf >> 6)
@@ -287,12 +292,14 @@ class MerkleTrees:
             if tree is None or partition in rebuilding:
                 self.change(storage_key, delta ^ tree_hash(old), 0 if old else 1)
             elif old:
-                tree.change(storage_key, delta ^ tree_hash(old), 0)
+                tree.change_hashes(storage_key, delta ^ tree_hash(old))
+            elif tag >= 0 and storage_key.startswith(bucket, POSITION_BYTES) and tree.buckets:
+                tree.rows += 1  # another plain key of the last bucket
+                tree.buckets.add(tag, tree.change_hashes(storage_key, delta))
             else:
-                if tag < 0 or not storage_key.startswith(bucket, POSITION_BYTES):
-                    bucket = groups.bucket_prefix(full_key_of(storage_key))
-                    tag = tag_of(storage_key) if bucket[0] else -1
-                tree.change(storage_key, delta, 1, tag)
+                tree.change(storage_key, delta, 1)
+                bucket = groups.bucket_prefix(full_key_of(storage_key))
+                tag = tag_of(storage_key) if bucket[0] else -1
 
     def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
         """Replace a row's `conflict_entry`, after its `change`."""
