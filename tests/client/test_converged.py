@@ -84,6 +84,7 @@ def test_equal_root_hashes_do_not_count_while_a_replica_reports_its_own_as_unkno
     known = {"hints": 0, "owed": {}, "roots": {}, "unknown": []}
     for _ in range(3):
         assert not progress.record_round({"n1": known, "n2": known | {"unknown": [0]}})
+    assert "Merkle trees are being rebuilt on n2;" in str(progress.error(1.0))
     assert progress.record_round({"n1": known, "n2": known})
 
 

@@ -52,6 +52,7 @@ class ConvergenceProgress:
         self.nodes = nodes
         self.silent = list(nodes)
         self.unready: list[str] = []
+        self.rebuilding: list[str] = []  # nodes with unknown Merkle trees
         self.owners: Owners = []
         self.open: list[int] = []
         self.hints_done = False
@@ -76,6 +77,7 @@ class ConvergenceProgress:
             for name, report in reports.items()
             if not report.get("ready", True) and any(name in names for names in self.owners)
         ]
+        self.rebuilding = [name for name, report in reports.items() if report["unknown"]]
         self.owed = {}
         for report in reports.values():
             for target, count in report["owed"].items():
@@ -109,6 +111,8 @@ class ConvergenceProgress:
             reasons.append(f"no response from {', '.join(self.silent)}")
         if self.unready:
             reasons.append(f"not ready: {', '.join(self.unready)}")
+        if self.rebuilding:
+            reasons.append(f"Merkle trees are being rebuilt on {', '.join(self.rebuilding)}")
         owed = {target: count for target, count in sorted(self.owed.items()) if count}
         if owed and not self.hints_done:
             counts = (f"{count:,} for {target}" for target, count in owed.items())
