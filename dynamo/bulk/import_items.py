@@ -7,6 +7,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
+import msgspec
+
 from dynamo.bulk.mapping import RecordMapper
 from dynamo.bulk.records import BadLine, Record, key_label
 from dynamo.datafiles import Row
@@ -24,7 +26,7 @@ class RecordPosition(NamedTuple):
     record: int
 
 
-class ImportItem(NamedTuple):
+class ImportItem(msgspec.Struct, frozen=True, gc=False):
     """A record to store. `ttl_ms` counts from the time of the write."""
 
     position: RecordPosition

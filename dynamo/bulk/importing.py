@@ -88,7 +88,8 @@ class Importer:
         self._ttl_buckets = {name for name, held in properties if held["ttl_ms"]}
         self._pending: dict[RecordPosition, ImportItem] = {}  # read, but not confirmed as stored
         self._failed: dict[RecordPosition, Exception] = {}
-        self._queues: dict[bytes, deque[ImportItem]] = {}  # the records of each key in progress
+        # For each key in progress, its later records, if it has any.
+        self._queues: dict[bytes, deque[ImportItem] | None] = {}
         self._last: RecordPosition | None = None
         self._read_error: Exception | None = None
         self._trend = 0  # not negative while most keys are new
@@ -169,21 +170,21 @@ class Importer:
         def flows() -> Iterator[tuple[bytes, Flow[None]]]:
             for item in items:
                 full = item.record.full
-                if full in self._queues:
-                    self._queues[full].append(item)
+                if full not in self._queues:
+                    self._queues[full] = None
+                    yield full, self._drain(full, item)
+                elif (queue := self._queues[full]) is not None:
+                    queue.append(item)
                 else:
                     self._queues[full] = deque((item,))
-                    yield full, self._drain(full)
                 if self._is_wrong_ring:
                     return
 
         self._raw.stream(flows(), _raise_error)
 
-    def _drain(self, full: bytes) -> Flow[None]:
-        """Store a key's queue. After a temporary error, it stays to hold back later items."""
-        queue = self._queues[full]
-        while queue:
-            item = queue.popleft()
+    def _drain(self, full: bytes, item: ImportItem) -> Flow[None]:
+        """Store an item and its key's queue, which stays after a temporary error to hold others."""
+        while True:
             try:
                 outcome = yield from self._store(item)
                 self.outcomes[outcome] += 1
@@ -196,7 +197,10 @@ class Importer:
                     return
                 self._skip(item, _reason(error), str(error))
             del self._pending[item.position]
-        del self._queues[full]
+            if not (queue := self._queues[full]):
+                del self._queues[full]
+                return
+            item = queue.popleft()
 
     def _skip(self, item: ImportItem, reason: str, advice: str = "") -> None:
         self.skips.add(reason, *item.position, advice)
@@ -220,9 +224,14 @@ class Importer:
         payloads = unexpired(record, self._raw.wall_ms()) if record.ends_ms else record.payloads
         if not payloads:
             raise SkippedRecord(EXPIRED)
-        if self._may_write_first(record) and (yield from self._create(item)):
-            self._trend = min(self._trend + 1, TREND_MAX)
-            return WRITTEN
+        if self._may_write_first(record):
+            reply = yield from self._write(item, payloads[0], b"", m.IF_SAME)
+            if type(reply) is not m.Conflict:  # the key did not exist
+                if reply.values:
+                    yield from self._replace_missed(item, reply)
+                if self._trend < TREND_MAX:
+                    self._trend += 1
+                return WRITTEN
         current = yield from self._raw.read(record.full, item.size)
         self._trend = max(-TREND_MAX, min(self._trend + (-1 if current.values else 1), TREND_MAX))
         if not record.plain:
@@ -252,22 +261,15 @@ class Importer:
             and split_key(record.full)[0] not in self._lww_buckets
         )
 
-    def _create(self, item: ImportItem) -> Flow[bool]:
-        """Store a single value if its key does not exist, and return whether it did so."""
+    def _replace_missed(self, item: ImportItem, reply: m.WithValues) -> Flow[None]:
+        """Handle a key that was new to a stale coordinator, although another replica has it."""
         (payload,) = item.record.payloads
-        reply = yield from self._write(item, payload, b"", m.IF_SAME)
-        if isinstance(reply, m.Conflict):
-            return False
-        if reply.values:  # the coordinator was stale, and another replica has the key
-            stored = StoredKey.of(reply).payloads
-            equal = set(stored) == {payload}
-            if len(stored) == 2 and (
-                equal or (item.record.plain and not any(map(is_state, stored)))
-            ):
-                yield from self._write(item, payload, reply.context)
-            else:
-                self._warn(item, _SIBLING)
-        return True
+        stored = StoredKey.of(reply).payloads
+        equal = set(stored) == {payload}
+        if len(stored) == 2 and (equal or (item.record.plain and not any(map(is_state, stored)))):
+            yield from self._write(item, payload, reply.context)
+        else:
+            self._warn(item, _SIBLING)
 
     def _merge(self, item: ImportItem, payloads: list[bytes], current: StoredKey) -> Flow[str]:
         """Add an exported line to the key without replacing newer data."""

@@ -121,8 +121,10 @@ class RecordMapper:
         options, converted = self._options, self.dialect != dialects.PLAIN
         if converted:
             fields = self._converted(fields, warn)
-        ttl = self._optional(fields, options.ttl_field)
-        expires = self._optional(fields, options.expires_field)
+        ttl = expires = None
+        if self._has_expiry_option:
+            ttl = self._optional(fields, options.ttl_field)
+            expires = self._optional(fields, options.expires_field)
         if self.key:
             if self.dialect == dialects.REDIS:
                 ttl = fields.get("ttl")

@@ -164,7 +164,12 @@ def parse_line(line: bytes, bucket: bytes) -> Record:
 
 def parse_record(fields: Any, bucket: bytes, literal: bool = False) -> Record:
     """Interpret a decoded line. With `literal`, wrappers are ordinary values. Raises BadLine."""
-    full, values = parse_full_key(fields, bucket), parse_values(fields, literal)
+    full = parse_full_key(fields, bucket)
+    if "value" in fields and "siblings" not in fields and "expires_ms" not in fields:
+        value = fields["value"]  # the short form without an expiry, which most files have
+        payload = _unwrapped(value, False) if is_wrapper(value) and not literal else packed(value)
+        return Record(full, [payload], None, True, {})
+    values = parse_values(fields, literal)
     payloads = [value.payload for value in values]
     # Equal siblings get the latest of their expiry times.
     ends = {x: end for x, end in sorted(values) if end and (x, 0) not in values}
