@@ -139,7 +139,7 @@ def test_a_task_that_waits_for_a_cancelled_call_continues(run, is_answered):
             first = asyncio.ensure_future(RUNS[run](kv, lambda n: n + 10))
             second = asyncio.ensure_future(kv.modify("k", lambda n: n + 1, 0))
             await asyncio.sleep(0)
-            read = next(iter(kv._driver.engine.operations.active))
+            read, *_ = *kv._driver.engine.operations.active, *kv._driver.engine.deferred
             while is_answered and not read.done:
                 await asyncio.sleep(0)
             first.cancel()

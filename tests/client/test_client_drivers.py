@@ -22,7 +22,7 @@ import zmq
 from msgspec.structs import replace
 
 import dynamo
-from dynamo.client.drivers import thread_driver
+from dynamo.client.drivers import sockets, thread_driver
 from dynamo.client.drivers.sockets import shared_context
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
@@ -385,7 +385,7 @@ def test_the_leader_sends_the_requests_of_a_crowd(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(thread_driver, "AWAKE_CALLS_MIN", 1)
     monkeypatch.setattr(thread_driver, "POLL_S", 60)
     monkeypatch.setattr("dynamo.client.drivers.sockets.LOOK_MS", 60_000)
-    senders, real_send = set(), zmq.Socket.send
+    senders, real_send = set(), sockets._send
 
     def send(self: Any, frame: bytes, *flags: int, **options: Any) -> None:
         if self.type == zmq.DEALER and b"crowd" in frame:
@@ -403,7 +403,7 @@ def test_the_leader_sends_the_requests_of_a_crowd(monkeypatch: pytest.MonkeyPatc
         leader = threading.Thread(target=lead)
         leader.start()
         assert until(lambda: kv._driver._leader is not None, 30)
-        monkeypatch.setattr(zmq.Socket, "send", send)
+        monkeypatch.setattr(sockets, "_send", send)
         kv.put("crowd", 0)
         assert senders == {leader}
         with ThreadPoolExecutor(8) as pool:

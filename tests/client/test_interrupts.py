@@ -26,6 +26,7 @@ import zmq
 
 import dynamo
 from dynamo.client.calls.responses import left_ms
+from dynamo.client.drivers import sockets
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
@@ -153,8 +154,8 @@ def test_ordinary_calls_cause_no_exception_in_pyzmq(monkeypatch: pytest.MonkeyPa
 
         return recorded
 
-    monkeypatch.setattr(zmq.Socket, "send", record(zmq.Socket.send))
-    monkeypatch.setattr(zmq.Socket, "recv", record(zmq.Socket.recv))
+    monkeypatch.setattr(sockets, "_send", record(sockets._send))
+    monkeypatch.setattr(sockets, "_receive", record(sockets._receive))
     with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         for number in range(100):
             kv.put_many({f"{number}:{item}": item for item in range(5)})

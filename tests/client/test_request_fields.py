@@ -12,10 +12,11 @@ from msgspec.structs import asdict
 from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.protocol import params as parameters
 from dynamo.client.protocol.direct_reads import DirectReads
-from dynamo.client.protocol.op import Op, QueueTicket
+from dynamo.client.protocol.op import Op, OrdinaryAttempt, QueueTicket
 from dynamo.client.protocol.params import GetParams, Params, PutParams
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
+from tests.client.test_client_engine import EngineHarness
 from tests.support.message_fields import changed, names_of
 from tests.support.scripted_client import ScriptedClient
 
@@ -33,6 +34,19 @@ HEADERS = {
 NOT_COMPARED_IN_QUEUES = {"payload", "ttl_ms", "expires_ms", "reservation"}
 # The client applies these itself when it asks the replicas directly.
 SERVED_BY_DIRECT_READS = {"r"}
+# These affect neither the choice of nodes nor the timers, or `ordinary_requests` applies them.
+ORDINARY = {"r", "w", "ttl_ms", "payload", "expires_ms", "stamp_ms", "reservation"}
+ORDINARY_FLAGS = {
+    m.Get: m.SLOPPY,
+    m.Put: m.SLOPPY
+    | m.DURABLE
+    | m.DELETE
+    | m.IF_SAME
+    | m.PLAIN
+    | m.RESERVE
+    | m.KEEP_TTL
+    | m.NO_TTL,
+}
 # Values that differ from the defaults. A timeout reaches the request as the operation's deadline.
 ARGUMENTS = {
     "r": 3,
@@ -118,3 +132,18 @@ def test_a_get_with_an_option_goes_to_a_coordinator(name):
     assert direct.replicas(op, ring, ("n1", "n2", "n3"))
     op.params = changed(op.params, name)
     assert bool(direct.replicas(op, ring, ("n1", "n2", "n3"))) == (name in SERVED_BY_DIRECT_READS)
+
+
+def is_ordinary(kind, params):
+    harness = EngineHarness(direct=True)
+    ops = [Op(kind, KEY + suffix, harness.now + DEADLINE_MS, params) for suffix in (b"1", b"2")]
+    harness.session.submit_all(harness.now, ops)
+    return any(type(attempt) is OrdinaryAttempt for attempt in ops[1].open)
+
+
+@pytest.mark.parametrize(("kind", "params"), [(m.Put, PLAIN_PUT), (m.Get, GetParams(flags=1))])
+def test_a_request_with_an_option_takes_the_general_path_unless_that_is_listed(kind, params):
+    names = [name for name in names_of(type(params)) if name != "flags"]
+    assert {x for x in names if is_ordinary(kind, changed(params, x))} == ORDINARY & {*names}
+    flags = [1 << bit for bit in range(32) if is_ordinary(kind, params.with_flags(1 << bit))]
+    assert sum(flags) == ORDINARY_FLAGS[kind]

@@ -189,15 +189,13 @@ class CallContext:
         """Return the key with its bucket and group."""
         if self.group_prefix:
             return self.group_prefix + encoded(key)
-        if type(key) is bytes:
-            raw = key
-        elif isinstance(key, str):
+        if isinstance(key, str):
             try:
                 raw = key.encode()
             except UnicodeEncodeError:
                 raise KeyInvalid(f"the key {key!r} cannot be encoded as UTF-8", key=key) from None
         elif isinstance(key, bytes):
-            raw = bytes(key)
+            raw = key if type(key) is bytes else bytes(key)
         else:
             raise WrongType(f"keys must be str or bytes, not {type(key).__name__}: {key!r:.40}")
         if not raw:

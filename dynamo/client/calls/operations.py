@@ -35,7 +35,7 @@ from dynamo.client.calls.results import Entry, Written, expiry_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.calls.trace import summary
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.context_cache import logical_time
+from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import DynamoError, KeyMissing, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds, bucket_prefix
@@ -55,18 +55,24 @@ def get(
     default: Any,
     options: ReadArgs = DEFAULT_READ,
     merge: Merge | None = None,
+    contexts: ContextCache | None = None,
 ) -> Flow[Any]:
-    """Read a key's value, merging its siblings."""
+    """Read a key's value, merging its siblings. A batch passes its caller's `contexts`."""
     full = calls.full_key(key)
     until = calls.deadline_ms(options.timeout)
-    contexts, began = calls.context_cache(), logical_time()
+    if contexts is None:
+        contexts = calls.callers.current_cache() if calls.session is None else calls.session
+    began = logical_time()
     op = calls.get_op(full, until, options, calls.availability)
     yield op
     if calls.session is not None:
         op = yield from calls.fresh(full, op)
-    response: m.GetOk = response_of(op)
+    response: m.GetOk = op.response
+    if op.error is not None or len(response.values) > 1:
+        response = response_of(op)
     context, values = response.context, response.values
-    calls.classify_read(op)
+    if response.no_replica or calls.callers.shared.partial:
+        calls.classify_read(op)
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
     if len(values) < 2:
@@ -244,7 +250,8 @@ def get_many(
     """Read keys concurrently."""
     if isinstance(keys, str | bytes):
         raise WrongType("get_many takes an iterable of keys; for one key, use get")
-    flows = ((key, get(calls, key, MISSING, options, merge)) for key in dict.fromkeys(keys))
+    unique, contexts = dict.fromkeys(keys), calls.context_cache()
+    flows = ((key, get(calls, key, MISSING, options, merge, contexts)) for key in unique)
     return _batch(calls, flows, raise_on_error, progress)
 
 
@@ -259,23 +266,22 @@ def put_many(
     """Store values concurrently."""
     if not isinstance(items, Mapping):
         raise WrongType(f"put_many takes a mapping, not {type(items).__name__}")
-    payloads: dict[Key, bytes] = {}  # the first BATCH_BYTES, which need not be encoded again
+    encoded: dict[Key, tuple[bytes, bytes]] = {}  # the first BATCH_BYTES, to encode them only once
     if not raise_on_error:  # reject invalid keys and values before sending anything
         size = 0
         for key, value in items.items():
-            calls.full_key(key)
-            payload = calls.coder.encode(key, value)
+            full, payload = calls.full_key(key), calls.coder.encode(key, value)
             if (size := size + len(payload)) <= BATCH_BYTES:
-                payloads[key] = payload
-    shared_params = cache(partial(calls.put_params, options))
+                encoded[key] = full, payload
+    shared_params, contexts = cache(partial(calls.put_params, options)), calls.context_cache()
 
     def put_one(key: Key, value: Any) -> Flow[Written]:
         try:
-            full = calls.full_key(key)
-            payload = payloads.pop(key, None) or calls.coder.encode(key, value)
+            parts = encoded.pop(key, None)
+            full, payload = parts or (calls.full_key(key), calls.coder.encode(key, value))
             until = calls.deadline_ms(options.timeout)
             params = replace(shared_params(), payload=payload)
-            return writing.put(calls, key, full, value, context, params, until)
+            return writing.put(calls, key, full, value, context, params, until, contexts)
         except Exception as error:  # fails only this key
             return failing(error)
 

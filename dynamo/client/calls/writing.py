@@ -84,23 +84,31 @@ def put(
     context: Context | Auto | None,
     params: PutParams,
     until: int,
+    contexts: ContextCache | None = None,
 ) -> Flow[Written]:
-    """One put or delete."""
-    contexts, shared = calls.context_cache(), calls.callers.shared
+    """One put or delete. A batch passes its caller's `contexts`."""
+    if contexts is None:
+        contexts = calls.callers.current_cache() if calls.session is None else calls.session
+    shared = calls.callers.shared
     if calls.availability:
         params = params.with_flags(calls.availability)
     if context is AUTO:
-        seen = contexts.get(full, calls.clock.now_ms())
+        is_new = contexts.updates_shared and shared.is_unknown(full)
+        seen = None if is_new else contexts.get(full, calls.clock.now_ms())
         is_delete = params.flags & m.DELETE
         if seen is None or not seen.is_read or (is_delete and shared.is_partial(seen.context)):
-            is_forgotten = contexts.has_forgotten(full)
-            # After a forgotten read, only the caller's own last write is safe to replace silently.
-            token = (seen.context if seen else b"") if is_forgotten else shared.last_context(full)
-            params = params if is_forgotten else _plain(params)
+            is_forgotten = not is_new and contexts.has_forgotten(full)
+            if is_forgotten:  # only the caller's own last write is safe to replace silently
+                token = seen.context if seen else b""
+            else:
+                token, params = b"" if is_new else shared.last_context(full), _plain(params)
             op = calls.put_op(full, until, params, token, m.AUTO)
             op.ticket = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
-            if type(op.response) is m.Conflict:
+            response = op.response
+            if type(response) is m.PutOk and not (response.values or is_delete):
+                return record_write(calls, key, full, op, response, contexts, False, params.payload)
+            if type(response) is m.Conflict:
                 if is_forgotten:
                     _report_forgotten(calls, key, op)
                 op = yield from _overwrite_unread(calls, key, value, op)
@@ -129,12 +137,8 @@ def put(
         op = yield from _with_new_seal(calls, op)
     response = _put_response(calls, op, contexts)
     if response.values and mode != m.BLIND and _are_own(calls, op, contexts, context is AUTO):
-        repeat = calls.put_op(full, op.deadline_ms, params, response.context)
-        yield repeat
-        if repeat.response is not None:
-            op, response = repeat, response_of(repeat)
-        else:  # they remain siblings
-            record_unknown_outcome(calls, repeat, contexts)
+        op = yield from _replace_own(calls, op, params, contexts)
+        response = response_of(op)
     if response.values and params.flags & m.DELETE:
         op = yield from deleting.remove_read_changes(calls, key, op)
         response = response_of(op)
@@ -180,6 +184,16 @@ def _are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_wr
     return shared.are_own(op.key, contexts, payload, values)
 
 
+def _replace_own(calls: CallContext, op: Op, params: PutParams, contexts: ContextCache) -> Flow[Op]:
+    """Repeat an acknowledged put to replace its siblings, and return the last that succeeded."""
+    repeat = calls.put_op(op.key, op.deadline_ms, params, op.response.context)
+    yield repeat
+    if repeat.response is not None:
+        return repeat
+    record_unknown_outcome(calls, repeat, contexts)  # they remain siblings
+    return op
+
+
 def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bool) -> Flow[Op]:
     """Complete an acknowledged delete of the current value, and return its last write."""
     yield from deleting.check_replica(calls, key, op)
@@ -192,7 +206,8 @@ def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bo
 
 def _plain(params: PutParams) -> PutParams:
     """Mark a put as not based on a read, so that it does not conflict with others of its kind."""
-    return params.with_flags(m.RESERVE if params.flags & m.DELETE else m.RESERVE | m.PLAIN)
+    flags = params.flags
+    return replace(params, flags=flags | (m.RESERVE if flags & m.DELETE else m.RESERVE | m.PLAIN))
 
 
 def _report_forgotten(calls: CallContext, key: Key, op: Op) -> None:
@@ -298,35 +313,35 @@ def record_write(
     """
     context, values = response.context, response.values
     shared = calls.callers.shared
-    if not values:
+    if shared.unknown_outcomes and not values:
         shared.clear_unknown_outcomes(full)
     # 0.1.0 nodes do not send `own`, so fall back to the context that the put replaced.
     covered = response.own or op.context if values or response.overwritten else context
     if response.overwritten:  # the caller has not seen the value that replaced its own
         contexts.wrote(full, context)
-    elif is_read or not values:
+        shared.record_context(full, context, len(values))
+    elif not values or is_read:
         contexts.put(full, covered, op.ended_ms, is_read, len(values))
-        if op.maybe_applied:
+        if op.uncertain:  # `maybe_applied`, since no attempt is open any more
             record_resent(calls, op, response, contexts)
+        if not contexts.updates_shared:
+            shared.record_context(full, context, len(values))
     else:
         contexts.wrote(full, covered)
-    if not contexts.updates_shared or response.overwritten or (values and not is_read):
         shared.record_context(full, context, len(values))
-    fallbacks = dict(response.stand_ins) if response.stand_ins else {}
-    if (
-        fallbacks
-        and deleting.was_stored_without_replica(response)
-        and shared.is_partial(op.context)
-    ):
-        shared.record_partial(covered)
-    degraded = bool(response.degraded)
+    fallbacks = {}
+    if response.stand_ins:
+        fallbacks = dict(response.stand_ins)
+        if deleting.was_stored_without_replica(response) and shared.is_partial(op.context):
+            shared.record_partial(covered)
+    degraded, params = response.degraded != 0, op.params
     if values:
         return Written(None, calls.decode_all(key, values), response.acked, fallbacks, degraded)
     written = Written(Context(covered), [], response.acked, fallbacks, degraded)
-    written._full, given = full, given or op.params.payload
-    if op.flags & m.DELETE:
+    written._full, given = full, given or params.payload
+    if params.flags & m.DELETE:
         written._version = 0
-    elif response.stamp_ms and not response.overwritten and given == op.params.payload:
+    elif response.stamp_ms and not response.overwritten and given == params.payload:
         written._version = response.stamp_ms
     else:  # the key may hold a value that the caller has not seen, which must not match
         written._version = etag_of_payload(covered, given)

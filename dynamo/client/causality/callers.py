@@ -55,30 +55,28 @@ class Callers:
         active = _current() if REQUEST_LOOKUPS else _entered.get()
         if active is not None:
             return active.request.memory(self)
-        events = sys.modules.get("asyncio.events")  # avoid importing asyncio if it is unused
-        if events is not None:
-            try:
-                loop = self.loop or events._get_running_loop()  # a system call, so avoid it
+        loop = self.loop
+        if loop is None and (events := sys.modules.get("asyncio.events")) is not None:
+            try:  # noqa: SIM105 - `suppress` is too slow for every call
+                loop = events._get_running_loop()  # a system call, so avoid it
             except AttributeError:  # another thread is importing asyncio, so no loop runs yet
-                loop = None
-            task = sys.modules["asyncio"].current_task(loop) if loop is not None else None
+                pass
+        # asyncio is not imported if it is unused.
+        if loop is not None and (asyncio := sys.modules.get("asyncio")) is not None:
+            task = asyncio.current_task(loop)
             if task is not None:
-                return self._of_task(task)
+                held = self._tasks.get(id(task))
+                return self._add_task(task) if held is None else held[1]
         try:
             own: CallerContexts = self._threads.own
         except AttributeError:
             own = self._threads.own = CallerContexts(self.shared)
         return own
 
-    def _of_task(self, task: Any) -> CallerContexts:
-        number, tasks = id(task), self._tasks
-        held = tasks.get(number)
-        if held is None:
-            held = tasks[number] = (
-                ref(task, lambda _: tasks.pop(number, None)),
-                CallerContexts(self.shared),
-            )
-        return held[1]
+    def _add_task(self, task: Any) -> CallerContexts:
+        number, tasks, contexts = id(task), self._tasks, CallerContexts(self.shared)
+        tasks[number] = ref(task, lambda _: tasks.pop(number, None)), contexts
+        return contexts
 
 
 # --- requests -------------------------------------------------------------------------------------

@@ -192,16 +192,19 @@ class SharedContexts:
     """The contexts shared by one client's threads and tasks, and its unresolved puts."""
 
     __slots__ = (
+        "_is_evicting",
         "_keys",
         "_lock",
-        "_partial",
-        "_unknown_outcomes",
         "archive",
+        "has_overflowed",
         "is_shared",
         "limit",
         "overflowed",
         "own_ms",
+        "partial",
+        "put_ended",
         "resent",
+        "unknown_outcomes",
     )
 
     def __init__(
@@ -209,14 +212,17 @@ class SharedContexts:
     ) -> None:
         self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
         # Full key -> the scope and payload of each put that may have been stored.
-        self._unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
-        self._partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
+        self.unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
+        self._is_evicting = False  # a key may be in neither the cache nor the archive
+        self.partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
         self.limit = limit  # also for the cache of each thread, task and request
         self.own_ms = own_ms
         self._lock = lock
         self.archive = Archive(lock)
         self.resent = ResentPuts(lock)
         self.is_shared = False  # whether any caller has used a key that another one had read
+        self.put_ended = 0  # of the latest put; a read that began later overlaps no put
+        self.has_overflowed = False  # whether `overflowed` has ever had an entry
         # Threads and tasks whose own caches have dropped recent reads, by caller number.
         self.overflowed: WeakValueDictionary[int, CallerContexts] = WeakValueDictionary()
 
@@ -230,9 +236,11 @@ class SharedContexts:
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
             known = keys[key] = SharedKeyState(archived)
             if len(keys) > self.limit:
+                self._is_evicting = True
                 oldest, evicted = keys.popitem(False)
                 if evicted.is_read:
                     self.archive.put(SHARED, oldest, _pack(evicted.latest))
+                self._is_evicting = False
         else:
             keys.move_to_end(key)
         return known
@@ -240,13 +248,17 @@ class SharedContexts:
     def _find(self, key: bytes) -> SharedKeyState | None:
         """Look a key up without moving it into the cache."""
         known = self._keys.get(key)
-        if known is not None:
+        if known is not None or not (self._is_evicting or self.archive.in_use):
             return known
         with self._lock:  # another thread may be moving it
             archived = _archived(self.archive, SHARED, key) if self.archive.in_use else None
             return self._keys.get(key) or (None if archived is None else SharedKeyState(archived))
 
     # --- contexts from responses
+
+    def is_unknown(self, key: bytes) -> bool:
+        """Return True only if no thread or task can have a context of the key."""
+        return not (key in self._keys or self._is_evicting or self.archive.in_use)
 
     def last_context(self, key: bytes) -> bytes:
         """Return the initial context for a put whose caller has not read the key."""
@@ -260,40 +272,39 @@ class SharedContexts:
 
     def is_partial(self, context: bytes) -> bool:
         """Whether a context is not based on any replica's versions."""
-        return not context or context in self._partial
+        return not context or context in self.partial
 
     def record_partial(self, context: bytes) -> None:
         """Remember that a context is not based on any replica's versions."""
         with self._lock:
-            self._partial[context] = None
-            if len(self._partial) > self.limit:
-                self._partial.popitem(last=False)
+            self.partial[context] = None
+            if len(self.partial) > self.limit:
+                self.partial.popitem(last=False)
 
     def record_complete(self, context: bytes) -> None:
         """Record that a replica has returned this context."""
-        if self._partial:
+        if self.partial:
             with self._lock:
-                self._partial.pop(context, None)
+                self.partial.pop(context, None)
 
     def record_unknown_outcome(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
         """Remember the value of a put whose outcome is unknown."""
         if len(payload) > UNKNOWN_BYTES_MAX:
             return
         with self._lock:
-            outcomes = (*self._unknown_outcomes.get(key, ()), (caller.scope(), payload))
-            self._unknown_outcomes[key] = outcomes[-UNKNOWN_PUTS_MAX:]
-            while len(self._unknown_outcomes) > UNKNOWN_KEYS_MAX:
-                self._unknown_outcomes.popitem(last=False)
+            outcomes = (*self.unknown_outcomes.get(key, ()), (caller.scope(), payload))
+            self.unknown_outcomes[key] = outcomes[-UNKNOWN_PUTS_MAX:]
+            while len(self.unknown_outcomes) > UNKNOWN_KEYS_MAX:
+                self.unknown_outcomes.popitem(last=False)
 
     def clear_unknown_outcomes(self, key: bytes) -> None:
         """Forget the key's unknown outcomes, after an acknowledged put that has no siblings."""
-        if self._unknown_outcomes:
-            with self._lock:
-                self._unknown_outcomes.pop(key, None)
+        with self._lock:
+            self.unknown_outcomes.pop(key, None)
 
     def are_own(self, key: bytes, caller: ContextCache, payload: bytes, values: list[Any]) -> bool:
         """Return whether each value is `payload`, or one of this caller's unknown outcomes."""
-        outcomes = self._unknown_outcomes.get(key)
+        outcomes = self.unknown_outcomes.get(key)
         if outcomes is None:
             return False
         own = [payload, *(sent for scope, sent in outcomes if scope == caller.scope())]
@@ -350,7 +361,7 @@ class CallerContexts(ContextCache):
         shared, last = self._shared_contexts, known.latest
         if last is not None and last.caller != self._caller and last.is_read:
             shared.is_shared = True
-            other = shared.overflowed.get(last.caller) if shared.overflowed else None
+            other = shared.overflowed.get(last.caller) if shared.has_overflowed else None
             if (
                 other is not None
                 and key not in other._seen
@@ -367,7 +378,7 @@ class CallerContexts(ContextCache):
         shared = self._shared_contexts
         with shared._lock:
             known = shared._of(key)
-            cached = self._own(key, known)
+            cached = self._own(key, known) if began <= shared.put_ended else None
             seen = after_read(cached, began, context, now_ms, known.era)
             self._record(key, known, seen)
             known.is_read = True
@@ -385,8 +396,10 @@ class CallerContexts(ContextCache):
             if not is_read and known.latest is not None and (cached := self._own(key, known)):
                 is_read = cached.is_read
             seen = CachedContext(context, is_read, True, now_ms, logical_time(), known.era)
+            shared.put_ended = seen.ended
             self._record(key, known, seen)
-            known.is_read = known.is_read or is_read
+            if is_read:
+                known.is_read = True
             known.last_context = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
             self._evict(now_ms)
@@ -404,9 +417,10 @@ class CallerContexts(ContextCache):
         with shared._lock:
             held = self._seen.copy()  # a signal handler may call the client meanwhile
             recent = [item for item in held.items() if now_ms - item[1].at_ms < shared.own_ms]
-            recent.sort(key=lambda item: item[1].ended)
             if len(recent) > shared.limit:
+                recent.sort(key=lambda item: item[1].ended)
                 self._overflow = shared.archive
+                shared.has_overflowed = True
                 shared.overflowed[self._caller] = self
             for key, seen in recent[: -shared.limit]:
                 known = shared._find(key) if seen.is_read and shared.is_shared else None

@@ -6,15 +6,18 @@ Both drivers use the same methods, from one thread at a time:
     arrived(a)   receive from the socket for address `a`, whose descriptor is readable
     tick()       run due timers
 
-The blocking driver has shortcuts for a single call: `send_single` and `receive_single`. The latter
-leaves a socket without querying it, which is safe because the next send does so.
+The blocking driver has shortcuts for a single call: `send_single` and `receive_single`. After the
+last response that is awaited from a node, both drivers leave its socket without querying it, which
+is safe because the next send does so.
 
 ZeroMQ behaviour that shapes this module:
   * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after
     every send, until nothing is left to receive.
   * On Python 3.12 and later, pyzmq runs bytecode while it builds a traceback, and discards a
-    KeyboardInterrupt that is raised there. `zmq.Again` is therefore avoided: EVENTS is read before
-    every receive, and before a send to a node that is not known to be connected.
+    KeyboardInterrupt that is raised there. `zmq.Again` is therefore avoided: a socket is queried
+    before every receive, and before a send to a node that is not known to be connected.
+  * `zmq_poll` is a cheaper query than EVENTS, but it releases the GIL, which other threads would
+    take while this one holds the driver's lock. Only a single call uses it.
   * IMMEDIATE rejects a frame while there is no connection. Otherwise the frame would be queued and
     delivered when the node returns, long after its deadline.
   * A broken connection clears POLLOUT and signals the descriptor, so requests in flight move to
@@ -46,13 +49,15 @@ from pathlib import Path
 from typing import Any
 
 import zmq
+import zmq.backend
+from zmq import zmq_poll
 
 from dynamo.client.deadlines import now_ms
 from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import ForkCounter
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.outcomes import NO_SOCKET
-from dynamo.core.base.frames import decode_frame
+from dynamo.core.base.frames import decode_frame, encode_frame
 from dynamo.core.base.messages import TO_CLIENT, Malformed, Message
 from dynamo.net.key_files import ClientKey, SecretFileError, read_client_key
 from dynamo.net.resolver import Lookup, is_name, shared_resolver
@@ -81,6 +86,12 @@ _DONTWAIT = int(zmq.DONTWAIT)
 _EVENTS = int(zmq.EVENTS)
 _IN = int(zmq.POLLIN)
 _OUT = int(zmq.POLLOUT)
+
+# The backend's methods skip pyzmq's Python wrappers and its slow attribute lookup.
+_backend: Any = zmq.backend.Socket
+_option: Callable[[zmq.Socket[bytes], int], int] = _backend.get
+_send: Callable[[zmq.Socket[bytes], bytes, int], object] = _backend.send
+_receive: Callable[[zmq.Socket[bytes], int], bytes] = _backend.recv
 
 
 _contexts: list[tuple[int, zmq.Context[zmq.Socket[bytes]]]] = []  # (forks so far, context)
@@ -114,11 +125,6 @@ def read_key(path: str) -> ClientKey | None:
 def key_path(path: str) -> str:
     """Return a path of the access key file that stays valid if the working directory changes."""
     return str(Path(path).expanduser().absolute()) if path else ""
-
-
-def _events(socket: zmq.Socket[bytes]) -> int:
-    events: Any = socket.get(_EVENTS)
-    return int(events)
 
 
 class Sockets:
@@ -163,10 +169,10 @@ class Sockets:
             for address, messages in frames:
                 try:
                     socket = self._sockets.get(address) or self._open(address)
-                    if address not in self._up and not _events(socket) & _OUT:
+                    if address not in self._up and not _option(socket, _EVENTS) & _OUT:
                         raise zmq.Again
                     for frame in engine.frames(now, address, messages):
-                        socket.send(frame, _DONTWAIT)
+                        _send(socket, frame, _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
             for address, _ in frames:
@@ -201,14 +207,17 @@ class Sockets:
         for node in single.nodes:
             is_usual = is_usual and node.address in self._up
         if is_usual:
+            tag = engine.discovery.ring_id.tag
             for address, messages in single.requests(now):
                 try:
-                    sockets[address].send(engine.frame(now, messages), _DONTWAIT)
+                    frame = encode_frame(tag, engine.id, 0, now, messages)
+                    _send(sockets[address], frame, _DONTWAIT)
                 except zmq.ZMQError as error:
                     self._on_send_failed(now, address, messages, error)
                     is_usual = False
             for node in single.nodes:
-                is_usual = is_usual and _events(sockets[node.address]) == _OUT
+                socket = sockets[node.address]
+                is_usual = is_usual and zmq_poll([(socket, _IN | _OUT)], 0) == [(socket, _OUT)]
         return is_usual
 
     def receive_single(self) -> None:
@@ -217,13 +226,14 @@ class Sockets:
         The sockets are not drained. They must be, if the call has not finished.
         """
         engine, now = self.engine, now_ms()
+        tag = engine.discovery.ring_id.tag
         for node in engine.single.nodes:
             socket = self._sockets[node.address]
-            if not _events(socket) & _IN:
+            if not zmq_poll([(socket, _IN)], 0):
                 return
             try:
-                frame = socket.recv(_DONTWAIT)
-                messages = decode_frame(frame, engine.discovery.ring_id.tag, TO_CLIENT)[3]
+                frame = _receive(socket, _DONTWAIT)
+                messages = decode_frame(frame, tag, TO_CLIENT)[3]
             except zmq.Again:
                 return
             except Malformed:
@@ -238,16 +248,17 @@ class Sockets:
         if socket is None:
             return False
         for _ in range(DRAIN_MAX):
-            events = _events(socket)
+            events = _option(socket, _EVENTS)
             if not events & _IN:
                 if (events == _OUT) != (address in self._up):
                     self._on_connection_changed(address, events == _OUT)
                 return False
             try:
-                frame = socket.recv(_DONTWAIT)
+                frame = _receive(socket, _DONTWAIT)
             except zmq.Again:
                 continue
-            self.engine.receive(now_ms(), address, frame)
+            if self.engine.receive(now_ms(), address, frame) and address in self._up:
+                return False  # the next send queries it
         return True
 
     def tick(self) -> int | None:
@@ -420,7 +431,7 @@ class Sockets:
         for address in [a for a in self._monitors if a not in self._up]:
             since = self._denied.get(address)
             if since is None:
-                if _events(self._monitors[address]) & _IN:
+                if _option(self._monitors[address], _EVENTS) & _IN:
                     self._denied[address] = now
                     log.info("%s rejected this client's access key", address)
                     self.engine.denied(now, address)

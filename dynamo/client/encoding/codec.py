@@ -282,7 +282,8 @@ class Coder:
     def decode(self, key: SortKey, payload: bytes) -> Any:
         """Decode a payload. Raises CodecError if it is invalid or does not match the type."""
         try:
-            value = self._decoder(payload)(payload[1:])
+            decode = self._decode if payload[:1] == self._tag else self._other_decoder(payload)
+            value = decode(payload[1:])
             if self._models is not None and type(value) is not self.type:
                 return self._models.load(value)
             return value if self.type is None else _typed(value, self.type)
@@ -293,12 +294,10 @@ class Coder:
                 codec=self.name,
             ) from error
 
-    def _decoder(self, payload: bytes) -> Callable[[bytes], Any]:
+    def _other_decoder(self, payload: bytes) -> Callable[[bytes], Any]:
         if not payload:
             raise ValueError("the payload is empty and has no codec tag")
         tag = payload[0]
-        if tag == self._tag[0]:
-            return self._decode
         if tag == PICKLE:
             raise ValueError(
                 'it is pickled. Pass codec="pickle" only if you trust every client that can write '

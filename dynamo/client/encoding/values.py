@@ -70,7 +70,7 @@ class NeedsType(TypeError):
 
 def encode(value: Any) -> bytes:
     """Encode `value`. Raises TypeError or ValueError, with advice on what to store instead."""
-    return _pack(_plain(value))
+    return _pack(value if type(value) in _AS_THEY_ARE else _plain(value))
 
 
 def _plain(value: Any, depth: int = 0) -> Any:

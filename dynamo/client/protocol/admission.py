@@ -31,7 +31,8 @@ class Admission:
         if not op.key:
             op.partition = 0
             return True
-        w, pw = op.levels  # or r and pr
+        params = op.params
+        w, pw = (params.r, params.pr) if op.kind is m.Get else op.levels
         # Both sizes are overestimates. `impossible` makes the exact check.
         big = op.size > ring.value_bytes_max or len(op.key) > ring.key_bytes_max
         is_unsupported = w > ring.n or pw > ring.n or (op.sites and not ring.sites)

@@ -36,6 +36,10 @@ class Attempts:
         delays = [delay_ms for delay_ms in ring.limits[3:4] if type(delay_ms) is int]
         self._hedge_ms_min = max([HEDGE_MS_MIN, *delays])
 
+    def hedge_delay_ms(self, node: NodeState) -> int:
+        """How long a read waits for this node before it is hedged."""
+        return max(self._hedge_ms_min, int(HEDGE_LATENCIES * node.latency_ms))
+
     def add(self, now_ms: int, op: Op, node: NodeState, flags: int = 0) -> None:
         """Queue an attempt for a node, adding `flags` to the operation's own."""
         op.pinned_address = node.address
@@ -64,7 +68,7 @@ class Attempts:
             due_ms = (now_ms + due_ms + 1) // 2
         elif op.kind is m.Get and (asked == 1 or op.open[-1].flags):
             self.hedges.asked += 1
-            slow_ms = now_ms + max(self._hedge_ms_min, int(HEDGE_LATENCIES * node.latency_ms))
+            slow_ms = now_ms + self.hedge_delay_ms(node)
             if slow_ms < due_ms:
                 due_ms = slow_ms
         self._timers.add(op, due_ms)

@@ -11,6 +11,8 @@ a direct read needs all R replicas to admit it, and one rejection wastes the wor
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.budget import UNEQUAL, Budget
 from dynamo.client.protocol.discovery import RingDiscovery
@@ -124,13 +126,4 @@ def combine(whole: m.GetOk, parts: list[m.GetOk]) -> m.GetOk:
     acked: list[str] = []
     for part in parts:
         acked += part.acked
-    return m.GetOk(
-        req=0,
-        context=whole.context,
-        values=whole.values,
-        acked=acked,
-        identical=whole.identical,
-        dots=whole.dots,
-        written_ms=whole.written_ms,
-        last_write_wins=whole.last_write_wins,
-    )
+    return replace(whole, req=0, acked=acked, part=0, check=b"")

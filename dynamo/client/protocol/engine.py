@@ -13,8 +13,9 @@ request number. The engine is the drivers' interface, and passes each event to o
     a timer             `hedging`, `retries` or `deadlines`
 
 All of them finish operations through `operations`, and read the ring from `discovery`. An operation
-that is alone takes a shorter path with the same result (see `single_call`). The first
-operations of a distant client take one with fewer round trips (see `first_calls`).
+that is alone takes a shorter path with the same result (see `single_call`), and so do ordinary ones
+that are submitted together (see `ordinary_requests`). The first operations of a distant client take
+a path with fewer round trips (see `first_calls`).
 
 Invariants
   CL1  An operation finishes exactly once, no later than its deadline.
@@ -44,6 +45,7 @@ from dynamo.client.protocol.hedging import HedgedReads
 from dynamo.client.protocol.metrics import ClientMetrics
 from dynamo.client.protocol.op import CLIENT, PAUSE, Op
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.outbox import Outbox
@@ -87,6 +89,8 @@ class Engine:
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
         self._submitted_ms = -1  # the ring's age is checked once per millisecond
+        self.deferred: list[Op] = []  # see `defer_from`
+        self.deferred_ms = 0
         self._timers = TimerQueue()
         self._outbox = Outbox(m.SITE_OF + ("" if ":" in via else via) if via else site)
         self.discovery = RingDiscovery(seeds, via, self._outbox)
@@ -108,6 +112,15 @@ class Engine:
         self._waits = Waits(operations, discovery, attempts, timers)
         self.single = SingleCall(operations, discovery, attempts, self._outbox, self._direct)
         self._first_calls = FirstCalls(operations, discovery, self._outbox, timers)
+        self._ordinary = OrdinaryRequests(
+            operations=operations,
+            discovery=discovery,
+            written=self._written,
+            attempts=attempts,
+            direct=self._direct,
+            outbox=self._outbox,
+            timers=timers,
+        )
         self._router = RequestRouter(
             operations=operations,
             discovery=discovery,
@@ -160,6 +173,7 @@ class Engine:
             others=self._others,
             written=self._written,
             router=router,
+            ordinary=self._ordinary,
             attempts=self._attempts,
             direct=self._direct,
             waits=self._waits,
@@ -189,12 +203,12 @@ class Engine:
     @property
     def in_flight(self) -> int:
         """The number of unfinished operations, without those of watches."""
-        return self.operations.in_flight
+        return self.operations.in_flight + sum([op.kind is not m.Wait for op in self.deferred])
 
     @property
     def queued_bytes(self) -> int:
         """The total size of the operations in flight."""
-        return self.operations.queued_bytes
+        return self.operations.queued_bytes + sum([op.size for op in self.deferred])
 
     # --- requests in --------------------------------------------------------------------------
 
@@ -202,17 +216,61 @@ class Engine:
         """Start an operation. It may already have finished when this returns."""
         if self.single.op is not None:
             self.single.hand_over()
+        if op.kind is m.Put and not op.put_id:
+            self._put_ids += 1
+            op.put_id = self._put_ids.to_bytes(16, "big")
+        if self._start(now_ms, op, True) and self.single.op is None:
+            self._check_ring_age(now_ms)
+
+    def submit_all(self, now_ms: int, ops: list[Op]) -> None:
+        """Start operations in order, like `submit`, but decide once for those that are alike."""
+        if not ops:
+            return
+        if len(ops) == 1 and not self.operations.active:
+            self.submit(now_ms, ops[0])
+            return
+        self.single.hand_over()
+        for op in ops:
+            if op.kind is m.Put and not op.put_id:
+                self._put_ids += 1
+                op.put_id = self._put_ids.to_bytes(16, "big")
+        remaining, ordinary, is_routed = iter(ops), len(ops), False
+        ops_max, bytes_max = self._max_in_flight, self._max_queued_bytes
+        while (other := self._ordinary.start(now_ms, remaining, ops_max, bytes_max)) is not None:
+            ordinary -= 1
+            is_routed |= self._start(now_ms, other, False)
+        self._retries.budget.asked += ordinary
+        if ordinary or is_routed:
+            self._check_ring_age(now_ms)
+
+    def defer_from(self, now_ms: int) -> None:
+        """Begin to collect this millisecond's operations in `deferred`, to start them together.
+
+        The driver must call `submit_deferred` before it reports any other event.
+        """
+        if self.deferred:
+            self.submit_deferred()
+        self.deferred_ms = now_ms
+
+    def submit_deferred(self) -> None:
+        """Start the collected operations, as of the time at which they were collected."""
+        if ops := self.deferred:
+            self.deferred = []
+            self.submit_all(self.deferred_ms, ops)
+
+    def _start(self, now_ms: int, op: Op, may_be_alone: bool) -> bool:
+        """Start an operation on the general path. Return whether it has reached the router."""
         operations = self.operations
         op.started_ms = now_ms
         operations.active[op] = None
         if op.kind is m.Wait:
             if not self._admission.is_excluded(now_ms, op):
                 self._waits.route(now_ms, op)
-            return
+            return False
         operations.in_flight += 1
         operations.queued_bytes += op.size
         self._retries.budget.asked += 1
-        if op.kind == PAUSE:
+        if op.kind is PAUSE:
             self.outage.start_check(now_ms, op)
             self._timers.add(op, max(op.deadline_ms, now_ms))
         elif op.deadline_ms <= now_ms:
@@ -223,26 +281,27 @@ class Engine:
         ):
             error = self._admission.limit_error(now_ms, op, self._max_queued_bytes)
             operations.end(now_ms, op, error=error)
+        elif self.discovery.ring is None:
+            operations.park(op)
+            self.discovery.start(now_ms)
+            op.note(now_ms, CLIENT, "asks for the ring first")
         else:
-            if op.kind is m.Put and not op.put_id:
-                self._put_ids += 1
-                op.put_id = self._put_ids.to_bytes(16, "big")
-            if self.discovery.ring is None:
-                operations.park(op)
-                self.discovery.start(now_ms)
-                op.note(now_ms, CLIENT, "asks for the ring first")
-            else:
-                # On the short path, a response must affect nothing but its operation and its node.
-                alone = (
-                    len(operations.active) == 1
-                    and not (self.discovery.via or self._others.reports)
-                    and self.outage.silent_ms < 0
-                    and self.discovery.is_fresh(now_ms)
-                )
-                self._router.route(now_ms, op, True, alone)
-                if now_ms != self._submitted_ms and self.single.op is None:
-                    self._submitted_ms = now_ms
-                    self.discovery.refresh(now_ms, REFRESH_MS)
+            # On the short path, a response must affect nothing but its operation and its node.
+            alone = (
+                may_be_alone
+                and len(operations.active) == 1
+                and not (self.discovery.via or self._others.reports)
+                and self.outage.silent_ms < 0
+                and self.discovery.is_fresh(now_ms)
+            )
+            self._router.route(now_ms, op, True, alone)
+            return True
+        return False
+
+    def _check_ring_age(self, now_ms: int) -> None:
+        if now_ms != self._submitted_ms:
+            self._submitted_ms = now_ms
+            self.discovery.refresh(now_ms, REFRESH_MS)
 
     def cancel(self, now_ms: int, op: Op) -> None:
         """Release what an abandoned call holds through `op`, which is not reported as completed.
@@ -250,11 +309,13 @@ class Engine:
         A driver cancels the call's current operation and the last one that had a ticket, finished
         or not. That can admit other calls, so it then sends and delivers as after `submit`.
         """
+        self.submit_deferred()
         self.single.hand_over()
         self.operations.cancel(now_ms, op)
 
     def fail_all(self, now_ms: int, error: Callable[[], DynamoError]) -> None:
         """Fail every operation in flight, for example when the client is closed."""
+        self.submit_deferred()
         self.single.hand_over()
         self.operations.fail_each(now_ms, list(self.operations.active), lambda op: error())
         self.operations.queues.clear()
@@ -287,9 +348,10 @@ class Engine:
         Nodes up to 0.4.0 respond to nothing else if they belong to another ring.
         """
         node = self._nodes.get(address)
-        is_probe = len(messages) == 1 and type(messages[0]) is m.Ring
-        if node is None or not (node.avoided or is_probe):
-            return [self.frame(now_ms, messages)]
+        if node is None or not (
+            node.avoided or (type(messages[0]) is m.Ring and len(messages) == 1)
+        ):
+            return [frames.encode_frame(self.discovery.ring_id.tag, self.id, 0, now_ms, messages)]
         probes = [message for message in messages if message.req == node.probe_req]
         others = [message for message in messages if message.req != node.probe_req]
         parts = (self.tag, others), (NO_TAG, probes)
@@ -305,21 +367,25 @@ class Engine:
 
     # --- frames in ----------------------------------------------------------------------------
 
-    def receive(self, now_ms: int, address: str, frame: bytes) -> None:
-        """Process a frame from a node. A malformed one is counted and dropped."""
+    def receive(self, now_ms: int, address: str, frame: bytes) -> bool:
+        """Process a frame from a node. A malformed one is counted and dropped.
+
+        Return True if no other response of the node is awaited.
+        """
         node = self._nodes.get(address)
         if node is None:
-            return
+            return False
         try:
             tag, sender, messages = decode_responses(frame, self.discovery.ring_id.tag)
         except Malformed as error:
             self.single.hand_over()
             self.stats["malformed"] += 1
             node.note = f"invalid response: {error}"
-            return
+            return False
         if not node.name:
             node.name = sender
         self.handle(now_ms, address, messages, tag)
+        return not node.waiting
 
     def handle(self, now_ms: int, address: str, messages: Iterable[Any], tag: bytes = b"") -> None:
         """Process a node's decoded responses. `tag` is pinned when the ring is first learned."""

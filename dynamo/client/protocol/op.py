@@ -14,7 +14,7 @@ Once it may have been applied, all retries therefore go to that node. So do regi
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from dynamo.client.errors import DynamoError
 from dynamo.client.protocol.params import NO_PARAMS, GetParams, Params, PutParams
@@ -29,6 +29,7 @@ RING_TIMEOUT_MS = 1_000
 # Subtracted from a request's timeout, so that the coordinator's timeout report arrives before the
 # client gives up. It is at most a tenth of the timeout.
 REPORT_MARGIN_MS = 50
+LATENCY_SAMPLES: Final = 8  # each one moves a node's average by this fraction of the difference
 PROBE_MS_MIN = 100
 PROBE_MS_MAX = 4_000
 BLOCK_MS_MAX = 64
@@ -37,6 +38,8 @@ GRACE_MS = 150
 # How long to avoid a node that reported that it is not a member, even if it responds.
 OUTSIDE_MS = 1_000
 UNANSWERED = "connected, but not responding"  # the note of a node that has been sent a request
+
+_UPDATE_FLAGS: Final = m.UPDATE | m.EDIT
 
 # The valid response types for each request type.
 RESPONSES = {
@@ -48,6 +51,14 @@ RESPONSES = {
     m.Range: (m.RangeIs,),
     m.Change: (m.Changed,),
 }
+
+
+def request_timeout_ms(left_ms: int, timeout_ms_max: int) -> int:
+    """The timeout of a request whose operation has this much time left."""
+    left_ms -= REPORT_MARGIN_MS if left_ms >= 10 * REPORT_MARGIN_MS else left_ms // 10
+    if left_ms > timeout_ms_max:
+        left_ms = timeout_ms_max
+    return left_ms if left_ms > 0 else 1
 
 
 class QueueTicket:
@@ -135,22 +146,21 @@ class Op:
         self.context = context
         self.tries = tries
         self.pin = pin
-        self.size = len(key)
-        # A non-idempotent update goes only to the node at `pinned_address` once it may have been
-        # applied (T4). Callers reset this for idempotent updates.
-        self.at_most_once = False
         self.may_degrade = False  # see `degrading`
-        self.sites = 0  # of a get or put that waits for other sites
         if type(params) is PutParams:
-            self.sites = params.sites
-            self.size += len(context) + len(params.payload)
-            self.at_most_once = params.flags & (m.UPDATE | m.EDIT) == m.UPDATE
+            self.size = len(key) + len(context) + len(params.payload)
+            self.sites = params.sites  # of a get or put that waits for other sites
+            # A non-idempotent update goes only to the node at `pinned_address` once it may have
+            # been applied (T4). Callers reset this for idempotent updates.
+            self.at_most_once = params.flags & _UPDATE_FLAGS == m.UPDATE
             if params.flags & m.ALWAYS_AVAILABLE:
                 self.may_degrade = not params.sites and is_degradable(params.w, params.flags)
-        elif type(params) is GetParams:
-            self.sites = params.sites
-            if params.flags & m.ALWAYS_AVAILABLE:
-                self.may_degrade = not params.sites and is_degradable(params.r, params.flags)
+        else:
+            self.size, self.sites, self.at_most_once = len(key), 0, False
+            if type(params) is GetParams:
+                self.sites = params.sites
+                if params.flags & m.ALWAYS_AVAILABLE:
+                    self.may_degrade = not params.sites and is_degradable(params.r, params.flags)
         self.pinned_address = ""
         self.partition = -1
         self.spread = False  # a read that need not start at the primary
@@ -199,54 +209,59 @@ class Op:
         self, req: int, now_ms: int, version: int, timeout_ms_max: int, attempt: int, flags: int
     ) -> Message:
         """Build a request for the ring at `version`. A get also has these `flags`."""
-        left_ms = self.deadline_ms - now_ms
-        left_ms -= REPORT_MARGIN_MS if left_ms >= 10 * REPORT_MARGIN_MS else left_ms // 10
-        if left_ms > timeout_ms_max:
-            left_ms = timeout_ms_max
-        if left_ms < 1:
-            left_ms = 1
-        params = self.params
+        timeout_ms = request_timeout_ms(self.deadline_ms - now_ms, timeout_ms_max)
         # Puts and gets list their parameters, because `message_fields` is too slow for them.
-        if self.kind is m.Put:
-            put = m.Put(
-                req=req,
-                timeout_ms=left_ms,
-                key=self.key,
-                ver=version,
-                phase=0,
-                mode=self.mode,
-                context=self.context,
-                put_id=self.put_id,
-                attempt=attempt,
-                w=params.w,
-                pw=params.pw,
-                flags=params.flags,
-                ttl_ms=params.ttl_ms,
-                value=params.payload,
-            )
-            # CPython passes more than 15 keywords through a dict, which doubles the time.
-            put.expires_ms = params.expires_ms
-            put.stamp_ms = params.stamp_ms
-            put.reservation = params.reservation
-            put.sites = params.sites
-            put.routing = self.routing
-            return put
         if self.kind is m.Get:
-            return m.Get(
-                req=req,
-                timeout_ms=left_ms,
-                key=self.key,
-                ver=version,
-                phase=0,
-                r=params.r,
-                pr=params.pr,
-                flags=flags | params.flags,
-                sites=params.sites,
-            )
-        fields = {"req": req, "timeout_ms": left_ms, **params.message_fields()}
+            return self.get_request(req, timeout_ms, version, flags)
+        if self.kind is m.Put:
+            return self.put_request(req, timeout_ms, version, attempt)
+        fields = {"req": req, "timeout_ms": timeout_ms, **self.params.message_fields()}
         if self.kind is m.Range:
             fields["key"] = self.key
         return self.kind(**fields)
+
+    def get_request(self, req: int, timeout_ms: int, version: int, flags: int) -> m.Get:
+        """Build the request of a get, with these additional `flags`."""
+        params = self.params
+        return m.Get(
+            req,
+            timeout_ms,
+            key=self.key,
+            ver=version,
+            phase=0,
+            r=params.r,
+            pr=params.pr,
+            flags=flags | params.flags,
+            sites=params.sites,
+        )
+
+    def put_request(self, req: int, timeout_ms: int, version: int, attempt: int) -> m.Put:
+        """Build the request of a put."""
+        params = self.params
+        put = m.Put(
+            req,
+            timeout_ms,
+            key=self.key,
+            ver=version,
+            phase=0,
+            mode=self.mode,
+            context=self.context,
+            put_id=self.put_id,
+            attempt=attempt,
+            w=params.w,
+            pw=params.pw,
+            flags=params.flags,
+            ttl_ms=params.ttl_ms,
+            value=params.payload,
+            routing=self.routing,
+            sites=params.sites,
+        )
+        # CPython passes any further keyword through a dict, which doubles the time.
+        if params.expires_ms or params.stamp_ms or params.reservation:
+            put.expires_ms = params.expires_ms
+            put.stamp_ms = params.stamp_ms
+            put.reservation = params.reservation
+        return put
 
     def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
@@ -341,6 +356,12 @@ class Attempt:
         return op.request(self.req, now_ms, version, timeout_ms_max, attempt, self.flags)
 
 
+class OrdinaryAttempt(Attempt):
+    """A first attempt without special options (see `ordinary_requests`)."""
+
+    __slots__ = ()
+
+
 class EarlyRead(Attempt):
     """A read that accompanies a RING request and, like it, is not retried (see `first_calls`)."""
 
@@ -425,7 +446,10 @@ class NodeState:
         thirds of the time. A pinned node may be close and still forward to distant replicas.
         """
         usual_ms = int(self.latency_ms) if is_pinned else self.round_trip_ms
-        return max(1, left_ms // tries, min(usual_ms * 5 // 2, left_ms * 2 // 3))
+        share_ms, distant_ms = left_ms // tries, usual_ms * 5 // 2
+        if share_ms > distant_ms:
+            return share_ms
+        return max(1, share_ms, min(distant_ms, left_ms * 2 // 3))
 
     def failed(self, now_ms: int) -> None:
         """Avoid the node until it recovers, and schedule a probe."""
@@ -458,7 +482,7 @@ class NodeState:
         if not 0 < self.round_trip_ms <= took_ms:
             self.round_trip_ms = took_ms or 1
         if is_typical:
-            self.latency_ms += (took_ms - self.latency_ms) / 8
+            self.latency_ms += (took_ms - self.latency_ms) / LATENCY_SAMPLES
 
     def connected(self, must_respond: bool = False) -> bool:
         """Record a connection and return whether the node is healthy.

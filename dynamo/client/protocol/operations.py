@@ -1,6 +1,7 @@
 """Tracks a client's operations from their submission until the driver collects their results.
 
-Every operation finishes in `end`, which releases all that it holds (CL1 in `engine`).
+Every operation finishes in `end`, which releases all that it holds (CL1 in `engine`), or in
+`succeed` if it no longer holds anything.
 """
 
 from __future__ import annotations
@@ -91,6 +92,19 @@ class OperationTable:
             self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
         elif error is not None:
             self._metrics.failed(op, error)
+
+    def succeed(self, now_ms: int, op: Op, response: Message) -> None:
+        """Like `end`, for an ordinary operation without open attempts or a place in a queue."""
+        if op.binding is not None:
+            op.binding.bind(self._discovery.ring_id)
+        op.done = True
+        op.response = response
+        op.ended_ms = now_ms
+        del self.active[op]
+        self.completed.append(op)
+        self.in_flight -= 1
+        self.queued_bytes -= op.size
+        self._latencies[now_ms - op.started_ms << RESPONSE_BITS | NUMBERS[type(response)]] += 1
 
     def _leave_queue(self, now_ms: int, op: Op) -> None:
         """Finish the puts that an operation has overwritten, and send the next one of its key."""

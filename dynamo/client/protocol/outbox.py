@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from dynamo.client.protocol.op import UNANSWERED, Attempt, EarlyRead, NodeState, Op
+from dynamo.client.protocol.op import (
+    UNANSWERED,
+    Attempt,
+    EarlyRead,
+    NodeState,
+    Op,
+    request_timeout_ms,
+)
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import NEVER_MS
-from dynamo.core.base.messages import Message, Ring
+from dynamo.core.base.messages import Get, Message, Put, Ring
 
 # A larger frame would delay everything behind it (32 KiB take 13 us to send).
 FRAME_BYTES_MAX = 256 << 10
@@ -54,25 +61,41 @@ class Outbox:
         dirty, self.nodes = self.nodes, {}
         version = 0 if ring is None else ring.version
         timeout_ms_max = NEVER_MS if ring is None else ring.timeout_ms_max
+        deadline_ms, timeout_ms = -1, 1  # consecutive operations usually have the same deadline
         for node in dirty:
             tries, node.outbox = node.outbox, []
             batch: list[Message] = []
-            size = 0
+            size, waiting = 0, node.waiting
             for item in tries:
-                if item.req not in node.waiting:
+                req, op = item.req, item.op
+                if req not in waiting:
                     continue  # its operation has ended
-                cost = 64 + item.op.size if item.op is not None else 64
-                if batch and size + cost > FRAME_BYTES_MAX:
+                cost = 64 if op is None else 64 + op.size
+                size += cost
+                if size > FRAME_BYTES_MAX and batch:
                     frames.append((node.address, batch))
                     self.sent += len(batch)
-                    batch, size = [], 0
-                message = item.message(now_ms, version, timeout_ms_max)
-                if self._site and type(message) is Ring and not message.site:
-                    message = replace(message, site=self._site)
-                batch.append(message)
-                size += cost
+                    batch, size = [], cost
+                if op is None or not (op.kind is Get or (op.kind is Put and not op.sent)):
+                    batch.append(self._with_site(item.message(now_ms, version, timeout_ms_max)))
+                    continue
+                if op.deadline_ms != deadline_ms:
+                    deadline_ms = op.deadline_ms
+                    timeout_ms = request_timeout_ms(deadline_ms - now_ms, timeout_ms_max)
+                item.sent = True
+                item.sent_ms = now_ms
+                op.sent += 1
+                if op.kind is Get:
+                    batch.append(op.get_request(req, timeout_ms, version, item.flags))
+                else:
+                    batch.append(op.put_request(req, timeout_ms, version, 0))
             if batch:
                 frames.append((node.address, batch))
                 self.sent += len(batch)
                 node.note = UNANSWERED
         return frames
+
+    def _with_site(self, message: Message) -> Message:
+        if self._site and type(message) is Ring and not message.site:
+            return replace(message, site=self._site)
+        return message

@@ -55,9 +55,9 @@ class OpenOps:
         """Record the operations that are about to be returned to the batch."""
         for op in ops:
             if op.ticket is not None:
-                if _keeps_turn(op):
+                if type(op.response) is not m.PutOk and _keeps_turn(op):
                     self._turns[op.ticket] = op
-                else:
+                elif self._turns:
                     self._turns.pop(op.ticket, None)
             del self.pending[op]
 
@@ -93,6 +93,22 @@ class Queues:
             self._stop_waiting(op)
         self._turns[key] = ticket
         ticket.begun = True
+        return True
+
+    def enter_if_empty(self, key: bytes, ticket: QueueTicket) -> bool:
+        """Start a new call's turn, unless another call has the key. Return whether it did so."""
+        if ticket.begun or key in self._turns:
+            return False
+        self._turns[key] = ticket
+        ticket.begun = True
+        return True
+
+    def leave_if_alone(self, op: Op) -> bool:
+        """End the turn of an acknowledged put if no call is waiting. Return whether it did so."""
+        key = op.key
+        if key in self._waiting or self._turns.get(key) is not op.ticket:
+            return False
+        del self._turns[key]
         return True
 
     def overwritten_by(self, op: Op) -> list[Op]:

@@ -35,5 +35,8 @@ class RecentWrites:
         self._resume_ms = now_ms + RECENT_MS
 
     def has(self, key: bytes, now_ms: int) -> bool:
-        is_active = self._resume_ms <= now_ms < self._until_ms + RECENT_MS
-        return is_active and (key in self._new or key in self._old)
+        return (key in self._new or key in self._old) and self.is_active(now_ms)
+
+    def is_active(self, now_ms: int) -> bool:
+        """Whether `has` can be true for any key."""
+        return self._resume_ms <= now_ms < self._until_ms + RECENT_MS

@@ -12,6 +12,7 @@ from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import RESPONSES, EarlyRead, NodeState, Op, Relayable
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.recent_writes import RecentWrites
@@ -40,6 +41,7 @@ class ResponseHandler:
         others: OtherRings,
         written: RecentWrites,
         router: RequestRouter,
+        ordinary: OrdinaryRequests,
         attempts: Attempts,
         direct: DirectReads,
         waits: Waits,
@@ -52,6 +54,7 @@ class ResponseHandler:
         self._others = others
         self._written = written
         self._router = router
+        self._ordinary = ordinary
         self._attempts = attempts
         self._direct = direct
         self._waits = waits
@@ -62,7 +65,8 @@ class ResponseHandler:
         """Process responses from a node of the client's ring."""
         node.on_response(now_ms)
         self._outage.end()
-        for message in messages:
+        remaining = iter(messages)
+        while (message := self._ordinary.accept(now_ms, node, remaining)) is not None:
             if type(message) is m.InProgress:
                 self._on_progress(now_ms, node, message)
                 continue

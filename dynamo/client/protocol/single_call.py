@@ -125,11 +125,13 @@ class SingleCall:
         if not is_success or waiting.get(response.req) is not node:
             return False
         if len(nodes) > 1:
-            first = op.parts[0] if op.parts else response
-            is_equal = response.part == first.part and response.check == first.check
-            if not is_equal or response.part & 0xFF != len(nodes):
+            parts = op.parts
+            if not parts:
+                if response.part & 0xFF != len(nodes):
+                    return False
+            elif response.part != parts[0].part or response.check != parts[0].check:
                 return False
-            op.parts.append(response)
+            parts.append(response)
         if node is nodes[0]:
             op.full_response, op.coordinator = response, node.name
         del waiting[response.req]
@@ -147,7 +149,8 @@ class SingleCall:
             self._hedges.asked += 1
             self._direct.fallbacks.asked += 1
             if op.parts:
-                op.tries = max(op.tries, len(nodes) + 2)
+                if op.tries < len(nodes) + 2:
+                    op.tries = len(nodes) + 2
                 response = combine(response, op.parts)
         self._operations.end(now_ms, op, response)
 

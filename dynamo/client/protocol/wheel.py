@@ -36,6 +36,14 @@ class TimerQueue:
         else:
             bucket.append(op)
 
+    def bucket(self, due_ms: int) -> list[Op]:
+        """The list for adding several operations with this `due_ms`. Use it at once."""
+        bucket = self._buckets.get(due_ms)
+        if bucket is None:
+            bucket = self._buckets[due_ms] = []
+            heappush(self._heap, due_ms)
+        return bucket
+
     def next_ms(self) -> int:
         """When the next live operation is due."""
         heap, buckets = self._heap, self._buckets

@@ -72,7 +72,7 @@ def siblings_taken_for_own_puts(patcher: Patcher) -> None:
     """After a put with an unknown outcome, the next put replaces every sibling."""
 
     def are_own(self: SharedContexts, key: bytes, *rest: Any) -> bool:
-        return key in self._unknown_outcomes
+        return key in self.unknown_outcomes
 
     patcher.set(SharedContexts, "are_own", are_own)
 

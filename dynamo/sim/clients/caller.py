@@ -67,7 +67,7 @@ class Caller:
     def submit(self, op: Op, ended: Ended) -> None:
         """Start an operation. `ended` is called when it finishes, possibly before this returns."""
         self._ended[op] = ended
-        self.engine.submit(self.world.now_ms, op)
+        self.engine.submit_all(self.world.now_ms, [op])  # also runs `ordinary_requests`
         self._report()
 
     def give_up(self, op: Op) -> None:
