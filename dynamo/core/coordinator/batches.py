@@ -189,7 +189,8 @@ class Batches:
         self._dispatch.check_key(request.key)
         if self._cluster.properties:
             properties = properties_of(self._cluster.properties, request.key)
-            request = cast(m.Put, self._dispatch.with_bucket_defaults(request, False))
+            w = request.w or properties.w  # not limited by the replicas of the first key
+            request = replace(cast(m.Put, self._dispatch.with_bucket_defaults(request, False)), w=w)
         self._writes.validate(request)
         deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
         batch = PutBatch(self, request, deadline_ms, self._turn)
