@@ -299,7 +299,7 @@ class MerkleTrees:
             else:
                 tree.change(storage_key, delta, 1)
                 bucket = groups.bucket_prefix(full_key_of(storage_key))
-                tag = tag_of(storage_key) if bucket[0] else -1
+                tag = tag_of(storage_key) if 0 < bucket[0] < len(bucket) else -1
 
     def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
         """Replace a row's `conflict_entry`, after its `change`."""
