@@ -32,6 +32,7 @@ from tests.support.ring_changes import done
 from tests.support.site_ring import SiteRing
 
 Outbox = list[tuple[Any, m.Message]]
+REPLICAS = ("n1", "n2", "n3")
 BATCH_STATS = ("puts_batched", "puts_separated")
 
 
@@ -140,6 +141,7 @@ class PairedRing(SiteRing):
         timers = {"probe_ms": 1_000, "probe_timeout_ms": 300, "suspicion_ms": 1_000}
         super().__init__(nodes, **timers | {"gossip_ms": 1_000} | config)
         self.run(FAILBACK_MS)
+        self.until(lambda: not any(x.gossip.releases.unreported() for x in self.nodes.values()))
 
     def start(self, name: str) -> NodePair:
         def create(store: Disk) -> Node:
@@ -155,6 +157,12 @@ class PairedRing(SiteRing):
     def kill(self, name: str) -> None:
         self.disks[name][1].crash()
         super().kill(name)
+
+    def adopt(self, partition: int, ownership: ring.Ownership, only: Iterable[str] = ()) -> None:
+        """Give an ownership record to these nodes, or to all."""
+        for name in only or self.nodes:
+            for node in self.nodes[name].both:
+                assert node.cluster.adopt(partition, ownership)
 
     # --- time and messages --------------------------------------------------------------------
 
@@ -228,9 +236,24 @@ class PairedRing(SiteRing):
 
     # --- inspection ---------------------------------------------------------------------------
 
+    def lag(self, source: str = "eu", target: str = "us") -> int | None:
+        self.step_nodes(skip_idle=False)  # a report has the time of its node's last step
+        for node in self.nodes.values():
+            node.copy.inspection.status()  # a report of the lag may start a comparison
+        return super().lag(source, target)
+
     def count(self, stat: str) -> int:
         return sum(node.stats[stat] for node in self.nodes.values())
 
     def compare_contents(self) -> None:
         for node in self.nodes.values():
             node.compare_contents()
+
+
+def one_partition(nodes: int = 3, **arguments: Any) -> PairedRing:
+    """Return a ring whose only partition has the primary n1, and already has a row."""
+    hand = PairedRing(nodes, partitions=1, **arguments)
+    hand.adopt(0, ring.proposal(1, ring.DONE, REPLICAS, ()))
+    hand.until(lambda: all(node.ready for node in hand.nodes.values()))
+    hand.put("n1", "first", "first")
+    return hand

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from dynamo.core.base import groups
+from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.core.coordinator.requests import Batch, Operations
@@ -110,7 +110,9 @@ class Clients:
         count = self.rng.choices((HOT_KEYS, WARM_KEYS, 100_000), (1, 10, 6))[0]
         for _ in range(12):
             name = b"k%d" % self.rng.randrange(count)
-            key = groups.prefix(bucket, name[:2]) + name if is_grouped else full_key(bucket, name)
+            key = full_key(bucket, name)
+            if is_grouped:
+                key = groups.prefix(bucket, name[:2]) + sort_keys.encode(name)
             if table.local(partition_of(key, table.partitions)).targets[0] == via:
                 break
         return key
@@ -142,6 +144,9 @@ class Clients:
     def send_frame(self) -> None:
         hand, rng = self.hand, self.rng
         via, client, bucket = map(rng.choice, (list(hand.nodes), CLIENTS, self.buckets))
+        table = hand.nodes[via].table
+        primary = table.local(rng.randrange(table.partitions)).targets[0]
+        via = primary if primary in hand.nodes and not self._rarely(0.2) else via
         options, is_grouped = self._options(), self._rarely(0.15)
         # These ages differ by more than `SLACK_MS`, within which puts share a deadline.
         age_ms = rng.choices((0, 30, 80), (18, 1, 1))[0]
@@ -235,15 +240,16 @@ def compare(scenario: str, seed: int, frames: int) -> None:
     hand.compare_contents()
     for node in hand.nodes.values():
         node.check_rows()
+    assert any(node.turn.grouped for node in hand.nodes.values())
     batched, separated = hand.count("puts_batched"), hand.count("puts_separated")
-    assert batched > clients.puts // 10
+    assert batched > clients.puts // 5
     assert 0 < separated < batched or len(hand.nodes) == 1
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_batches_change_no_message_and_no_row(scenario: str) -> None:
-    compare(scenario, 0, 150)
+    compare(scenario, 0, 120)
 
 
 @pytest.mark.slow

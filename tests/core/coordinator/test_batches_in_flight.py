@@ -1,0 +1,305 @@
+"""What happens while a batch waits for its replicas, on the coordinator and on those replicas."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo.core.base import frames
+from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import expand
+from dynamo.core.base.messages import Malformed
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster import ring
+from dynamo.core.coordinator.admission import Admission
+from dynamo.core.tombstones import collection
+from dynamo.core.values import dvv
+from tests.support.manual_ring import checked
+from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
+
+pytestmark = pytest.mark.thorough
+
+NAMES = "abc"
+
+
+@pytest.fixture
+def hand() -> PairedRing:
+    return one_partition()
+
+
+def new_puts(hand: PairedRing, **fields: Any) -> list[m.Put]:
+    """Return a put for each of `NAMES`, which replaces what n1 has."""
+    node, puts = hand.nodes["n1"], []
+    for name in NAMES:
+        context = node.visibility.seal_context(hand.full(name), hand.row("n1", name))
+        puts.append(hand.new_put(hand.full(name), context=context, **fields))
+    return puts
+
+
+def begin(hand: PairedRing, *slow: str, **fields: Any) -> list[m.Put]:
+    """Send a batch, and hold it on its way to the slow replicas."""
+    hand.hold = lambda src, to, message: to in slow and type(message) is m.ReplicateBatch
+    held = len(hand.held)
+    puts, before = new_puts(hand, **fields), hand.count("puts_batched")
+    hand.send("n1", puts, ms=3)
+    assert hand.count("puts_batched") - before == len(puts)
+    assert len(hand.held) - held == len(slow)
+    return puts
+
+
+def payloads(hand: PairedRing, name: str) -> list[bytes]:
+    return [value.encode() for key in NAMES for value in hand.values(name, key)]
+
+
+# --- other components see the batch ---------------------------------------------------------------
+
+
+def test_a_batch_on_a_former_replica_blocks_a_purge_sweep():
+    hand = one_partition(4, timeout_ms_max=200, background_timeout_ms=200, exchange_ms=200)
+    hand.delete("n1", "deleted", key="first", mode=m.CAUSAL, context=hand.context("n1", "first"))
+    hand.until(lambda: not hand.nodes["n1"].replica.keys)
+    sweep = next(x for _, _, x in hand.sent if type(x) is m.Sweep)
+    begin(hand, "n3")
+    ownership = ring.proposal(2, ring.DONE, ("n2", "n3", "n4"), ())
+    hand.adopt(0, ownership)
+    for node in hand.nodes["n1"].both:
+        node.replica.drop(0)  # otherwise its rows would block the sweep
+    arcs = [[0, *ownership.epoch, sweep.arcs[0][3] + 1_000]]
+    inbox = [("n2", replace(sweep, req=1, arcs=arcs), hand.now)]
+    outbox = hand.nodes["n1"].step(hand.now, inbox, hand.epoch_ms + hand.now)
+    (response,) = [x for _, x in outbox if type(x) is m.Swept]
+    assert [row[:2] for row in response.kept] == [[0, collection.BUSY]]
+
+
+def test_a_former_replica_keeps_its_rows_while_its_batch_is_in_flight():
+    hand = one_partition(4, replica_timeout_ms=900)
+    begin(hand, "n2", "n3", timeout_ms=5_000)
+    hand.adopt(0, ring.proposal(2, ring.DONE, ("n2", "n3", "n4"), ()))
+    hand.run(800)
+    assert hand.nodes["n1"].replica.keys == 4
+    assert "in flight" in hand.nodes["n1"].row_handover.view()[0]["why"]
+    hand.release()
+    hand.until(lambda: not hand.nodes["n1"].replica.keys)
+    assert len(payloads(hand, "n4")) == len(NAMES)
+
+
+@pytest.mark.parametrize("slow", [("n3",), ("n2", "n3")])
+def test_a_shutdown_waits_for_a_batch(hand, slow):
+    puts = begin(hand, *slow)
+    assert not hand.nodes["n1"].shutdown.is_complete(hand.now)
+    hand.release()
+    hand.run()
+    assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
+    assert hand.nodes["n1"].shutdown.is_complete(hand.now)
+
+
+def test_the_site_lag_covers_a_batch_that_the_other_site_lacks(hand):
+    hand.add_site("us", nodes=1, replicas=1)
+    hand.adopt(0, ring.proposal(1 << 16, ring.DONE, (*REPLICAS, "u1"), ()))
+    hand.until(lambda: not hand.nodes["n1"].gossip.releases.unreported())
+    hand.until(lambda: hand.lag() is not None and hand.lag() < 20)
+    begin(hand, "u1")
+    written_ms = hand.now - 2
+    hand.run(100)
+    assert hand.lag() >= hand.now - written_ms
+
+
+def test_a_write_pause_ends_the_puts_with_an_unknown_outcome(hand):
+    puts = begin(hand, "n2", "n3")
+    for disk in hand.disks["n1"]:
+        disk.disk_exhausted = True
+    hand.step_nodes(skip_idle=False)
+    assert [(x.code, x.maybe_applied) for x in hand.answers(puts)] == [(m.TIMED_OUT, 1)] * 3
+    assert (hand.nodes["n1"].operations.pending, hand.nodes["n1"].budget.bytes_held) == ({}, 0)
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+def test_a_batch_notifies_watches(hand, name):
+    wait = m.Wait(hand.new_put(b"").req, 5_000, hand.full("b"), 0, 0, 0, 0)
+    (first,) = hand.send(name, [wait])
+    position = {"watcher": first.watcher, "epoch": first.epoch, "position": first.position}
+    wait = replace(wait, req=hand.new_put(b"").req, hold_ms=4_000, **position)
+    assert hand.send(name, [wait]) == [None]
+    begin(hand)
+    assert hand.answer(wait.req).keys == [hand.full("b")]
+
+
+def test_a_batch_counts_toward_the_rate_limit_of_a_replica_as_its_rows_do(hand):
+    begin(hand, "n2")
+    ((_, _, batch),) = hand.held
+    gets = [(b"client", m.Get(1, 900, hand.full(), 1, 0, 0, 0, 0), 1_000)] * 1_000
+
+    def admitted(messages: list[m.Message]) -> int:
+        admission = Admission(per_s=1_000)
+        admission.admit(gets[:1], 0, 1_000)
+        admission.share_puts([("n1", x, 1_000) for x in messages * 5], 3)
+        return len(admission.admit(gets, 0, 1_000))
+
+    assert admitted([batch]) == admitted(expand(batch)) < admitted([])
+
+
+# --- responses of the replicas --------------------------------------------------------------------
+
+
+def test_a_repeated_acknowledgement_counts_once(hand):
+    puts = begin(hand, "n3", w=m.ALL)
+    (ack,) = [x for x in hand.sent if type(x[2]) is m.BatchOk]
+    hand.flying += [ack, *[("n2", "n1", x) for x in expand(ack[2])]]
+    hand.run()
+    assert hand.answers(puts) == [None] * 3
+    hand.release()
+    hand.run()
+    assert [x.acked for x in hand.answers(puts)] == [list(REPLICAS)] * 3
+    assert hand.count("puts_separated") == 0
+
+
+def test_a_silent_replica_is_replaced_by_a_fallback_node_at_the_replica_timeout():
+    hand = one_partition(4)
+    puts = begin(hand, "n3", w=m.ALL)
+    hand.run(hand.config.replica_timeout_ms - 3)
+    assert hand.count("puts_separated") == 0
+    hand.run(3)
+    assert [x.stand_ins for x in hand.answers(puts)] == [[["n4", "n3"]]] * 3
+    assert hand.hints("n4") == 3
+
+
+def test_the_wait_for_a_distant_replica_includes_its_round_trip(hand, monkeypatch):
+    for node in hand.nodes["n1"].both:
+        monkeypatch.setattr(node.detector.links, "distant", {"n3": 100})
+        monkeypatch.setattr(node.detector, "round_trip_ms", lambda names: 100)
+    begin(hand, "n3")
+    hand.run(hand.config.replica_timeout_ms + 90)
+    assert hand.count("owners_silent") == 0
+    hand.run(20)
+    assert hand.count("owners_silent") == 3
+
+
+def test_an_epoch_refusal_sends_the_puts_to_the_new_replicas():
+    hand = one_partition(4)
+    puts = begin(hand, "n2", "n3", w=m.ALL)
+    hand.adopt(0, ring.proposal(2, ring.DONE, ("n1", "n2", "n4"), ()), only=("n2", "n3", "n4"))
+    hand.release()
+    hand.run()
+    assert [sorted(x.acked) for x in hand.answers(puts)] == [["n1", "n2", "n4"]] * 3
+    assert (payloads(hand, "n4"), payloads(hand, "n3")) == ([x.value for x in puts], [])
+
+
+def test_a_rollback_gives_the_put_a_new_dot(hand):
+    begin(hand)
+    storage_key, record = hand.storage_key("b"), hand.record("n1", "b")
+    lost = begin(hand)[1]
+    for node, disk in zip(hand.nodes["n1"].both, hand.disks["n1"], strict=True):
+        disk.put(OBJECTS, storage_key, record)
+        node.replica.trees.forget(0)
+    puts = begin(hand)
+    hand.run()
+    assert (hand.count("amnesia"), hand.count("puts_separated")) == (1, 1)
+    assert type(hand.answer(puts[1].req)) is m.PutOk
+    assert hand.values("n2", "b") == sorted([lost.value.decode(), puts[1].value.decode()])
+
+
+def test_a_sibling_on_a_replica_is_returned_to_the_client(hand):
+    hand.lose = lambda src, to, message: to == "n1" and type(message) is m.Replicate
+    hand.put("n2", "sibling", "b", ms=3)
+    answers = hand.answers(begin(hand))
+    assert [len(x.values) for x in answers] == [0, 2, 0]
+    assert hand.count("puts_separated") == 1
+    assert "sibling" in hand.values("n1", "b")
+
+
+@pytest.mark.parametrize("fault", ["disk_full", "disk_exhausted"])
+def test_a_replica_with_a_full_disk_stores_nothing_and_a_fallback_node_does(fault):
+    hand = one_partition(4)
+    for disk in hand.disks["n2"]:
+        setattr(disk, fault, True)
+    puts = begin(hand, w=m.ALL)
+    hand.run(3)
+    assert [x.stand_ins for x in hand.answers(puts)] == [[["n4", "n2"]]] * 3
+    assert payloads(hand, "n2") == []
+
+
+def test_no_acknowledgement_precedes_its_sync():
+    hand = one_partition(sync_ms=50)
+    hand.run(200)
+    puts = begin(hand, w=1)
+    assert not any(type(x) is m.BatchOk for _, _, x in hand.sent)
+    assert hand.answers(puts) == [None] * 3
+    hand.run(110)
+    assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
+
+
+# --- unusual messages -----------------------------------------------------------------------------
+
+
+def deliver(hand: PairedRing, to: str, message: m.Message, age_ms: int = 0) -> list[m.Message]:
+    """Return the individual responses of a node to a message from n1."""
+    inbox = [("n1", checked(message, m.FROM_PEER), hand.now - age_ms)]
+    outbox = hand.nodes[to].node.step(hand.now, inbox, hand.epoch_ms + hand.now)
+    return [x for _, each in outbox for x in expand(each) if type(x) is m.ReplicateOk]
+
+
+def held_batch(hand: PairedRing) -> m.ReplicateBatch:
+    begin(hand, "n2")
+    return hand.held.pop()[2]
+
+
+def test_an_expired_batch_is_ignored(hand):
+    batch = held_batch(hand)
+    assert deliver(hand, "n2", batch, age_ms=batch.timeout_ms) == []
+    assert payloads(hand, "n2") == []
+
+
+def test_a_node_that_is_not_a_replica_ignores_a_batch():
+    hand = one_partition(4)
+    assert deliver(hand, "n4", held_batch(hand)) == []
+    assert payloads(hand, "n4") == []
+
+
+def test_a_malformed_object_does_not_affect_the_other_rows(hand):
+    batch = held_batch(hand)
+    first, second, third = batch.rows
+    acks = deliver(hand, "n2", replace(batch, rows=[first, (*second[:-1], b"\xc1"), third]))
+    assert [x.req for x in acks] == [first[0], third[0]]
+    assert (hand.nodes["n2"].stats["malformed"], hand.row("n2", "b")) == (1, [])
+
+
+def test_two_rows_of_one_key_are_merged_in_order(hand):
+    older, newer = held_batch(hand), held_batch(hand)
+    rows = [newer.rows[0], older.rows[0], older.rows[1]]
+    assert len(deliver(hand, "n2", replace(newer, rows=rows))) == 3
+    assert hand.row("n2", "a") == dvv.decode(newer.rows[0][-1])
+    hand.nodes["n2"].check_rows()
+
+
+def test_empty_batches_and_unknown_requests_have_no_effect(hand):
+    puts = begin(hand, "n2", "n3")
+    assert deliver(hand, "n2", m.ReplicateBatch(0, 1_000, [])) == []
+    hand.flying += [("n2", "n1", m.BatchOk(reqs)) for reqs in ([], [0, -1, 1 << 63])]
+    hand.run()
+    assert hand.answers(puts) == [None] * 3
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        [1, b"", 1, 0, b"", [], b""],
+        [1, b"\1bk", 1, 0, b"", [b"short id"], b""],
+        [1, b"\1bk", 1, 0, b"", [], None],
+        [1, b"\1bk", 1, 0, b"", []],
+        [[], b"\1bk", 1, 0, b"", [], b""],
+    ],
+)
+def test_a_frame_with_a_malformed_row_is_rejected(row):
+    frame = frames.encode_frame(b"t" * 8, "n1", 1, 0, [m.ReplicateBatch(0, 1_000, [row])])
+    with pytest.raises(Malformed):
+        frames.decode_frame(frame, b"t" * 8, m.FROM_PEER)
+
+
+def test_rows_with_invalid_keys_leave_the_trees_consistent(hand):
+    batch = held_batch(hand)
+    keys = (b"\0\0\0", b"\0\xff\xff", b"\xffab", b"\xffabc", b"\1ab")
+    row = batch.rows[0]
+    deliver(hand, "n2", replace(batch, rows=[(row[0], key, *row[2:]) for key in keys]))
+    hand.nodes["n2"].check_rows()
