@@ -196,6 +196,11 @@ class InvalidatingStore:
         self._before_change(space, key)
         self._store.put(space, key, value)
 
+    def put_many(self, space: int, rows: dict[bytes, bytes]) -> None:
+        for key in rows:
+            self._before_change(space, key)
+        self._store.put_many(space, rows)
+
     def delete(self, space: int, key: bytes) -> None:
         self._before_change(space, key)
         self._store.delete(space, key)

@@ -484,6 +484,8 @@ def published(tmp_path):
     ("change", "invalidates"),
     [
         (lambda store: store.put(OBJECTS, b"0000a", b""), True),
+        (lambda store: store.put_many(OBJECTS, {b"0000b": b"", b"0000a": b""}), True),
+        (lambda store: store.put_many(OBJECTS, {b"0000b": b""}), False),
         (lambda store: store.delete(OBJECTS, b"0000a"), True),
         (lambda store: store.delete_range(OBJECTS, b"", None), True),
         (lambda store: store.put(HINTS, b"0000a", b""), True),
