@@ -1,7 +1,6 @@
 """The short path of batches and concurrent calls has the same effects as the general path (OR1)."""
 
 import random
-from collections import Counter
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +14,6 @@ from dynamo.client.encoding.codec import Coder
 from dynamo.client.options import Options
 from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.queues import held_by
@@ -188,15 +186,17 @@ class History:
 
 @pytest.mark.parametrize("seed", range(16))
 def test_requests_results_and_contexts_match_the_general_path(seed, monkeypatch):
-    succeed, finished = OperationTable.succeed, Counter()
+    accept, finished = OrdinaryRequests.accept, set()
 
-    def counted(operations, now_ms, op, response):
-        finished[op.kind] += 1
-        succeed(operations, now_ms, op, response)
+    def recorded(path, *arguments):
+        before = len(path._operations.completed)
+        other = accept(path, *arguments)
+        finished.update(op.kind for op in path._operations.completed[before:])
+        return other
 
-    monkeypatch.setattr(OperationTable, "succeed", counted)
+    monkeypatch.setattr(OrdinaryRequests, "accept", recorded)
     short = History(seed).run()
-    assert finished.keys() == {m.Get, m.Put}
+    assert finished == {m.Get, m.Put}
     finished.clear()
     monkeypatch.setattr(OrdinaryRequests, "start", lambda _, now_ms, ops, *limits: next(ops, None))
     general = History(seed).run()

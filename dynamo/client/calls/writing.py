@@ -102,7 +102,7 @@ def put(
                 token = seen.context if seen else b""
             else:
                 token, params = b"" if is_new else shared.last_context(full), _plain(params)
-            op = calls.put_op(full, until, params, token, m.AUTO)
+            op = Op(m.Put, full, until, params, m.AUTO, token, calls.options.tries)
             op.ticket = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
             response = op.response

@@ -378,8 +378,10 @@ class CallerContexts(ContextCache):
         shared = self._shared_contexts
         with shared._lock:
             known = shared._of(key)
-            cached = self._own(key, known) if began <= shared.put_ended else None
-            seen = after_read(cached, began, context, now_ms, known.era)
+            if began > shared.put_ended:
+                seen = CachedContext(context, True, False, now_ms, logical_time(), known.era)
+            else:
+                seen = after_read(self._own(key, known), began, context, now_ms, known.era)
             self._record(key, known, seen)
             known.is_read = True
             known.last_context = context if values < 2 else b""

@@ -94,7 +94,7 @@ class OperationTable:
             self._metrics.failed(op, error)
 
     def succeed(self, now_ms: int, op: Op, response: Message) -> None:
-        """Like `end`, for an ordinary operation without open attempts or a place in a queue."""
+        """Like `end`, for an undegraded operation with no open attempt or place in a queue."""
         if op.binding is not None:
             op.binding.bind(self._discovery.ring_id)
         op.done = True

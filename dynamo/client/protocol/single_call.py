@@ -152,6 +152,9 @@ class SingleCall:
                 if op.tries < len(nodes) + 2:
                     op.tries = len(nodes) + 2
                 response = combine(response, op.parts)
+            if op.ticket is None and not op.may_degrade:
+                self._operations.succeed(now_ms, op, response)
+                return
         self._operations.end(now_ms, op, response)
 
     def hand_over(self) -> None:
