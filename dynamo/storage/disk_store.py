@@ -81,6 +81,8 @@ _PREFIX = tuple(bytes([space]) for space in spaces.ALL)
 _PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
 _IDENTITY = _PREFIX[spaces.META] + b"store.identity"
 _RUN = _PREFIX[spaces.META] + b"store.run"
+_GROUPS_IN_USE = _PREFIX[spaces.META] + groups.IN_USE
+_SITES_IN_USE = _PREFIX[spaces.RING] + spaces.SITES_IN_USE
 
 # The spaces with store and ring metadata. A running node would not notice a loss in them.
 _METADATA_SPACES = (spaces.META, spaces.RING)
@@ -97,6 +99,17 @@ _displaced: list[DiskStore] = []
 
 class DiskStore(ABC):
     """A store in a data directory. A subclass provides the database."""
+
+    # CPython looks up attributes slowly in an object that has 30 or more without slots.
+    __slots__ = (
+        "_ample_until_s", "_ballast", "_batch_bytes", "_cache_bytes", "_checked_batch_bytes",
+        "_clock", "_deferred_keys", "_deleted_ranges", "_directory_error", "_dirty", "_disk_loader",
+        "_displacement", "_failure", "_flags_pending", "_free", "_has_unsynced", "_interval_s",
+        "_is_exhausted", "_listener", "_log_truncated", "_losses", "_losses_reported", "_open",
+        "_owner", "_path", "_repaired", "_reserve_bytes", "_run", "_running", "_sync_us",
+        "_synced_s", "_syncer", "durability", "fresh", "loader", "may_have_lost_unsynced",
+        "obsolete", "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
+    )  # fmt: skip
 
     engine: str
     fixed_files: tuple[str, ...] = ()  # those that the engine never replaces while it is open
@@ -565,13 +578,10 @@ class DiskStore(ABC):
         for space, start, end in self._deleted_ranges:
             deleted.append((_PREFIX[space] + start, _bound(space, end)))
         changes: dict[bytes, bytes | None] = {}
-        for space in compress(spaces.ALL, self._dirty):
-            for key, value in self._dirty[space].items():
-                changes[_PREFIX[space] + key] = value
-        if (
-            groups.IN_USE in self._dirty[spaces.META]
-            or spaces.SITES_IN_USE in self._dirty[spaces.RING]
-        ):
+        for prefix in compress(_PREFIX, self._dirty):
+            for key, value in self._dirty[prefix[0]].items():
+                changes[prefix + key] = value
+        if _GROUPS_IN_USE in changes or _SITES_IN_USE in changes:
             changes[_IDENTITY] = self._identity_row()
         if self._flags_pending:
             # In the same batch as the node's response to the flags, so that neither exists alone.

@@ -52,8 +52,10 @@ class RingTime:
         self._restored: list[int] = []  # the offset of the median before this node restarted
         self._own_ms = _FAR_MS  # the offset of this node's wall clock at the latest reading
         self.has_readings = False
+        self.has_two_clocks = False  # otherwise `latest` is the wall clock whenever `at` is
         # Bounds on the median of all clocks, whatever this node's own clock reads.
         self._low_ms, self._high_ms = -_FAR_MS, _FAR_MS
+        self._near_low_ms, self._near_high_ms = -_FAR_MS, _FAR_MS  # the same, with the slack
 
     def __contains__(self, peer: str) -> bool:
         return peer in self._offsets
@@ -115,10 +117,12 @@ class RingTime:
         middle = len(offsets) // 2
         self._high_ms = offsets[middle] if offsets else _FAR_MS
         self._low_ms = offsets[middle - 1] if middle else -_FAR_MS
+        self._near_low_ms, self._near_high_ms = self._low_ms - SLACK_MS, self._high_ms + SLACK_MS
+        self.has_two_clocks = len(offsets) == 1
 
     def at(self, now_ms: int, wall_ms: int) -> int:
         """Return the ring time for these readings of the local clocks."""
-        near = self._low_ms - SLACK_MS <= wall_ms - now_ms <= self._high_ms + SLACK_MS
+        near = self._near_low_ms <= wall_ms - now_ms <= self._near_high_ms
         if (near and wall_ms >= SET_MS) or self._high_ms == _FAR_MS:
             return wall_ms
         return now_ms + self._median_ms(now_ms, wall_ms)
@@ -129,7 +133,7 @@ class RingTime:
 
     def latest(self, now_ms: int, wall_ms: int) -> int:
         """Return the latest time that it can be if one clock is wrong. A TTL starts then."""
-        if self._low_ms == -_FAR_MS and self._high_ms != _FAR_MS:  # exactly two clocks
+        if self.has_two_clocks:
             other_ms = now_ms + self._high_ms
             return other_ms if other_ms > wall_ms + SLACK_MS else wall_ms
         ring_ms, jump_ms = self.at(now_ms, wall_ms), wall_ms - now_ms - self._own_ms

@@ -288,12 +288,7 @@ class Streams:
     def send(self, outbox: list[Outgoing]) -> list[Outgoing]:
         """Queue the large messages. Return the others, followed by the chunks that are due."""
         for _, message in outbox:
-            if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # nearly always
-                size = len(message.obj)
-            else:
-                size_of = PEER_SIZES.get(type(message))
-                size = 0 if size_of is None else size_of(message)
-            if size > LARGE_BYTES:
+            if type(message) in PEER_SIZES and PEER_SIZES[type(message)](message) > LARGE_BYTES:
                 outbox = self._queue_large(outbox)
                 break
         if self._turn.now_ms < self.next_due_ms:

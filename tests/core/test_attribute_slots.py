@@ -1,0 +1,11 @@
+"""The large objects that every step uses keep all their attributes in slots.
+
+Their `__dict__` exists only so that tests can replace methods.
+"""
+
+from tests.support.manual_ring import ManualRing
+
+
+def test_a_node_and_its_failure_detector_list_all_their_attributes_as_slots():
+    node = ManualRing(3).nodes["n1"]
+    assert (vars(node), vars(node.detector)) == ({}, {})
