@@ -18,6 +18,8 @@ class LocalReplicas:
         "default_read_size",
         "default_w",
         "default_write_size",
+        "epoch",
+        "is_reader",
         "others",
         "peers",
         "readers",
@@ -31,8 +33,15 @@ class LocalReplicas:
     )
 
     def __init__(
-        self, config: Config, sites: SiteMap, me: str, readers: Names, write_sets: tuple[Names, ...]
+        self,
+        config: Config,
+        sites: SiteMap,
+        me: str,
+        readers: Names,
+        write_sets: tuple[Names, ...],
+        epoch: int,
     ) -> None:
+        self.epoch = epoch  # the ownership record's version and phase, as in `GetOk.part`
         own = sites.of(me)
         self.readers = sites.serving(readers, own)
         self.site = sites.of(self.readers[0]) if readers else own
@@ -58,6 +67,7 @@ class LocalReplicas:
             own not in (self.site, "", *sites.retired)
         ):
             self.refusal = f"the site {own} is still receiving its replicas"
+        self.is_reader = me in self.readers and not self.refusal
         # The first replica, or "" if the partition is being moved or cannot be served.
         is_steady = write_sets == (readers,) and not self.refusal
         self.steady_primary = self.targets[0] if is_steady else ""

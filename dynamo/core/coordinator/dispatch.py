@@ -60,15 +60,20 @@ class Dispatch:
         """PUT or GET from a client of this node."""
         self._begin(client, request, sent_at_ms, forwarded=False)
 
-    def direct_read(self, request: m.Get, waited_ms: int) -> m.GetOk | None:
-        """Return the response to a direct read, or None if `on_request` must handle it."""
+    def accepts_reads(self) -> bool:
+        """Whether `direct_read` may be called. One check covers any number of small reads."""
+        if self._cluster.closed is not None or self._budget.bytes_held >= self._budget.bytes_max:
+            return False
+        return len(self._operations.pending) < self._config.pending_ops_max
+
+    def direct_read(self, request: m.Get, waited_ms: int, client: bytes = b"") -> m.GetOk | None:
+        """Return the response to a direct read, or None if `on_request` must handle it.
+
+        `client` is given during a step.
+        """
+        if not request.flags & m.DIRECT:
+            return None
         if waited_ms >= request.timeout_ms or waited_ms >= self._config.timeout_ms_max:
-            return None
-        if self._cluster.closed is not None:
-            return None
-        if self._budget.bytes_held >= self._budget.bytes_max:
-            return None
-        if len(self._operations.pending) >= self._config.pending_ops_max:
             return None
         try:
             self.check_key(request.key)
@@ -76,7 +81,7 @@ class Dispatch:
                 request = cast(m.Get, self.with_bucket_defaults(request, forwarded=False))
         except Rejected:
             return None
-        return self._serving.direct_read(request)
+        return self._serving.direct_read(request, client)
 
     def on_forward(self, sender: str, message: m.Forward, sent_at_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""
@@ -160,8 +165,8 @@ class Dispatch:
 
     def check_key(self, key: bytes) -> None:
         """Raise `Rejected` unless this is a valid full key."""
-        config = self._config
-        if 2 < len(key) <= config.key_bytes_max and 0 < key[0] < len(key) - 1 <= BUCKET_BYTES_MAX:
+        config, size = self._config, len(key)
+        if 2 < size <= config.key_bytes_max and 0 < key[0] < size - 1 <= BUCKET_BYTES_MAX:
             return  # a short plain key is valid without being split
         try:
             size = len(ring.split_key(key)[1])

@@ -189,11 +189,11 @@ class Serving:
         The client queries the other replicas itself. No merge is needed if their checksums and
         epochs match. `client` is given during a step.
         """
-        storage_key = ring.storage_key(request.key, self._table.partitions)
-        partition = partition_of_storage_key(storage_key)
-        ownership, replica = self._table.ownerships[partition], self._replica
-        local = self._table.local(partition)
-        if self._me not in local.readers or local.refusal or request.pr or request.sites:
+        table, replica = self._table, self._replica
+        storage_key = ring.storage_key(request.key, table.partitions)
+        partition = storage_key[0] * 256 + storage_key[1]
+        local = table.local(partition)
+        if not local.is_reader or request.pr or request.sites:
             return None
         record = replica.record(storage_key)
         if not replica.counts_toward_r(partition, storage_key, record):
@@ -201,32 +201,31 @@ class Serving:
         needed = local.default_read_size
         if request.r:
             needed = resolve_level(request.r, local.default_r, len(local.readers))
-        part = (ownership.ver << 2 | ownership.phase) << 8 | needed
-        context, values = b"", []
-        identical, dots, written_ms, last_write_wins = 0, None, 0, False
-        if not request.flags & BRIEF:
-            clock = dvv.decode(record[CHECKSUM_BYTES:])
-            context = self._visibility.seal_context(request.key, clock)
-            last_write_wins = self._visibility.is_last_write_wins(request.key)
-            visible = self._visibility.visible_values(clock, last_write_wins)
-            written_ms = dvv.written_ms(visible[0]) if visible else 0
-            values = response_values(visible)
-            identical = 1 if len(visible) > 1 and dvv.are_identical(visible) else 0
-            if request.flags & m.WITH_DOTS:
-                dots = dvv.dots_of(clock, visible)
         if client and len(record) > self._budget.small_bytes:
             # Also for a checksum, so that each replica admits as many reads as the others.
             self._budget.charge_response(client, len(record), self._turn.step)
-        checksum = record[:CHECKSUM_BYTES]
-        return m.GetOk(
+        response = m.GetOk(
             req=request.req,
-            context=context,
-            values=values,
+            context=b"",
+            values=[],
             acked=[self._me],
-            part=part,
-            check=checksum,
-            identical=identical,
-            dots=dots,
-            written_ms=written_ms,
-            last_write_wins=last_write_wins,
+            part=local.epoch * 256 + needed,
+            check=record[:CHECKSUM_BYTES],
+            last_write_wins=False,
         )
+        if not request.flags & BRIEF:
+            self._add_values(response, request, dvv.decode(record[CHECKSUM_BYTES:]))
+        return response
+
+    def _add_values(self, response: m.GetOk, request: m.Get, clock: dvv.Clock) -> None:
+        visibility = self._visibility
+        response.context = visibility.seal_context(request.key, clock)
+        last_write_wins = response.last_write_wins = visibility.is_last_write_wins(request.key)
+        visible = visibility.visible_values(clock, last_write_wins)
+        if visible:
+            response.values = response_values(visible)
+            response.written_ms = dvv.written_ms(visible[0])
+            if len(visible) > 1 and dvv.are_identical(visible):
+                response.identical = 1
+        if request.flags & m.WITH_DOTS:
+            response.dots = dvv.dots_of(clock, visible)

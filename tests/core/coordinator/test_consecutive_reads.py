@@ -1,0 +1,109 @@
+"""Consecutive direct reads share their checks, and get the responses that each would get alone."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import OBJECTS
+from dynamo.core.cluster.ring import full_key, storage_key
+from tests.support.manual_ring import ManualRing
+from tests.support.paired_ring import PairedRing
+
+KEYS = [full_key(bucket, b"k%d" % x) for bucket in (b"default", b"latest") for x in range(6)]
+DIRECT = m.Get(0, 1_000, b"", 1, 0, 0, 0, m.SLOPPY | m.DIRECT)
+BUDGET_BYTES, LARGE_VALUE_BYTES = 1 << 20, 60_000
+UNUSUAL_GETS: list[dict[str, Any]] = [
+    {"flags": m.SLOPPY},
+    {"flags": m.DIRECT | m.WITH_DOTS},
+    {"r": 1},
+    {"r": 9},
+    {"pr": 2},
+    {"sites": 1},
+    {"timeout_ms": 10},
+    {"key": b""},
+    {"key": KEYS[0] + bytes(70_000)},
+]
+
+
+def random_request(hand: PairedRing, rng: random.Random) -> m.Request:
+    key = rng.choice(KEYS)
+    value = bytes(rng.choice((1, 1, LARGE_VALUE_BYTES)))
+    put = hand.new_put(key, value=value, mode=m.BLIND, ttl_ms=rng.choice((5, 40)))
+    if rng.random() < 0.1:
+        return put
+    get = replace(DIRECT, req=put.req, key=key, flags=DIRECT.flags | rng.choice((0, m.BRIEF)))
+    return replace(get, **rng.choice(UNUSUAL_GETS)) if rng.random() < 0.15 else get
+
+
+def corrupt(hand: PairedRing, name: str, key: bytes) -> None:
+    for disk in hand.disks[name]:
+        disk.put(OBJECTS, storage_key(key, hand.config.partitions), b"a corrupt record")
+        disk.commit(sync=True)
+
+
+@pytest.mark.parametrize("sync_ms", [0, 7])
+def test_frames_of_gets_and_puts_get_the_same_responses_at_the_same_times(sync_ms):
+    hand = PairedRing(4, sync_ms, pending_bytes_max=BUDGET_BYTES, pending_ops_max=6)
+    hand.set_properties(b"latest", conflicts="newest", r=3)
+    counts: list[int] = []
+    for pair in hand.nodes.values():
+
+        def serve_reads(inbox: m.Inbox, start: int, real: Any = pair.node._serve_reads) -> int:
+            counts.append(real(inbox, start))
+            return counts[-1]
+
+        pair.node._serve_reads, pair.copy._serve_reads = serve_reads, lambda inbox, start: 0
+    rng = random.Random(sync_ms)
+    for frame in range(120):
+        via = rng.choice(hand.names)
+        if frame % 40 == 39:
+            corrupt(hand, via, rng.choice(KEYS))
+        for client in (b"first", b"second"):
+            sent_ms = hand.now - rng.choice((0, 0, 20))
+            for _ in range(rng.randrange(16)):
+                hand.delayed.append((hand.now, client, via, random_request(hand, rng), sent_ms))
+        hand.run(rng.choice((1, 1, 8)))  # it compares each step of each node with that of its copy
+    hand.compare_contents()
+    assert sum(x for x in counts if x > 1) > 100
+    assert all(map(hand.count, ("over_budget", "overloaded", "expired", "records_corrupt")))
+
+
+def direct_reads(hand: ManualRing, count: int) -> m.Inbox:
+    return [(b"client", replace(DIRECT, req=x, key=hand.full()), hand.now) for x in range(count)]
+
+
+def test_the_queuing_delay_of_a_later_read_slows_background_work():
+    hand = ManualRing(3)
+    node, (first, (client, last, _)) = hand.nodes["n1"], direct_reads(hand, 2)
+    node.step(hand.now, [first, (client, last, hand.now - 500)], hand.epoch_ms + hand.now)
+    assert node.throttle.backoff > 1
+
+
+def test_reads_after_a_slow_one_are_offered_to_the_server(monkeypatch):
+    hand, held = ManualRing(3), []
+    node, store = hand.nodes["n1"], hand.stores["n1"]
+
+    def slow_get(space: int, key: bytes) -> None:
+        node.offers_inbox = True
+
+    monkeypatch.setattr(store, "get", slow_get)
+    node.hold_message = lambda incoming: held.append(incoming) is None
+    inbox = direct_reads(hand, 3)
+    outbox = node.step(hand.now, inbox, hand.epoch_ms + hand.now)
+    assert [x.req for to, x in outbox if to == b"client"] == [0]
+    assert held == inbox[1:]
+
+
+def test_a_paused_node_with_outdated_rows_serves_none_of_the_reads(monkeypatch):
+    hand = ManualRing(3)
+    node = hand.nodes["n1"]
+    monkeypatch.setattr(hand.stores["n1"], "can_write", lambda: False)
+    hand.run(1)
+    node.marks.awaits_space = True
+    outbox = node.step(hand.now, direct_reads(hand, 3), hand.epoch_ms + hand.now)
+    assert [x.code for to, x in outbox if to == b"client"] == [m.NOT_READY] * 3
