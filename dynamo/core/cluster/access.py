@@ -105,11 +105,14 @@ class Rights:
 
     def missing_role(self, message: Message) -> str:
         """Return the missing role for a client request, or "" if it is allowed."""
+        if type(message) is m.Get:
+            return "" if self.covers(READ, message.key) else READ
+        if type(message) is m.Put:
+            role = DELETE if message.flags & TOMBSTONE else WRITE
+            return "" if self.covers(role, message.key) else role
         asked = message.what if isinstance(message, m.Status) else ""
-        if isinstance(message, (m.Get, m.Range, m.Wait)):
+        if isinstance(message, (m.Range, m.Wait)):
             role, full = READ, message.key
-        elif isinstance(message, m.Put):
-            role, full = DELETE if message.flags & TOMBSTONE else WRITE, message.key
         elif isinstance(message, m.Scan):
             role, full = READ, message.match
         elif isinstance(message, m.Ring) or asked in (reports.BUCKETS, reports.RIGHTS):

@@ -67,8 +67,8 @@ class Admission:
         "_per_s",
         "_queue",
         "_queued_by_client",
-        "_queued_bytes",
         "is_limiting",
+        "queued_bytes",
         "rejected",
     )
 
@@ -78,7 +78,7 @@ class Admission:
         self._credit = per_s * BURST_MS  # thousandths of a request
         self._queue: deque[tuple[int, Request]] = deque()  # (enqueue time, request)
         self._queued_by_client: dict[Any, int] = {}  # client -> its number of queued requests
-        self._queued_bytes = 0
+        self.queued_bytes = 0
         self._cost_us = 50.0  # per message
         self._capacity = _capacity(self._cost_us)
         # Requests admitted per ms while others are queued.
@@ -90,10 +90,6 @@ class Admission:
 
     def __len__(self) -> int:
         return len(self._queue)
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._queued_bytes
 
     def measure(self, cpu_us: float, messages: int) -> None:
         """Record the CPU time of a turn and the number of messages it handled."""
@@ -166,11 +162,9 @@ class Admission:
         capacity -= len(self._queue)
         for request in requests:
             size, count = _size(request), queued.get(request[0], 0)
-            if (
-                capacity > 0 or count < reserved
-            ) and self._queued_bytes + size <= WAITING_BYTES_MAX:
+            if (capacity > 0 or count < reserved) and self.queued_bytes + size <= WAITING_BYTES_MAX:
                 capacity -= 1
-                self._queued_bytes += size
+                self.queued_bytes += size
                 queued[request[0]] = count + 1
                 self._queue.append((self._last_turn_ms, request))
             else:
@@ -186,7 +180,7 @@ class Admission:
                 del queued[client]
             else:
                 queued[client] -= 1
-            self._queued_bytes -= size
+            self.queued_bytes -= size
             if now_ms - since_ms > LATE_MS:
                 self.rejected.append(request)
                 continue

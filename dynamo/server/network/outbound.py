@@ -109,11 +109,12 @@ class Outbound:
         if queue is None:
             self._stats["frames_blocked"] += 1
             return
-        turn = self._node.cluster.turn
-        features = turn.grouped, turn.has_sites
+        turn, boot = self._node.cluster.turn, self._node.boot
         for batch in batches(messages) if len(messages) > 1 else [messages]:
             stamped = batch if self._lineage is None else self._lineage.stamp(batch)
-            frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, stamped, *features)
+            frame = encode_frame(
+                self._tag, self._name, boot, now_ms, stamped, turn.grouped, turn.has_sites
+            )
             if len(frame) > PEER_FRAME_BYTES_MAX:
                 # The receiver would close the connection, and lose other frames with this one.
                 self._limited_log.log(

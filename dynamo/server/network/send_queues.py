@@ -22,6 +22,7 @@ from typing import Any
 import zmq
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import value_bytes
 from dynamo.core.base.messages import Message
 
 # Batches are split at this size, so that a large value does not delay a probe for long.
@@ -36,18 +37,9 @@ MORE_NOW = int(zmq.SNDMORE) | NOW
 GONE = zmq.EHOSTUNREACH
 
 
-def _values_size(message: m.WithValues) -> int:
-    size = 0
-    for value in message.values:
-        size += len(value[m.VALUE_PAYLOAD])
-    return size
-
-
-# The size of a message's payload. `batches` handles replication inline; other kinds have none.
+# The size of a message's payload. `batches` handles the most frequent kinds; others have none.
 _PAYLOAD_SIZE: dict[type[Message], Callable[[Any], int]] = {
-    m.PutOk: _values_size,
-    m.GetOk: _values_size,
-    m.Conflict: _values_size,
+    m.Conflict: value_bytes,
     m.RingIs: lambda message: len(message.owners),
     m.StatusIs: lambda message: len(message.body),
     m.Fetched: lambda message: len(message.obj),
@@ -72,7 +64,10 @@ def batches(messages: list[Message]) -> list[list[Message]]:
     start = size = 0
     for index, message in enumerate(messages):
         message_size = OVERHEAD_BYTES
-        if type(message) is m.Replicate or type(message) is m.ReplicateOk:  # 80% of messages
+        if type(message) is m.GetOk or type(message) is m.PutOk:
+            for value in message.values:
+                message_size += len(value[m.VALUE_PAYLOAD])
+        elif type(message) is m.Replicate or type(message) is m.ReplicateOk:
             message_size += len(message.obj)
         elif (payload_size := _PAYLOAD_SIZE.get(type(message))) is not None:
             message_size += payload_size(message)
