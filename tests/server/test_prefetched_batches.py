@@ -24,6 +24,11 @@ from tests.support.slow_reads import FakeDisk, ManualReaders
 pytestmark = pytest.mark.thorough
 
 ROWS = 10
+CACHED = 99  # a key that is known to be absent without a read
+
+
+def is_cached(key: bytes) -> bool:
+    return key.endswith(b"default%d" % CACHED)
 
 
 class DiskRing(ManualRing):
@@ -36,7 +41,7 @@ class DiskRing(ManualRing):
         monkeypatch.setattr(disk_store, "perf_counter", lambda: self.disk.now_s)
         self.slow = ManualRing(2, partitions=1).owners()[role]
         self.store = open_store(tmp_path, "fsync", "ring", self.slow, cache_bytes=64 << 10)
-        self.store._read_cached = lambda key: UNCACHED
+        self.store._read_cached = lambda key: None if is_cached(key) else UNCACHED
         super().__init__(2, partitions=1, gossip_ms=10)
         self.primary = self.owners()[0]
         self.put(self.primary)
@@ -62,9 +67,10 @@ class DiskRing(ManualRing):
         read, keys = self.store._read, []
 
         def slow_read(key: bytes) -> bytes | None:
-            keys.append(key)
-            if len(keys) > fast_reads:
-                self.disk.read(0.001)
+            if not is_cached(key):
+                keys.append(key)
+                if len(keys) > fast_reads:
+                    self.disk.read(0.001)
             return read(key)
 
         self.store._read = slow_read
@@ -86,7 +92,7 @@ class DiskRing(ManualRing):
             self.run(4)
 
     def payloads(self, put: m.Put) -> list[bytes]:
-        """The values of a put's key on the slow node, newest first."""
+        """The values of a put's key on the slow node."""
         record = self.store.get(OBJECTS, storage_key(put.key, 1))
         return [x[dvv.PAYLOAD] for x in dvv.values_of(dvv.decode(record[CHECKSUM_BYTES:]))]
 
@@ -100,14 +106,15 @@ def hand(request, engine, tmp_path, monkeypatch) -> Iterator[DiskRing]:
 
 def test_a_disk_that_turns_slow_during_a_batch_blocks_only_a_few_reads(hand):
     reads = hand.slow_down_after(2)
-    puts = hand.send_puts([*range(ROWS), ROWS - 1])
+    # The repeated key begins a second batch.
+    puts = hand.send_puts([CACHED, *range(ROWS), CACHED, *range(ROWS - 1, ROWS + 2)])
     assert len(reads) == 2 + 1 + SLOW_READS  # the first slow read is not timed
     assert hand.answer(puts[0].req) is not None
     assert hand.answer(puts[-1].req) is None
     hand.finish_reads()
     assert [type(hand.answer(put.req)) for put in puts] == [m.PutOk] * len(puts)
-    assert [hand.payloads(put) for put in puts[:-2]] == [[put.value] for put in puts[:-2]]
-    assert sorted(hand.payloads(puts[-1])) == sorted(put.value for put in puts[-2:])
+    for put in puts:
+        assert sorted(hand.payloads(put)) == sorted(x.value for x in puts if x.key == put.key)
     acks = [x for _, _, each in hand.sent for x in expand(each) if type(x) is m.ReplicateOk]
     assert not any(ack.obj for ack in acks), "the puts of one key arrived in order"
 

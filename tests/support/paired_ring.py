@@ -57,6 +57,7 @@ def _counters(node: Node) -> dict[str, Any]:
         "bytes_held": node.budget.bytes_held,
         "net_bytes": node.replica.net_bytes,
         "reserved": dict(node.reservations.reserved),
+        "has_new_data": node.trust.has_new_data,
         "wrote": node.turn.wrote,
     }
 

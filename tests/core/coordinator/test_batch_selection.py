@@ -133,6 +133,24 @@ def test_late_puts_and_those_with_little_time_are_not_batched(hand):
         assert hand.count("puts_batched") - before == expected
 
 
+def test_a_late_put_does_not_join_a_batch_with_the_same_deadline(hand):
+    first, second, third = hand.keys_of("n1", 3)
+    due_ms = hand.now + 1
+    for key, age_ms in [(first, 0), (second, 0), (third, 60)]:
+        put = hand.new_put(key, timeout_ms=1_000 + age_ms)
+        hand.delayed.append((due_ms, b"client", "n1", put, due_ms - age_ms))
+    hand.run()
+    assert (hand.count("puts_batched"), hand.count("late_puts")) == (2, 1)
+
+
+def test_a_put_whose_context_may_name_purged_actors_is_not_batched(hand):
+    node, puts = hand.nodes["n1"], []
+    for key in hand.keys_of("n1", 2):
+        context = node.visibility.seal_context(key, [(b"purged actor", 1, [])])
+        puts.append(hand.new_put(key, context=context))
+    assert batched(hand, puts) == 0
+
+
 def test_only_the_primary_batches_a_put(hand):
     assert batched(hand, new_puts(hand, 3), via="n2") == 0
 
@@ -160,10 +178,10 @@ def test_an_outlier_forms_no_batch(hand):
     assert batched(hand, new_puts(hand, 3)) == 0
 
 
-def test_a_node_that_cannot_send_forms_no_batch(hand):
-    hand.lose = lambda src, to, message: src == "n1"
-    hand.until(lambda: hand.nodes["n1"].detector.one_way)
-    assert batched(hand, new_puts(hand, 3)) == 0
+def test_a_node_that_cannot_send_rejects_the_puts(hand):
+    for node in hand.nodes["n1"].both:
+        node.detector.one_way |= {"n2", "n3"}
+    assert [x.code for x in hand.send("n1", new_puts(hand, 3))] == [m.UNAVAILABLE] * 3
 
 
 def test_an_unsynced_partition_is_not_batched(hand):

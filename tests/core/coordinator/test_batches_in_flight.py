@@ -14,6 +14,7 @@ from dynamo.core.base.messages import Malformed
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.admission import Admission
+from dynamo.core.rows.trees import PartialTree
 from dynamo.core.tombstones import collection
 from dynamo.core.values import dvv
 from tests.support.manual_ring import checked
@@ -228,6 +229,53 @@ def test_no_acknowledgement_precedes_its_sync():
     assert hand.answers(puts) == [None] * 3
     hand.run(110)
     assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
+
+
+def test_a_separated_put_waits_for_the_sync_of_its_coordinator(hand):
+    hand.lose = lambda src, to, message: to == "n1" and type(message) is m.Replicate
+    hand.put("n2", "sibling", "b", ms=3)
+    for disk in hand.disks["n1"]:
+        disk.sync_ms, disk.slow_syncs = 50, True
+    puts = begin(hand)
+    assert (hand.count("puts_separated"), hand.answers(puts)) == (1, [None] * 3)
+    hand.run(110)
+    assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
+
+
+def test_a_paused_replica_stores_nothing_even_if_space_is_freed_during_the_step(hand, monkeypatch):
+    for disk in hand.disks["n2"]:
+        monkeypatch.setattr(disk, "can_write", lambda: False)
+    begin(hand)
+    assert (payloads(hand, "n2"), hand.count("not_stored")) == ([], 3)
+
+
+# --- the records that a replica keeps about its rows ----------------------------------------------
+
+
+def test_a_batch_counts_as_new_data_for_the_detection_of_rollbacks(hand):
+    hand.until(lambda: not hand.nodes["n2"].trust.has_new_data)
+    begin(hand)
+    assert hand.nodes["n2"].trust.has_new_data
+
+
+def test_a_tree_that_is_being_rebuilt_includes_the_rows_of_a_batch(hand):
+    batch, trees = held_batch(hand), hand.nodes["n2"].replica.trees
+    rebuild = trees.rebuilding[0] = PartialTree(b"\xff")
+    hand.nodes["n2"].serving.store_batch("n1", batch)
+    assert rebuild.tree.rows == len(NAMES)
+
+
+def test_lost_rows_that_a_batch_overwrites_are_counted(hand):
+    begin(hand)
+    hand.lose = lambda src, to, message: type(message) is m.Roots
+    for disk in hand.disks["n2"]:
+        disk.corrupt_range(OBJECTS, b"", None)
+        disk.compact()
+    hand.step_nodes(skip_idle=False)
+    hand.put("n1", "second", "second")
+    begin(hand)
+    (loss,) = hand.nodes["n2"].replica.ledger.losses[0]
+    assert (loss.returned, loss.excused) == (0, len(NAMES))
 
 
 # --- unusual messages -----------------------------------------------------------------------------
