@@ -181,7 +181,9 @@ class Batches:
         cluster = self._cluster
         if cluster.closed is not None or cluster.draining or self._detector.one_way:
             return False
-        return self._turn.now_ms >= self._failback.until_ms and not self._routing.is_avoided
+        if self._routing.is_avoided or self._me in self._detector.outliers:
+            return False
+        return not self._failback.remaining_ms()
 
     def _create_batch(self, request: m.Put, sent_at_ms: int) -> PutBatch:
         """Validate the first put, and derive what the others share with it. Raises `Rejected`."""

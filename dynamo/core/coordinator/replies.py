@@ -1,7 +1,8 @@
 """Queues outgoing messages and decides which responses must wait for the commit (N1).
 
 Every operation has two exits, `succeed` and `fail`, and only its first outcome is sent (C1). One
-that passes its request on, to another operation or to `shutdown`, is closed without either.
+that passes its request on, to another operation or to `shutdown`, is closed without either. A put
+in a batch can only succeed, which it does once, at its last needed acknowledgement.
 """
 
 from __future__ import annotations

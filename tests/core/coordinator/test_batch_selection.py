@@ -14,6 +14,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.coordinator import batches
 from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.core.values import crdt
+from tests.support.manual_ring import ManualRing
 from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
 
 pytestmark = pytest.mark.thorough
@@ -162,6 +163,14 @@ def test_a_restarted_primary_forms_no_batch_during_its_failback(hand):
     assert batched(hand, new_puts(hand, 3)) == 0
     hand.run(100)
     assert batched(hand, new_puts(hand, 3, b"other")) == 3
+
+
+def test_a_new_ring_forms_batches_at_once(hand):
+    new = ManualRing(3)
+    primary = new.nodes[new.owners()[0]]
+    assert new.now < FAILBACK_MS
+    primary.step(new.now, [(b"client", put, new.now) for put in new_puts(hand, 2)])
+    assert primary.stats["puts_batched"] == 2
 
 
 def test_a_draining_node_forms_no_batch(hand):

@@ -38,14 +38,16 @@ def responds_to_an_operation(node):
 
 
 def test_only_the_two_exits_set_done():
-    assert functions_with(sets_done) == {"requests.__init__", "replies.succeed", "replies.fail"}
+    created = {"requests.__init__", "batches.separate"}  # its batch may have responded already
+    assert functions_with(sets_done) == created | {"replies.succeed", "replies.fail"}
 
 
 def test_only_the_two_exits_respond_to_the_client_of_an_operation():
     # A draining node closes a put and leaves its rejection to `Shutdown`.
     expected = {"replies.succeed", "replies.fail", "coordinator_choice.hands_over"}
     interim = {"replies.ask_to_wait"}  # it can send only IN_PROGRESS
-    assert functions_with(responds_to_an_operation) == expected | interim
+    batched = {"batches._respond"}  # such a put has no operation of its own
+    assert functions_with(responds_to_an_operation) == expected | interim | batched
 
 
 @pytest.mark.parametrize("first", [SUCCESS, FAILURE])
