@@ -6,11 +6,12 @@ from itertools import combinations
 import pytest
 
 from dynamo.sim import bugs, draw, run
+from dynamo.sim.bugs import batches as batch_bugs
 from dynamo.sim.bugs import combinations as combined_bugs
 from dynamo.sim.campaigns.jobs import Outcome
 from dynamo.sim.campaigns.totals import RARE_STATES_FROM, CampaignTotals
 from dynamo.sim.failures import force
-from dynamo.sim.failures.faults import KINDS, ON_REQUEST
+from dynamo.sim.failures.faults import BATCH_FAULTS, KINDS, ON_REQUEST
 from dynamo.sim.runs import regressions
 from dynamo.sim.runs.features import FEATURES, exercised, legal_pairs
 from dynamo.sim.runs.presets import Preset
@@ -28,7 +29,10 @@ def test_swarm_seeds_force_every_branch_and_inject_every_kind_of_fault() -> None
     scenarios = [draw(seed, "swarm") for seed in range(500)]
     assert {name for x in scenarios for name, _ in x.forced} == set(force.ALL_POINTS)
     # "restore" is a rollback that nodes cannot detect, which the guarantees exclude.
-    assert {kind for x in scenarios for kind in x.kinds} == {*KINDS, *ON_REQUEST} - {"restore"}
+    in_stretches = {stretch.kind for x in scenarios for stretch in x.stretches}
+    assert in_stretches == {"", *BATCH_FAULTS}
+    in_load = {kind for x in scenarios for kind in x.kinds}
+    assert in_load == {*KINDS, *ON_REQUEST} - {"restore", "drain", "disorder"}
 
 
 def test_feature_counts_only_if_it_took_effect() -> None:
@@ -75,6 +79,13 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
     report = run(draw(seed, "swarm"), tracing=False)
     assert not report.violations, report.story()
+
+
+@pytest.mark.slow  # `test_bugs` runs the same bugs in tailored scenarios
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("bug", batch_bugs.bug.entries, ids=lambda bug: bug.name)
+def test_plain_swarm_seeds_find_a_bug_in_batches(bug: bugs.InjectedBug) -> None:
+    assert bugs.search(bug) is not None
 
 
 @pytest.mark.slow  # `test_bugs` runs the same bugs in tailored scenarios

@@ -27,7 +27,7 @@ of a network partition.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -227,9 +227,12 @@ class StepRunner:
             "rebuild": self._wipe,
             "expel-site": self._isolate_site,
         }
-        began_ms = world.now_ms
+        self.add(steps)
+
+    def add(self, steps: Iterable[Step]) -> None:
+        """Schedule more steps. Their `at_ms` counts from now."""
         for step in steps:
-            world.at(began_ms + step.at_ms, self._run_step, step)
+            self._world.at(self._world.now_ms + step.at_ms, self._run_step, step)
 
     def stop(self) -> None:
         """Start no further steps."""

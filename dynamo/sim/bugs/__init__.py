@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from dynamo.sim.bugs import (
     available,
+    batches,
     causality,
     clients,
     clones,
@@ -78,6 +79,7 @@ BUGS: dict[str, InjectedBug] = {
         syncs,
         space,
         listings,
+        batches,
     )
     for bug in module.bug.entries
 }

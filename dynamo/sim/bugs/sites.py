@@ -26,7 +26,7 @@ bug = BugRegistry("sites")
 READ_INVARIANTS = ("I6", "I3", "I4", "I7", "I8", "I18")
 
 
-def _with_sites(sizes: tuple[int, ...], *kinds: str, **changes: Any) -> Trigger:
+def with_sites(sizes: tuple[int, ...], *kinds: str, **changes: Any) -> Trigger:
     """Describe sites of these sizes. The strict clients c0 and c1 are in eu, and c2 is in us."""
     names = tuple(site for site, size in zip(SITES, sizes, strict=False) for _ in range(size))
     usual = {"site_delay_ms": 10, "probe_ms": 200, "probe_timeout_ms": 100, "suspicion_ms": 200}
@@ -52,7 +52,7 @@ def _isolated(at_ms: int, for_ms: int, *names: str) -> Fault:
 
 
 # The larger site is cut off, starts a move, and is destroyed.
-MOVED_ALONE = _with_sites(
+MOVED_ALONE = with_sites(
     (2, 5),
     n=2,
     think_ms=200,
@@ -65,13 +65,13 @@ MOVED_ALONE = _with_sites(
     ),
 )
 # Two replicas acknowledge writes that no other node gets, and one of them is replaced or wiped.
-REPLACED_UNSEEN = _with_sites(
+REPLACED_UNSEEN = with_sites(
     (3, 3, 3),
     load_ms=2_000,
     faults=(_isolated(400, 2_000, "n1", "n2", "c0"),),
     steps=(Step(500, "leave", ("n1",), 3, site="eu"), Step(500, "join", ("n10",), 3, site="eu")),
 )
-WIPED_UNSEEN = _with_sites(
+WIPED_UNSEEN = with_sites(
     (3, 3),
     load_ms=2_000,
     faults=(
@@ -80,13 +80,13 @@ WIPED_UNSEEN = _with_sites(
         Fault(590, "wipe", "n1", 20),
     ),
 )
-SITE_WIPED = _with_sites(
+SITE_WIPED = with_sites(
     (3, 3),
     load_ms=2_000,
     faults=(Fault(1_250, "site", "n4", 1_000),),
     steps=(Step(900, "wipe", (), site="us"),),
 )
-UNSENT_PUTS = _with_sites(
+UNSENT_PUTS = with_sites(
     (3, 3),
     "kill",
     load_ms=3_000,
@@ -98,7 +98,7 @@ UNSENT_PUTS = _with_sites(
     weights={"cold": 1},
     forced=(("copies lost", 0.5),),
 )
-SITE_RETURNS = _with_sites(
+SITE_RETURNS = with_sites(
     (3, 3),
     load_ms=5_000,
     think_ms=100,
@@ -107,11 +107,9 @@ SITE_RETURNS = _with_sites(
     weights={"invalidate": 1, "churn": 1},
     steps=(Step(800, "expel-site", (), weight=20, site="eu"),),
 )
-FIRST_SITE_REBUILT = _with_sites(
-    (3, 3), load_ms=2_500, steps=(Step(900, "rebuild", (), site="eu"),)
-)
-CROWDED_SITES = _with_sites((3, 3), load_ms=500, spanning=0.5, weights={"crowd": 1})
-SPANNING = _with_sites((3, 3), load_ms=500, spanning=0.5)
+FIRST_SITE_REBUILT = with_sites((3, 3), load_ms=2_500, steps=(Step(900, "rebuild", (), site="eu"),))
+CROWDED_SITES = with_sites((3, 3), load_ms=500, spanning=0.5, weights={"crowd": 1})
+SPANNING = with_sites((3, 3), load_ms=500, spanning=0.5)
 
 
 def _as_one(site_map: SiteMap) -> SiteMap:

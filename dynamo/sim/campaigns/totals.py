@@ -100,6 +100,12 @@ class CampaignTotals:
         return {what.removeprefix(FAULT): n for what, n in sorted(counts, key=lambda x: (-x[1], x))}
 
     @property
+    def puts(self) -> dict[str, int]:
+        """The puts that reached a node, those in batches, and those that then left one."""
+        marks = {"total": "put received", "batched": "puts_batched", "separated": "puts_separated"}
+        return {name: self.marks.get(mark, 0) for name, mark in marks.items()}
+
+    @property
     def missed(self) -> list[str]:
         """States that were meant to be reached and never were."""
         return [what for what in self.rare_states if not self.marks.get(what)]
@@ -140,6 +146,7 @@ class CampaignTotals:
             "sometimes_defined": len(self.rare_states),
             "clean": self.clean,
             "ops": self.ops,
+            "puts": self.puts,
             "events_per_s": round(self.events_per_s),
             "speed": round(self.speed, 1),
             "speed_five_nodes": round(self.speed_of(5), 1),
@@ -182,6 +189,7 @@ class CampaignTotals:
             ("simulated", f"{self.hours:,.2f} hours, {self.events:,} events"),
             ("speed", speed),
             ("operations", f"{self.ops_checked:,} checked: {ops}"),
+            ("puts", self._batched()),
             ("faults", f"{sum(self.faults.values()):,} injected: {faults}"),
             ("exemptions", self._excused()),
         ]
@@ -190,6 +198,13 @@ class CampaignTotals:
         if self.features:
             rows.append(("feature pairs", self._covered()))
         return rows
+
+    def _batched(self) -> str:
+        total, batched, separated = self.puts.values()
+        return (
+            f"{total:,} reached a node, {batched:,} ({batched / max(total, 1):.0%}) coordinated "
+            f"in batches, {separated:,} of those completed individually"
+        )
 
     def _excused(self) -> str:
         used = [f"{name} {count:,}" for name, count in self.exemptions.most_common() if count]

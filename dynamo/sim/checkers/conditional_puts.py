@@ -6,9 +6,13 @@ check uses the row that the coordinator has just built.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS
+from dynamo.core.coordinator.batches import PutBatch
 from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
+from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.sim.checkers.checker import Changes, Checker
 from dynamo.sim.hardware.machine import Host
@@ -24,14 +28,23 @@ class ConditionalPutChecker(Checker):
         node = host.node
         if node is None:
             return
-        for op in node.operations.pending.values():
-            if not isinstance(op, PutOperation) or op.phase != REPLICATE:
-                continue
-            is_conditional = op.options.flags & (m.IF_SAME | m.DELETE | m.UNREAD) == m.IF_SAME
-            is_new = op.replication.n > 0 and op.replication.stored_ms == node.turn.now_ms
-            if is_conditional and is_new and _has_delete(op.replication.obj):
+        for key, flags, obj in _new_puts(node):
+            if flags & (m.IF_SAME | m.DELETE | m.UNREAD) == m.IF_SAME and _has_delete(obj):
                 text = f"{host.name} stores a conditional put beside a delete that it has not seen"
-                self.oracle.accuse("I17", op.key, text)
+                self.oracle.accuse("I17", key, text)
+
+
+def _new_puts(node: Node) -> Iterator[tuple[bytes, int, bytes]]:
+    """Yield the key, flags and row of each put that has just been stored and is in flight."""
+    now_ms = node.turn.now_ms
+    for req, op in node.operations.pending.items():
+        if isinstance(op, PutBatch) and op.stored_ms == now_ms:
+            _, obj, *_ = op.puts[req].stored
+            yield op.puts[req].request.key, op.request.flags, obj
+        elif isinstance(op, PutOperation) and op.phase == REPLICATE:
+            state = op.replication
+            if state.n > 0 and state.stored_ms == now_ms:
+                yield op.key, op.options.flags, state.obj
 
 
 def _has_delete(obj: bytes) -> bool:

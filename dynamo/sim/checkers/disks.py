@@ -558,6 +558,9 @@ class LimitChecker(Checker):
                 f" {_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
+        stored_ms = [op.stored_ms for op in operations.pending.values() if isinstance(op, PutBatch)]
+        if stored_ms and node.turn.now_ms > min(stored_ms) + config.replica_timeout_ms:
+            self.oracle.accuse("I15", b"", f"{host.name} has a batch beyond its replica timeout")
 
     def is_idle(self) -> bool:
         return not any(self._left(host) for host in self.world.hosts.values())

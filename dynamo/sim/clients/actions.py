@@ -19,6 +19,7 @@ exhume    delete a key, wait, and rewrite it with no context, the latest one or 
 pile      write blindly to one key up to the sibling limit, and occasionally resolve it
 chain     modify keys in sequence and read them in reverse, with strict quorums
 burst     write many keys at once
+many      write many keys at once, with the options that batches support; see `bursts`
 bulk      read many keys at once, and write them back
 borrow    write with another client's context token, occasionally a corrupt one or one for
           another key
@@ -67,6 +68,7 @@ from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.availability import has_tiny_tables
 from dynamo.sim.checkers.history import INFO, OK
 from dynamo.sim.clients.basic_calls import any_ttl_ms, any_value, get, put
+from dynamo.sim.clients.bursts import BURST_BUCKETS, any_burst
 from dynamo.sim.clients.caching import cache, evict
 from dynamo.sim.clients.call_contexts import elements
 from dynamo.sim.clients.calls import ObservedCall, Steps
@@ -436,6 +438,7 @@ ACTIONS: dict[str, Action] = {
     "pile": add_sibling,
     "chain": chain,
     "burst": burst,
+    "many": any_burst,
     "borrow": borrow,
     "set": add,
     "scan": scan_,
@@ -484,6 +487,7 @@ BUCKETS = {
     "clear_newest": {NEWEST_BUCKET: lww.LAST_WRITE_WINS},
     "rewrite": {TTL_BUCKET: WITH_DEFAULT_TTL},
     "expire": EXPIRING_BUCKETS,
+    "many": BURST_BUCKETS,
     "overtake": {lww.BUCKET: lww.LAST_WRITE_WINS},
 }
 

@@ -16,6 +16,7 @@ down. Each fault reverts itself unless `heal` does so first.
     pause      the process is paused; its queue fills and its clock keeps running
     freeze     a pause that also stops the monotonic clock, as on a suspended machine
     stall      the process is paused for a third of every `amount_ms`
+    drain      the node is drained, and then returns to service or, with `hold`, is restarted
     slow-cpu   each message takes `amount_ms`, and the node rejects requests beyond its capacity
     slow-disk  each step that writes takes `amount_ms`
 
@@ -37,6 +38,7 @@ down. Each fault reverts itself unless `heal` does so first.
     slow       extra latency on every frame to or from a host
     lag        frames from its peers take `amount_ms` longer to reach a host
     lossy      `amount_ms` percent of the frames to or from a host are lost
+    disorder   many frames on all links are lost, repeated or delayed
     thin       the host's site, or else the host, has a bandwidth of `amount_ms` kbit/s
 
   disks
@@ -100,7 +102,30 @@ PARTIAL = {
 }
 PARTIAL_MS = 2_500  # long enough for the peers to find an outlier
 # Injected only on request: the first is beyond the guarantees, and swarm seeds have the others.
-ON_REQUEST = ("restore", "clone", "site", "rack", "outage", "restart", *PARTIAL)
+ON_REQUEST = (
+    "restore",
+    "clone",
+    "site",
+    "rack",
+    "outage",
+    "restart",
+    "drain",
+    "disorder",
+    *PARTIAL,
+)
+# The faults of calm stretches. These may begin just before a batch, because they act on its step
+# or on the frames that it sends.
+BEFORE_BATCH = (
+    *("before", "after", "sending"),
+    *("isolate", "deaf", "mute", "site", "lossy", "lag", "disorder"),
+    *("fsync", "unreadable", "full", "rot", "block", "torn", "relapse"),
+)
+RING_CHANGE = "reweight"
+BATCH_FAULTS = (
+    *BEFORE_BATCH,
+    *("kill", "blackout", "power", "wipe"),
+    *("pause", "drain", "disorder", RING_CHANGE) * 2,  # more often, since the batch survives them
+)
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")
 
@@ -121,6 +146,16 @@ class Fault(NamedTuple):
     # links: frames are held, not lost; fsync: the batch is kept; full: the reserve is used up too
     hold: bool = False
     amount_ms: int = 0
+
+
+class Stretch(NamedTuple):
+    """A calm stretch, and the fault that meets one of its batches (see `calm_stretches`)."""
+
+    kind: str = ""  # one of `BATCH_FAULTS`, or "" for no fault
+    on_replica: bool = False  # otherwise on the coordinator
+    after_ms: int = 0  # since the coordinator stored the batch; -1: while the puts are on their way
+    for_ms: int = 0
+    hold: bool = False
 
 
 def schedule(

@@ -30,6 +30,8 @@ from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import HINTS
 from dynamo.core.cluster.gossip import Gossip
+from dynamo.core.coordinator import batches, failback
+from dynamo.core.coordinator.batches import Batches
 from dynamo.core.coordinator.dispatch import Dispatch
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.reads import Reads
@@ -64,6 +66,7 @@ class Point(NamedTuple):
     """A forcing point. `wrap` takes the real method and a die roll, and returns its replacement.
 
     `around` names a fast path that bypasses the method, and is disabled during the run.
+    `in_batches` has the owner, method and wrapper that force the same event in a batch.
     """
 
     owner: Any
@@ -71,6 +74,7 @@ class Point(NamedTuple):
     wrap: Callable[[Any, Roll], Any]
     chance: float  # the maximum
     around: str = ""
+    in_batches: tuple[Any, str, Callable[[Any, Roll], Any]] | None = None
 
 
 def _dropped(real: Real, roll: Roll) -> Real:
@@ -176,6 +180,20 @@ def _copies_lost(real: Real, roll: Roll) -> Real:
         ]
 
     return spread
+
+
+def _rows_lost(real: Real, roll: Roll) -> Real:
+    """Each row that a batch sends to a replica may be lost."""
+
+    def replicate(self: Batches, name: str, rows: list[m.BatchRow], timeout_ms: int) -> None:
+        real(self, name, [row for row in rows if not roll()], timeout_ms)
+
+    return replicate
+
+
+def _batch_unpacked(real: Real, roll: Roll) -> Real:
+    """A replica handles each row of a batch as an individual message."""
+    return lambda self, sender, batch: batch.rows if roll() else real(self, sender, batch)
 
 
 def _answer_lost(real: Real, roll: Roll) -> Real:
@@ -321,21 +339,39 @@ def _few_records(real: int, roll: Roll) -> int:
     return 1
 
 
+def _single_puts(real: int, roll: Roll) -> int:
+    """One put is enough for a batch."""
+    return 1
+
+
+def _short_failback(real: int, roll: Roll) -> int:
+    """A failback ends, and so batches begin, soon after a node has started."""
+    return 300
+
+
+_EARLY_BATCH_TIMER = Operations, "add_batch", _silence_comes_early
+_ROWS_LOST = Batches, "_replicate", _rows_lost
+_BATCH_UNPACKED = Serving, "store_batch", _batch_unpacked
+
 POINTS: dict[str, Point] = {
-    "silence comes early": Point(Operations, "add", _silence_comes_early, 0.2),
+    "silence comes early": Point(
+        Operations, "add", _silence_comes_early, 0.2, in_batches=_EARLY_BATCH_TIMER
+    ),
     "hedge at once": Point(Reads, "_hedge_ms", _hedge_at_once, 0.5),
     "hint refused": Point(Hints, "_is_over_limit", _hint_refused, 0.5),
     "whole object": Point(Serving, "on_fetch", _whole_object, 0.5),
     "overloaded": Point(Dispatch, "_admit", _overloaded, 0.05),
     "asks first": Point(Writes, "_as_retry_if_late", _asks_first, 1.0),
     "actor retired": Point(Replica, "assign_dot", _actor_retired, 0.05, around="_overwrite_actor"),
-    "owner left out": Point(Fanout, "replicate", _owner_left_out, 0.3),
+    "owner left out": Point(Fanout, "replicate", _owner_left_out, 0.3, in_batches=_ROWS_LOST),
     "answer lost": Point(Replies, "reply", _answer_lost, 0.05),
     "repair first": Point(Reads, "start", _repair_first, 0.5),
     "repair lost": Point(Reads, "_repair", _repair_lost, 0.5),
     "suspected": Point(FailureDetector, "heard", _suspected, 0.02),
     "arc doubted": Point(Replica, "begin_step", _partition_doubted, 0.005),
-    "register refused": Point(Routing, "reject_if_stale", _register_refused, 0.05),
+    "register refused": Point(
+        Routing, "reject_if_stale", _register_refused, 0.05, in_batches=_BATCH_UNPACKED
+    ),
     "delivery unacknowledged": Point(
         HintDelivery, "on_replicate_ok", _delivery_unacknowledged, 0.5
     ),
@@ -357,7 +393,7 @@ OF_MOVES: dict[str, Point] = {
     "news lost": Point(Gossip, "on_items", _news_lost, 0.8),
     "promise lost": Point(Acceptor, "on_promise", _dropped, 0.3),
     "vote lost": Point(Acceptor, "on_vote", _dropped, 0.3),
-    "copies lost": Point(Fanout, "replicate", _copies_lost, 0.5),
+    "copies lost": Point(Fanout, "replicate", _copies_lost, 0.5, in_batches=_ROWS_LOST),
     "offer lost": Point(RowHandover, "on_offer", _dropped, 0.9),
 }
 # Reached only when rows are purged.
@@ -373,7 +409,12 @@ OF_SLOW_PAGES: dict[str, Point] = {
     "pages uncached": Point(ReadAhead, "_is_trusted", _pages_uncached, 0.6),
     "loads end early": Point(read_ahead, "LOAD_MS", _short_loads, 1.0),
 }
-ALL_POINTS = POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES
+# The features "faults in batches" and "forced batches".
+OF_BATCHES: dict[str, Point] = {
+    "short failback": Point(failback, "FAILBACK_MS", _short_failback, 1.0),
+    "batches of one": Point(batches, "BATCH_PUTS_MIN", _single_puts, 1.0),
+}
+ALL_POINTS = POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES | OF_BATCHES
 Chances = Sequence[tuple[str, float]]
 
 
@@ -404,6 +445,10 @@ class ForcedBranches:
             self._replace(point.owner, point.method, point.wrap(real, self._roll(name, chance)))
             if point.around:
                 self._replace(point.owner, point.around, lambda *_: None)
+            if point.in_batches:
+                owner, method, wrap = point.in_batches
+                roll = self._roll(f"{name} in a batch", chance)
+                self._replace(owner, method, wrap(getattr(owner, method), roll))
         return self
 
     def _replace(self, owner: Any, method: str, fake: Any) -> None:

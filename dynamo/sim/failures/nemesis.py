@@ -9,20 +9,23 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from statistics import median_low
 
 from dynamo.core.base.spaces import DUE, HINTS, IDS, OBJECTS
+from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.faults import CUTS, KINDS, ON_REQUEST, PARTIAL, Fault, links_of
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.machine import AFTER_COMMIT, BEFORE_COMMIT, WHILE_SENDING, Disk, Snapshot
-from dynamo.sim.hardware.network import across
+from dynamo.sim.hardware.network import NetworkConditions, across
 
 CRASH_POINTS = {"before": BEFORE_COMMIT, "after": AFTER_COMMIT, "sending": WHILE_SENDING}
 CLEAN_SHUTDOWN_EVERY = 4  # one in this many kills is a clean shutdown
 CLONE_MS = 1_500
 ALONE_MS = 1_200  # longer than a starting node waits for its peers
+DELAYED_MS = 200  # the longest delay in the fault "disorder"
 CORRUPT_TRIES = 8  # records examined to find one that may be corrupted
 BLOCK_ROWS = (1, 3, 10, 40)  # maximum rows in one block
 
@@ -48,6 +51,8 @@ class Nemesis:
             **dict.fromkeys(CRASH_POINTS, self._crash_in_step),
             **dict.fromkeys(PARTIAL, self._impair),
             "stall": self._stall,
+            "disorder": self._disorder,
+            "drain": self._drain,
             "flap": self._flap,
             "swizzle": self._swizzle,
             "site": self._cut_off_site,
@@ -80,17 +85,16 @@ class Nemesis:
     def add(self, faults: Iterable[Fault]) -> None:
         """Schedule more faults. Their `at_ms` is in world time."""
         for fault in faults:
-            self._world.at(fault.at_ms, self._inject, fault)
+            self._world.at(fault.at_ms, self.inject, fault)
 
     def stop(self) -> None:
         """Stop injecting faults, and heal the world."""
         self._stopped = True
         self._world.heal()
 
-    def _inject(self, fault: Fault) -> None:
-        if self._stopped:
-            return
-        if self._handlers[fault.kind](fault):
+    def inject(self, fault: Fault) -> None:
+        """Inject a fault now, if it applies."""
+        if not self._stopped and self._handlers[fault.kind](fault):
             self._note(fault)
 
     def _note(self, fault: Fault) -> None:
@@ -190,6 +194,21 @@ class Nemesis:
         else:
             network.limit(network.site_of(host.name) or host.name, amount * 1_000 // 8)
 
+    def _disorder(self, fault: Fault) -> bool:
+        usual = self._world.network.weather
+        if usual.straggle:
+            return False
+        disorder = replace(usual, loss=0.1, double=0.4, straggle=0.3, straggle_ms=DELAYED_MS)
+        self._world.network.weather = disorder
+        self._world.note_change()
+        self._later(fault.for_ms, self._end_disorder, disorder, usual)
+        return True
+
+    def _end_disorder(self, disorder: NetworkConditions, usual: NetworkConditions) -> None:
+        self._world.note_change()
+        if self._world.network.weather is disorder:
+            self._world.network.weather = usual
+
     def _stall(self, fault: Fault) -> bool:
         for at_ms in range(0, fault.for_ms, fault.amount_ms):
             self._later(at_ms, self._pause, fault._replace(for_ms=fault.amount_ms // 3))
@@ -213,6 +232,35 @@ class Nemesis:
             self._world.kill(fault.host)
         self._world.at(self._world.now_ms + fault.for_ms, self._world.start, fault.host)
         return True
+
+    def _drain(self, fault: Fault) -> bool:
+        node = self._world.hosts[fault.host].node
+        if node is None or not self._up(fault.host):
+            return False
+        self._set_draining(fault.host, node, True)
+        if fault.hold:
+            self._stop_drained(fault, node, self._world.now_ms + node.shutdown.timeout_ms)
+        else:
+            self._later(fault.for_ms, self._set_draining, fault.host, node, False)
+        return True
+
+    def _stop_drained(self, fault: Fault, node: Node, until_ms: int) -> None:
+        """Stop a node as its server does: when its puts have ended, or at `until_ms`."""
+        world, host = self._world, self._world.hosts[fault.host]
+        if host.node is not node:
+            return
+        if world.now_ms >= until_ms or node.shutdown.is_complete(host.clock(world.now_ms)):
+            world.end(fault.host)
+            world.at(world.now_ms + fault.for_ms, world.start, fault.host)
+        else:
+            world.at(world.now_ms + 1, self._stop_drained, fault, node, until_ms)
+
+    def _set_draining(self, name: str, node: Node, is_draining: bool) -> None:
+        if self._world.hosts[name].node is not node:
+            return
+        node.cluster.drain(is_draining)
+        self._world.note_change()
+        self._world.wants_turn(self._world.hosts[name])
 
     def _outage(self, fault: Fault) -> bool:
         hosts = self._world.hosts

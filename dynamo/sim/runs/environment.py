@@ -18,6 +18,7 @@ from dynamo.sim.runs.scenario import Change, Draw
 SITES = ("eu", "us", "ap")
 BROKEN = ("dead", "paused", "deaf", "mute", "flapping")  # ways in which a host may stay broken
 LAGGING = (("copies lost", 0.3), ("repair lost", 0.7))  # forced, so that replicas often differ
+SHORT_FAILBACK = ("short failback", 1.0)  # forced, so that a restarted node soon has batches
 
 # Extreme but valid settings: tables of one entry, batches of one row, timeouts of 1 ms.
 EXTREMES: dict[str, tuple[int, ...]] = {
@@ -175,6 +176,12 @@ def forced_branches(scenario: Draw, rng: random.Random) -> Draw:
     forced |= force.draw_chances(rng, force.OF_RESTARTS, 0.5)
     forced |= force.draw_chances(rng, force.OF_MOVES if scenario.steps else {})
     return replace(scenario, forced=tuple((forced | dict(scenario.forced)).items()))
+
+
+def forced_batches(scenario: Draw, rng: random.Random) -> Draw:
+    """Let batches form during the load too: soon after a restart, and usually from a single put."""
+    chances = (SHORT_FAILBACK, ("batches of one", 1.0))[: rng.choice((1, 2, 2, 2))]
+    return replace(scenario, forced=tuple((dict(scenario.forced) | dict(chances)).items()))
 
 
 def lagging_replicas(scenario: Draw, rng: random.Random) -> Draw:

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from dynamo.sim.cluster.world import WALL_SPREAD_MS
 from dynamo.sim.failures.faults import CLOCKS, CUTS
+from dynamo.sim.runs import calm_stretches, workloads
 from dynamo.sim.runs import environment as env
 from dynamo.sim.runs import operator_steps as steps
-from dynamo.sim.runs import workloads
 from dynamo.sim.runs.environment import option
 from dynamo.sim.runs.scenario import Change
 from dynamo.sim.runs.workloads import actions, call_option, dedicated_clients
@@ -152,6 +152,7 @@ SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),
     "slow links": _feature(env.slow_links, chance=0.25),
     "read-ahead": _feature(env.read_ahead, seen="forced pages uncached"),
+    "calm stretches": _feature(calm_stretches.with_stretches, seen="puts_batched", chance=0.8),
 }
 # A return matters most if keys were deleted and purged during the absence.
 _PURGING = (env.shortest_deadlines, _INVALIDATING)
@@ -210,6 +211,12 @@ FAULTS = {
     ),
     "broken hosts": _feature(
         env.broken_hosts, seen=tuple(f"broken for ever: {how}" for how in env.BROKEN)
+    ),
+    "faults in batches": _feature(
+        calm_stretches.with_faults, seen="batch met a fault", chance=0.9, needs="calm stretches"
+    ),
+    "forced batches": _feature(
+        env.forced_batches, actions(many=1), seen="puts_batched", chance=0.9, needs="calm stretches"
     ),
 }
 SPACE = {

@@ -16,7 +16,7 @@ from dynamo.core.quorum.levels import quorum
 from dynamo.sim.admin.operators import Step
 from dynamo.sim.clients.workload import ClientProfile
 from dynamo.sim.cluster.world import WALL_SPREAD_MS
-from dynamo.sim.failures.faults import Fault
+from dynamo.sim.failures.faults import RING_CHANGE, Fault, Stretch
 from dynamo.sim.hardware.network import NetworkConditions
 
 FAULTS_LISTED = 20  # faults listed in a scenario's description
@@ -68,6 +68,7 @@ class Draw:
     reports_long_steps: bool = False  # slow hosts extend the replica timeout; see `busy_nodes`
     wall_spread_ms: int = WALL_SPREAD_MS  # how far each wall clock is off, at most
     wrong_clock: tuple[tuple[str, int], ...] = ()  # a host, and the error of its wall clock
+    stretches: tuple[Stretch, ...] = ()  # bursts of puts before the load; see `calm_stretches`
 
     @property
     def names(self) -> list[str]:
@@ -94,9 +95,16 @@ class Draw:
         return not (self.singly and copies >= 3 and overlap)
 
     @property
+    def step_count(self) -> int:
+        """The number of operator actions, including those in calm stretches."""
+        return len(self.steps) + sum(x.kind == RING_CHANGE for x in self.stretches)
+
+    @property
     def faultless(self) -> bool:
         """Whether no fault, network problem or ring change is injected into a single site."""
         faults = self.kinds or self.faults or self.forced or self.broken or self.steps
+        if any(stretch.kind for stretch in self.stretches):
+            return False
         return not (faults or self.sites or self.disk_bytes) and self.weather == NetworkConditions()
 
     @property
@@ -135,6 +143,8 @@ class Draw:
             lines.append(f"  sites {' '.join(self.sites)}, {self.site_delay_ms} ms apart")
         if self.forced:
             lines.append(f"  forced {', '.join(f'{name} {x:g}' for name, x in self.forced)}")
+        if self.stretches:
+            lines.append(f"  calm stretches: {'; '.join(map(_describe_stretch, self.stretches))}")
         if self.steps:
             zones = f", zones {' '.join(self.zones)}" if self.zones else ""
             lines.append(f"  ring: {'; '.join(map(_describe_step, self.steps))}{zones}")
@@ -166,6 +176,16 @@ def _describe_fault(fault: Fault) -> str:
     if fault.groups:
         text += ", " + " | ".join(" ".join(group) for group in fault.groups)
     return text + (f", {fault.amount_ms} ms" if fault.amount_ms else "") + ", hold" * fault.hold
+
+
+def _describe_stretch(stretch: Stretch) -> str:
+    """Describe the fault of a calm stretch: "pause replica for 30 ms, 1 ms after a batch"."""
+    if not stretch.kind:
+        return "no fault"
+    host = "replica" if stretch.on_replica else "coordinator"
+    when = "before" if stretch.after_ms < 0 else f"{stretch.after_ms} ms after"
+    text = f"{stretch.kind} {host} for {stretch.for_ms} ms, {when} a batch"
+    return text + ", hold" * stretch.hold
 
 
 def _describe_step(step: Step) -> str:

@@ -1,6 +1,7 @@
 """Runs one seed through all phases.
 
     draw      generate the ring, settings, network conditions, faults and clients
+    calm      bursts of puts form batches, which faults then interrupt (`calm_stretches`)
     safety    clients work while faults are injected
     liveness  some hosts stay broken, and the others must make progress (`liveness`)
     healing   all faults end, all nodes run, and clients have stopped
@@ -40,6 +41,7 @@ from dynamo.sim.failures.force import ForcedBranches
 from dynamo.sim.failures.nemesis import Nemesis
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from dynamo.sim.runs import disk_space, final_checks, restoring
+from dynamo.sim.runs.calm_stretches import CalmStretches
 from dynamo.sim.runs.evidence import EvidenceRecorder
 from dynamo.sim.runs.liveness import LivenessPhase
 from dynamo.sim.runs.memoize import Memoized
@@ -222,10 +224,14 @@ def _load(
     world.run_until(300)  # let all nodes hear from each other
     with forced.suspended():
         _add_sites(scenario, world)
-    for action, buckets in BUCKETS.items():
-        if any(profile and action in profile.weights for profile in scenario.habits):
-            for bucket, properties in buckets.items():
-                install(world, bucket, properties)
+    _install_buckets(scenario, world)
+    nemesis = Nemesis(world, scenario.singly, w=0)
+    changes = StepRunner(world, nemesis.limits, ())
+    if scenario.stretches:
+        stretches = CalmStretches(scenario, world, nemesis, changes)
+        clients += stretches.clients
+        with forced.suspended():
+            stretches.run()
     world.network.weather = scenario.weather
     began_ms = world.now_ms
     until_ms = began_ms + scenario.load_ms
@@ -241,9 +247,9 @@ def _load(
     faults = [fault._replace(at_ms=began_ms + fault.at_ms) for fault in faults_of(scenario)]
     if scenario.checks_latency and faults:
         world.judges = [*world.judges, LatencyChecker(world, faults[0].at_ms, faults[0].for_ms)]
-    nemesis = Nemesis(world, scenario.singly, faults, w=0)
-    changes = StepRunner(world, nemesis.limits, scenario.steps)
-    if scenario.broken and not scenario.steps:
+    nemesis.add(faults)
+    changes.add(scenario.steps)
+    if scenario.broken and not scenario.step_count:
         world.run_until(until_ms - scenario.core_ms)
         forced.stop()
         changes.stop()
@@ -255,10 +261,19 @@ def _load(
         changes.stop()
         nemesis.stop()
     changes.remove_lost_nodes()
-    if scenario.broken and scenario.steps and _await_convergence(scenario, world) >= 0:
+    if scenario.broken and scenario.step_count and _await_convergence(scenario, world) >= 0:
         _liveness_phase(scenario, world, until_ms)
     world.oracle.nothing_open(world.now_ms)
     return watches
+
+
+def _install_buckets(scenario: Draw, world: World) -> None:
+    """Set the properties of the buckets that the clients use."""
+    actions = {action for profile in scenario.habits if profile for action in profile.weights}
+    for action, buckets in BUCKETS.items():
+        if action in actions or (action == "many" and scenario.stretches):
+            for bucket, properties in buckets.items():
+                install(world, bucket, properties)
 
 
 def _add_sites(scenario: Draw, world: World) -> None:
@@ -308,10 +323,10 @@ def _convergence_limit_ms(scenario: Draw, world: World) -> int:
     storm_ms = scenario.config.suspicion_ms + scenario.weather.straggle_ms
     if "freeze" in scenario.kinds:
         storm_ms += 2 * DelayEstimator.WINDOW_MS  # until peers adjust to a frozen clock
-    if scenario.steps or scenario.sites:  # a newly committed change must finish at its rate limit
+    if scenario.step_count or scenario.sites:  # a new change must finish at its rate limit
         storm_ms += 30_000 + 100 * scenario.config.partitions
         size = max(host.disk.object_bytes for host in world.hosts.values())
-        storm_ms += 1_000 * size * len(scenario.steps) // scenario.config.transfer_bytes_per_s
+        storm_ms += 1_000 * size * scenario.step_count // scenario.config.transfer_bytes_per_s
     trips = len(world.oracle.keys()) // min(
         scenario.config.hint_batch, scenario.config.exchange_rows
     )

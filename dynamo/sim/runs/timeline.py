@@ -17,6 +17,7 @@ from typing import Any
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
+from dynamo.core.base.batch_messages import expand
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.cluster import ring
@@ -77,7 +78,11 @@ class _Timeline:
                 host, _, outbox = rest
                 for target, message in outbox:
                     to = target.decode() if isinstance(target, bytes) else target
-                    self._add_line(now_ms, host, to, self._message(host, to, message))
+                    parts = expand(message)
+                    suffix = "" if parts == [message] else f" (in a batch of {len(parts)})"
+                    for part in parts:
+                        words = self._message(host, to, part)
+                        self._add_line(now_ms, host, to, words and words + suffix)
             elif what == "client":
                 name, node, messages = rest
                 for message in messages:

@@ -29,6 +29,8 @@ _FAULTS = {
     "freeze": "{host} and its clock are paused for {for_ms} ms",
     "slow": "messages of {host} take {amount} ms longer, for {for_ms} ms",
     "stall": "{host} stalls repeatedly, for {for_ms} ms",
+    "drain": "{host} is drained, for {for_ms} ms",
+    "disorder": "many messages are lost, repeated or delayed, for {for_ms} ms",
     "slow-cpu": "{host} takes {amount} ms per message, for {for_ms} ms",
     "slow-disk": "the disk of {host} takes {amount} ms per sync, for {for_ms} ms",
     "lag": "messages from its peers reach {host} {amount} ms late, for {for_ms} ms",
