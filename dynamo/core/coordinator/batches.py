@@ -178,8 +178,7 @@ class Batches:
 
     def _is_steady(self) -> bool:
         """Whether this node is sure to coordinate the keys whose primary it is."""
-        cluster = self._cluster
-        if cluster.closed is not None or cluster.draining or self._detector.one_way:
+        if self._cluster.closed is not None or self._detector.one_way:
             return False
         if self._routing.is_avoided or self._me in self._detector.outliers:
             return False
@@ -315,17 +314,16 @@ class Batches:
         operations, ownerships, me = self._operations, self._table.ownerships, self._me
         prepare_put, pending, puts = self._replica.prepare_put, operations.pending, batch.puts
         flags, stamp_ms, expires_ms = batch.value_flags, batch.stamp_ms, batch.expires_ms
-        w, separate = batch.request.w, batch.request.mode != m.BLIND
         changes: list[RowChange] = []
         rows: defaultdict[str, list[m.BatchRow]] = defaultdict(list)
-        req, held_bytes = operations.last_req, 0
+        w, req, held_bytes = batch.request.w, operations.last_req, 0
         for (client, request, _), storage_key, partition, local, record, clock, context in selected:
             value, replaced = (request.put_id, flags, stamp_ms, expires_ms, request.value), context
             if clock and batch.last_write_wins:
                 update = LastWritePut(context, first=True)
                 replaced = update.prepare(clock)
                 value = update.build(value, b"", 0)
-            stored = prepare_put(partition, storage_key, clock, replaced, value, None, separate)
+            stored = prepare_put(partition, storage_key, clock, replaced, value, None, False)
             _, obj, actor, _, superseded = stored
             changes.append((storage_key, record, obj))
             req += 1
@@ -437,7 +435,7 @@ class Batches:
         return op
 
     def check(self) -> None:
-        """Assert that the table has exactly the puts that wait for a replica."""
+        """Assert that each batched put in the table waits for a replica."""
         pending = self._operations.pending
         for req, batch in pending.items():
             if isinstance(batch, PutBatch):
