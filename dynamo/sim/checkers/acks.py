@@ -47,12 +47,19 @@ class AckChecker:
         self._world = world
         self._puts: dict[tuple[str, int], tuple[Write, m.Put, dict[str, int]]] = {}
         self._primary: dict[tuple[str, int], tuple[m.Put, dict[str, int]]] = {}  # those with PW
+        self._received: set[bytes] = set()  # put ids
         self._put_ids: dict[Write, bytes] = {}
         self.acknowledged: list[Acknowledged] = []  # only with several sites
         # Key -> each plain put with its last request, and when that was sent.
         self._plain: dict[bytes, dict[Write, tuple[m.Put, int]]] = {}
         self._dots: DotChecker | None = None  # the checker that knows each put's dots
         self._collected: dict[tuple[bytes, bytes], int] = {}  # (key, actor) -> last purged dot
+
+    def count_received(self, put: m.Put) -> None:
+        """Count a put that has reached a node, unless an earlier request of it has."""
+        if put.put_id not in self._received:
+            self._received.add(put.put_id)
+            self._world.mark("put received")
 
     def watch(self, client: str, write: Write, put: m.Put) -> None:
         """Remember a put attempt, so that the disks can be checked when it is acknowledged."""

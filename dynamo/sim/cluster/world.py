@@ -140,8 +140,8 @@ class World:
         self._check_rows_every = check_rows_every * CHECK_EVERY
         self._event_queue = EventQueue()
         self._runnable: list[Host] = []  # hosts that run at the end of this millisecond
+        self._delivery = self._deliver
         self._trace = Trace()
-        self._received_puts: set[bytes] = set()  # by put id, so that retries do not count
 
     def _host(self, name: str) -> Host:
         draw = self._rng.randrange
@@ -264,7 +264,7 @@ class World:
         frame = Frame(sender, boot, sent_ms, body, run_number)
         delay_ms = self.network.plain_delay_ms(source, target)
         if delay_ms >= 0:
-            self._event_queue.add(now_ms + delay_ms, self._deliver, (source, target, frame))
+            self._event_queue.add(now_ms + delay_ms, self._delivery, (source, target, frame))
             return
         self.post(self.network.send(now_ms, source, target, frame, again, is_large=is_large))
 
@@ -272,7 +272,7 @@ class World:
         """Schedule the network's deliveries."""
         for at_ms, source, target, frame in deliveries:
             # Callers may pass a frame as a plain tuple.
-            self._event_queue.add(at_ms, self._deliver, (source, target, Frame(*frame)))
+            self._event_queue.add(at_ms, self._delivery, (source, target, Frame(*frame)))
 
     def _deliver(self, source: str, target: str, frame: Frame) -> None:
         host = self.hosts.get(target) or self.clones.hosts.get(target)
@@ -553,9 +553,8 @@ class World:
                     messages = [message for message in messages if type(message) in m.FROM_GHOST]
             sent_at_ms = clock_ms - age_ms(sender, boot, sent_ms, clock_ms)
             for message in messages:
-                if type(message) is m.Put and message.put_id not in self._received_puts:
-                    self._received_puts.add(message.put_id)
-                    self.mark("put received")
+                if type(message) is m.Put:
+                    self.acks.count_received(message)
                 elif type(message) is m.ReplicateBatch:
                     self.mark("batch of rows received")
                 inbox.append((token, message, sent_at_ms))
