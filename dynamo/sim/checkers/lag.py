@@ -14,6 +14,7 @@ from typing import Any
 from dynamo.core.admin import lag_reports
 from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.ring import partition_of
+from dynamo.core.coordinator.requests import Batch
 from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
@@ -35,6 +36,8 @@ class LagChecker(Checker):
         self._checked: dict[tuple[str, str], int] = {}  # (source, target) -> acknowledgements
 
     def stepped(self, host: Host, node: Node) -> None:
+        if any(isinstance(op, Batch) for op in node.operations.pending.values()):
+            return  # a report would separate its puts; the other nodes' reports include its bound
         site_of, now_ms = self.world.network.site_of, self.world.now_ms
         self._statuses[host.name] = {"site": site_of(host.name), "lag": node.site_lag.report()}
         self._sampled_ms[host.name] = now_ms
