@@ -7,7 +7,7 @@ import pytest
 
 import dynamo
 from dynamo.client.drivers.task_wakeups import complete
-from tests.support.client_fakes import FakeRing, silent
+from tests.support.client_fakes import HOLD, FakeRing, silent
 
 NUMBER: ContextVar[int] = ContextVar("number")
 
@@ -95,3 +95,27 @@ def test_a_call_is_in_flight_and_can_end_before_it_is_sent(ending):
     with FakeRing(answer=silent) as ring:
         asyncio.run(story(ring))
         assert ring.frames == []
+
+
+@pytest.mark.net
+def test_an_idle_client_discards_the_responses_to_cancelled_calls():
+    """Unread responses would stay in memory, and hide the end of their connection."""
+
+    def hold_slow_keys(node, message):
+        return HOLD if b"slow" in getattr(message, "key", b"") else NotImplemented
+
+    async def story(ring):
+        async with dynamo.connect_async(ring.url, timeout=60, wait=30) as kv:
+            tasks = [asyncio.create_task(kv.put(f"slow{number}", 1)) for number in range(5)]
+            while not ring.frames:
+                await asyncio.sleep(0.001)
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+            await kv.put("fast", 1)  # the last response that is awaited
+            ring.release()
+            while kv.metrics()["late"] < 5:
+                await asyncio.sleep(0.001)
+
+    with FakeRing(1, hold_slow_keys) as ring:
+        asyncio.run(asyncio.wait_for(story(ring), 10))

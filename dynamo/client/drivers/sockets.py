@@ -7,8 +7,9 @@ Both drivers use the same methods, from one thread at a time:
     tick()       run due timers
 
 The blocking driver has shortcuts for a single call: `send_single` and `receive_single`. After the
-last response that is awaited from a node, both drivers leave its socket without querying it, which
-is safe because the next send does so.
+last response that is expected from a node, both drivers leave its socket without querying it, which
+is safe because the next send does so. Responses to cancelled requests count as expected, since they
+would otherwise stay in memory while an asyncio client is idle.
 
 ZeroMQ behaviour that shapes this module:
   * Descriptors are edge-triggered, and a send can consume the edge. EVENTS is therefore read after

@@ -75,6 +75,7 @@ class ConnectionEvents:
     def lost(self, now_ms: int, node: NodeState) -> None:
         """Retry the requests of a broken connection on other nodes."""
         node.note = "its connection broke"
+        node.withdrawn = 0
         self._first_calls.on_lost(node)
         if not node.avoided:
             node.failed(now_ms)

@@ -112,9 +112,7 @@ class DirectReads:
 
     def _withdraw(self, op: Op) -> None:
         """Discard the attempts and responses of a direct read."""
-        for item in op.open:
-            item.node.waiting.pop(item.req, None)
-        op.open.clear()
+        op.withdraw_attempts()
         op.asked.clear()
         op.parts.clear()
         op.full_response = None

@@ -370,7 +370,7 @@ class Engine:
     def receive(self, now_ms: int, address: str, frame: bytes) -> bool:
         """Process a frame from a node. A malformed one is counted and dropped.
 
-        Return True if no other response of the node is awaited.
+        Return True if no other response of the node is expected, not even a late one.
         """
         node = self._nodes.get(address)
         if node is None:
@@ -385,7 +385,7 @@ class Engine:
         if not node.name:
             node.name = sender
         self.handle(now_ms, address, messages, tag)
-        return not node.waiting
+        return not (node.waiting or node.withdrawn)
 
     def handle(self, now_ms: int, address: str, messages: Iterable[Any], tag: bytes = b"") -> None:
         """Process a node's decoded responses. `tag` is pinned when the ring is first learned."""

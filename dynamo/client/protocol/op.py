@@ -263,6 +263,13 @@ class Op:
             put.reservation = params.reservation
         return put
 
+    def withdraw_attempts(self) -> None:
+        """Stop awaiting the responses to the open attempts."""
+        for item in self.open:
+            if item.node.waiting.pop(item.req, None) is not None and item.sent:
+                item.node.withdrawn += 1
+        self.open.clear()
+
     def stop_waiting(self) -> None:
         """Stop waiting for a node to become reachable."""
         if self.blocked_on is not None:
@@ -403,6 +410,7 @@ class NodeState:
         "silent_ms",
         "unknown",
         "waiting",
+        "withdrawn",
     )
 
     def __init__(self, address: str, name: str = "") -> None:
@@ -410,6 +418,7 @@ class NodeState:
         self.name = name
         self.outbox: list[Attempt] = []
         self.waiting: dict[int, Attempt] = {}  # by request number
+        self.withdrawn = 0  # requests that are no longer awaited, but may still get a response
         self.blocked_ops: dict[Op, None] = {}  # operations that wait for this node to be reachable
         self.latency_ms = 1.0  # moving average
         self.round_trip_ms = 0  # the shortest response time so far, or 0

@@ -76,9 +76,7 @@ class OperationTable:
         if op.blocked_on is not None:
             op.stop_waiting()
         if op.open:
-            for item in op.open:
-                item.node.waiting.pop(item.req, None)
-            op.open.clear()
+            op.withdraw_attempts()
         self.completed.append(op)
         if op.kind is m.Wait:
             return

@@ -73,6 +73,7 @@ class ResponseHandler:
             item = node.waiting.pop(message.req, None)
             if item is None:
                 self._operations.stats["late"] += 1  # CL3
+                node.withdrawn = max(node.withdrawn - 1, 0)
                 continue
             op = item.op
             is_typical = op is not None and op.kind is not m.Wait and not op.sites
