@@ -106,9 +106,10 @@ class DiskStore(ABC):
         "_clock", "_deferred_keys", "_deleted_ranges", "_directory_error", "_dirty", "_disk_loader",
         "_displacement", "_failure", "_flags_pending", "_free", "_has_unsynced", "_interval_s",
         "_is_exhausted", "_listener", "_log_truncated", "_losses", "_losses_reported", "_open",
-        "_owner", "_path", "_repaired", "_reserve_bytes", "_run", "_running", "_sync_us",
-        "_synced_s", "_syncer", "durability", "fresh", "loader", "may_have_lost_unsynced",
-        "obsolete", "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
+        "_owner", "_path", "_path_text", "_repaired", "_reserve_bytes", "_run", "_running",
+        "_sync_us", "_synced_s", "_syncer", "durability", "fresh", "loader",
+        "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers", "slow_syncs",
+        "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -130,6 +131,7 @@ class DiskStore(ABC):
             raise StoreFailed(stopped)
         self.durability = durability
         self._path = path
+        self._path_text = str(path)  # for `_has_space`, which runs for every batch
         self._owner = cluster, node
         self._clock = monotonic if durability == "interval" else None
         self._interval_s = interval_ms / 1000
@@ -723,7 +725,7 @@ class DiskStore(ABC):
 
     def _has_space(self) -> bool:
         try:
-            disk = shutil.disk_usage(self._path)
+            disk = shutil.disk_usage(self._path_text)
         except OSError as error:
             state = "missing" if isinstance(error, FileNotFoundError) else "not accessible"
             self._directory_error = f"its data directory is {state} ({error.strerror or error})"

@@ -66,12 +66,14 @@ class StartupClock:
     def save(self, has_written: bool) -> None:
         """Store the clock's error if it has changed, and the ring time along with other writes."""
         turn, wall_ms = self._turn, self._detector.wall_ms
+        is_outdated = has_written and abs(turn.wall_ms - self._saved_ms) >= SAVE_MS
+        if not (is_outdated or self._correction_ms) and wall_ms == turn.wall_ms == turn.latest_ms:
+            return  # the clock is still correct
         if not self._detector.clocks.has_readings:
             return
         correction_ms = (turn.wall_ms - wall_ms) or (turn.latest_ms - wall_ms)
         if wall_ms < SET_MS:
             correction_ms = 0  # it restarts from an arbitrary time
-        is_outdated = has_written and abs(turn.wall_ms - self._saved_ms) >= SAVE_MS
         if is_outdated or abs(correction_ms - self._correction_ms) > SLACK_MS:
             is_exact = wall_ms >= SET_MS and self._detector.clocks.median(turn.now_ms, wall_ms)
             self._offset_ms = wall_ms - turn.now_ms if is_exact else 0

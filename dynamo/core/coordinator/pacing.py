@@ -24,6 +24,7 @@ from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
@@ -92,7 +93,7 @@ class CrdtPacer:
         self.advance()
         key, size, now_ms = request.key, len(request.value), self._turn.now_ms
         storage_key = ring.storage_key(key, self._table.partitions)
-        partition = ring.partition_of(key, self._table.partitions)
+        partition = partition_of_storage_key(storage_key)
         if storage_key not in self._sizes:
             self._sizes[storage_key] = len(
                 self._copy.obj(storage_key, self._me in self._table.writers(partition))
@@ -122,6 +123,9 @@ class CrdtPacer:
             return
         self._step = self._turn.step
         self._sizes.clear()
+        if not (self._started or self._queue):
+            self._used = 0
+            return
         pending, now_ms = self._operations.pending, self._turn.now_ms
         started, self._started = self._started, []
         for req, cost, began_ms in started:

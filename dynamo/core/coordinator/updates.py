@@ -146,7 +146,7 @@ class CrdtUpdate:
         # Unless a state has expired, whatever else the row knows was deleted.
         gone = self._first_dot if self._follows_expiry else dvv.context_of(clock)
         context.join(CausalContext(gone))
-        return packed.with_known(base._replace(removed=context.entries()), context.known)
+        return packed.with_known(_with_entries(base, context), context.known)
 
     def _states_to_keep(self, clock: dvv.Clock) -> list[tuple[bytes, int]]:
         """The row dots of the latest expired states, which a renewal elsewhere may extend."""
@@ -176,7 +176,7 @@ class CrdtUpdate:
             context.resent[tag] = stamp_ms
         if context.resent:
             context.forget_old_tags(stamp_ms)
-        base = self._base._replace(removed=context.entries())
+        base = _with_entries(self._base, context)
         try:
             state = packed.apply(base, ops, actor, n, value[dvv.STAMP_MS], self._context, tag)
         except TypeMismatch as error:
@@ -212,6 +212,11 @@ class CrdtUpdate:
         """Merges can take a value over the limit. Removes must still work, to bring it back."""
         removes = all(verb == crdt.REMOVE for _, verb, *_ in self._ops)
         return removes and size <= sum(map(len, self._inputs)) + _ACTOR_ENTRY_BYTES
+
+
+def _with_entries(state: packed.PackedState, context: CausalContext) -> packed.PackedState:
+    removed = context.entries()
+    return state if removed == state.removed else state._replace(removed=removed)
 
 
 def check_plain(payload: bytes, flags: int) -> int:

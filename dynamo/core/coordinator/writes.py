@@ -355,8 +355,10 @@ class Writes:
         clock = dvv.decode(self._copy.obj(op.storage_key, op.is_owner))
         values = dvv.values_of(clock)
         if not is_edit:
-            can_expire = any(x[dvv.FLAGS] & dvv.CRDT and x[dvv.EXPIRES_MS] for x in values)
-            return can_expire and not self._visibility.visible_values(clock, op.last_write_wins)
+            for value in values:
+                if value[dvv.FLAGS] & dvv.CRDT and value[dvv.EXPIRES_MS]:
+                    return not self._visibility.visible_values(clock, op.last_write_wins)
+            return False
         since_ms = self._turn.latest_ms - self._config.replica_timeout_ms
         return not any(value[dvv.STAMP_MS] > since_ms for value in values)
 
