@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from dynamo.client.calls import operations
-from dynamo.client.calls.call_context import WriteArgs
+from dynamo.client.calls.call_context import ReadArgs, WriteArgs
 from dynamo.client.causality.context import AUTO, Auto
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import messages as m
@@ -57,6 +57,8 @@ def any_burst(client: SimClient) -> Lane:
         # The read model does not describe the contexts of a last-write-wins bucket.
         is_separate=keys[0].startswith(lww.PREFIX) or rng.random() < 0.1,
     )
+    if not options.is_separate:
+        yield from _read_siblings(client, keys)
     lww.lww_checker(client.world).look()
     if rng.random() < 0.5:
         yield from _put_many(client, keys, options)
@@ -66,6 +68,16 @@ def any_burst(client: SimClient) -> Lane:
         lanes.insert(rng.randrange(len(lanes)), _unusual_put(client, rng.choice(keys), options))
     for lane in lanes:
         client.fork(lane, 0)
+
+
+def _read_siblings(client: SimClient, keys: list[bytes]) -> Lane:
+    """Read the keys that had siblings, because only a put that replaces all can be in a batch."""
+    keys = [key for key in keys if client.kept(key) and len(client.kept(key)[-1].payloads) > 1]
+    call = ObservedCall.new(client)
+    call.is_read = True
+    if keys and call.caller.session is None:  # a batch reports its session's rejections too late
+        with suppress(DynamoError):
+            yield from call.run(operations.get_many(call.calls, keys, ReadArgs()))
 
 
 def _put_many(client: SimClient, keys: list[bytes], options: BurstOptions) -> Lane:
