@@ -79,9 +79,9 @@ class Dispatch:
             self.check_key(request.key)
             if self._cluster.properties:
                 request = cast(m.Get, self.with_bucket_defaults(request, forwarded=False))
-        except Rejected:
+            return self._serving.direct_read(request, client)
+        except (Rejected, m.Malformed):
             return None
-        return self._serving.direct_read(request, client)
 
     def on_forward(self, sender: str, message: m.Forward, sent_at_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""

@@ -296,6 +296,7 @@ def held_batch(hand: PairedRing) -> m.ReplicateBatch:
 def test_an_expired_batch_is_ignored(hand):
     batch = held_batch(hand)
     assert deliver(hand, "n2", batch, age_ms=batch.timeout_ms) == []
+    assert hand.nodes["n2"].node.stats["expired"] == len(batch.rows) > 1
     assert payloads(hand, "n2") == []
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
+from dynamo.core.values.records import encode_record
 from tests.support.manual_ring import ManualRing
 from tests.support.paired_ring import PairedRing
 
@@ -107,3 +108,14 @@ def test_a_paused_node_with_outdated_rows_serves_none_of_the_reads(monkeypatch):
     node.marks.awaits_space = True
     outbox = node.step(hand.now, direct_reads(hand, 3), hand.epoch_ms + hand.now)
     assert [x.code for to, x in outbox if to == b"client"] == [m.NOT_READY] * 3
+
+
+def test_a_row_that_cannot_be_decoded_does_not_stop_the_node():
+    hand = ManualRing(3)
+    node, key = hand.nodes[hand.owners()[0]], hand.full()
+    row_key = storage_key(key, node.config.partitions)
+    node._store.put(OBJECTS, row_key, encode_record(row_key, b"not a clock"))
+    get = replace(DIRECT, key=key)
+    assert node.read_between_steps(hand.now, get, hand.now) is None
+    node.step(hand.now, [(b"client", get, hand.now)] * 2)
+    assert node.stats["malformed"] == 2
