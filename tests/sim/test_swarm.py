@@ -84,7 +84,7 @@ def test_swarm_seed_violates_no_invariant(seed: int) -> None:
 @pytest.mark.slow  # `test_bugs` runs the same bugs in tailored scenarios
 @pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("bug", batch_bugs.bug.entries, ids=lambda bug: bug.name)
-def test_plain_swarm_seeds_find_a_bug_in_batches(bug: bugs.InjectedBug) -> None:
+def test_search_finds_a_bug_in_batches(bug: bugs.InjectedBug) -> None:
     assert bugs.search(bug) is not None
 
 

@@ -94,7 +94,7 @@ def batch_skips_the_expiry_index(patcher: Patcher) -> None:
     patcher.set(Replica, "overwrite_many", overwrite_many)
 
 
-@bug("I26: the lag includes the puts in flight", "I26", trigger=UNSENT_BATCHES)
+@bug("I26: the lag includes the puts in flight", "I26", trigger=UNSENT_BATCHES, rare=True)
 def lag_ignores_batches(patcher: Patcher) -> None:
     """A node reports that another site has every write, although a batch still waits for it."""
     real = SiteLag._update_own

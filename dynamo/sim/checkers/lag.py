@@ -14,7 +14,7 @@ from typing import Any
 from dynamo.core.admin import lag_reports
 from dynamo.core.cluster.items import IN, REMOVED
 from dynamo.core.cluster.ring import partition_of
-from dynamo.core.coordinator.requests import Batch
+from dynamo.core.coordinator.batches import PutBatch
 from dynamo.core.node import Node
 from dynamo.core.quorum.levels import quorum
 from dynamo.sim.checkers.checker import Checker
@@ -36,7 +36,7 @@ class LagChecker(Checker):
         self._checked: dict[tuple[str, str], int] = {}  # (source, target) -> acknowledgements
 
     def stepped(self, host: Host, node: Node) -> None:
-        if any(isinstance(op, Batch) for op in node.operations.pending.values()):
+        if self._has_timely_batch(node):
             return  # a report would separate its puts; the other nodes' reports include its bound
         site_of, now_ms = self.world.network.site_of, self.world.now_ms
         self._statuses[host.name] = {"site": site_of(host.name), "lag": node.site_lag.report()}
@@ -46,6 +46,15 @@ class LagChecker(Checker):
             bounds = lag_reports.combined({name: self._statuses[name] for name in names})
             for (source, target), lag_ms in bounds.items():
                 self._check(names, source, target, asked_ms - lag_ms)
+
+    def _has_timely_batch(self, node: Node) -> bool:
+        """Whether a node has a batch that the other sites can still acknowledge in time."""
+        world = self.world
+        round_trip_ms = 2 * (world.network.site_delay_ms + world.trip_ms)
+        return round_trip_ms < world.config.replica_timeout_ms and any(
+            isinstance(op, PutBatch) and node.turn.now_ms - op.stored_ms <= round_trip_ms
+            for op in node.operations.pending.values()
+        )
 
     def _check(self, reporters: list[str], source: str, target: str, since_ms: int) -> None:
         acknowledged = self.world.acks.acknowledged

@@ -32,7 +32,7 @@ KEY_SETS = {
     "default ttl": [ring.full_key(TTL_BUCKET, b"many%d" % i) for i in range(KEYS)],
     "group": [groups.HEADS[0] + sort_keys.encode(number) for number in groups.NUMBERS],
 }
-W_LEVELS = (0, 0, 0, 0, 1, m.QUORUM, m.ALL)
+W_LEVELS = (0, 0, 0, 1, m.QUORUM, m.ALL, m.ALL, m.ALL)
 
 
 class BurstOptions(NamedTuple):

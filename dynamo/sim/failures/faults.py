@@ -124,7 +124,8 @@ RING_CHANGE = "reweight"
 BATCH_FAULTS = (
     *BEFORE_BATCH,
     *("kill", "blackout", "power", "wipe"),
-    *("pause", "drain", "disorder", RING_CHANGE) * 2,  # more often, since the batch survives them
+    # These are more frequent, because the batch survives them.
+    *("pause", "drain", "disorder", "disorder", "site", RING_CHANGE) * 2,
 )
 # Faults that lose stored data.
 LOSSES = ("wipe", "torn", "power", "relapse", "forget", "rot", "block")

@@ -37,6 +37,9 @@ BURSTS_IN_MOVE = 8  # a ring change takes longer to reach the partitions
 BURST_MS = 50  # the time between two bursts, in addition to two round trips
 RECOVERY_MS = 1_000  # the longest wait for a calm ring after a fault
 POLL_MS = 50
+FAULT_MS = (5, 30, 100, 200)
+# These must last for several bursts, or until the nodes have next exchanged their replication lag.
+LONG_FAULTS_MS = {"disorder": (300,), "site": (200, 800)}
 
 
 def with_stretches(scenario: Draw, rng: random.Random) -> Draw:
@@ -62,7 +65,7 @@ def _stretch(rng: random.Random, kind: str) -> Stretch:
         kind,
         on_replica=rng.random() < 0.5,
         after_ms=-1 if is_early else rng.choice((0, 0, 1, 3)),
-        for_ms=rng.choice((5, 30, 100, 200)) + rng.randrange(4),
+        for_ms=rng.choice(LONG_FAULTS_MS.get(kind, FAULT_MS)) + rng.randrange(4),
         hold=rng.random() < 0.5,
     )
 
