@@ -23,14 +23,17 @@ from dynamo.client.causality.context_cache import (
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.runs.profiles import PROFILES
+from dynamo.sim.runs.features import FEATURES
 from dynamo.sim.runs.scenario import Draw
+from dynamo.sim.runs.swarm import choose, generate
 
 bug = BugRegistry("swarm")
 
 
 def swarm(scenario: Draw) -> Draw:
-    return PROFILES["swarm"](scenario.seed)
+    """Return a swarm scenario without calm stretches, which these bugs do not need."""
+    features = [x for x in choose(scenario.seed) if "calm stretches" not in (x, FEATURES[x].needs)]
+    return generate(scenario.seed, tuple(features), "swarm")
 
 
 @bug("a put replaces its caller's own writes since its read", "I35", trigger=swarm)
