@@ -252,7 +252,8 @@ class Batches:
     ) -> list[Selected]:
         """Read the rows of these puts. Return the ordinary ones, and add the rest to `others`."""
         table, serves_reads, me = self._table, self._replica.trust.serves_reads, self._me
-        reservations, selected = self._reservations, []
+        reservations = self._reservations
+        selected: list[Selected] = []
         is_contended = bool(reservations.reserved or reservations.waiting)
         has_exceptions = is_contended or batch.request.w != 0 or self._detector.peers_not_up > 0
         records = self._replica.records([*requests])
