@@ -21,7 +21,7 @@ from dynamo.core.base.turn import Turn
 BUCKET_BYTES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 255
 GROUP_ROWS_SUPPORTED: Final = 10_000  # not enforced; `dynamo doctor` reports larger groups
-IN_USE: Final = b"groups"  # a key in META
+IN_USE: Final[bytes] = b"groups"  # a key in META
 
 
 class Parts(NamedTuple):
