@@ -180,9 +180,7 @@ class Batches:
         """Whether this node is sure to coordinate the keys whose primary it is."""
         if self._cluster.closed is not None or self._detector.one_way:
             return False
-        if self._routing.is_avoided or self._me in self._detector.outliers:
-            return False
-        return not self._failback.remaining_ms()
+        return not self._routing.is_avoided and self._me not in self._detector.outliers
 
     def _create_batch(self, request: m.Put, sent_at_ms: int) -> PutBatch:
         """Validate the first put, and derive what the others share with it. Raises `Rejected`."""
@@ -256,6 +254,7 @@ class Batches:
         selected: list[Selected] = []
         is_contended = bool(reservations.reserved or reservations.waiting)
         has_exceptions = is_contended or batch.request.w != 0 or self._detector.peers_not_up > 0
+        has_exceptions = has_exceptions or self._failback.remaining_ms() > 0
         records = self._replica.records([*requests])
         for (storage_key, incoming), record in zip(requests.items(), records, strict=False):
             request, partition = incoming[1], storage_key[0] * 256 + storage_key[1]
@@ -278,8 +277,10 @@ class Batches:
     def _may_send(
         self, batch: PutBatch, local: LocalReplicas, storage_key: bytes, put_id: bytes
     ) -> bool:
-        """Whether a put can go to all replicas at once, without a hint, a wait or an error."""
+        """Whether a put can go to all replicas at once, without a lookup, hint, wait or error."""
         if not m.ALL <= batch.request.w <= len(local.writers):
+            return False
+        if self._failback.substitute(local.readers):
             return False
         if local.remote and any(map(self._sender.is_congested, local.remote)):
             return False

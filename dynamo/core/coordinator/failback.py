@@ -63,13 +63,13 @@ class Failback:
                 return name if self._returning.get(name, 0) > self._turn.now_ms else ""
         return ""
 
-    def substitute(self, op: PutOperation) -> str:
-        """The replica that may have coordinated this key while this node was down, or ""."""
+    def substitute(self, replicas: tuple[str, ...]) -> str:
+        """The replica that may have coordinated a key while this node was down, or ""."""
         if not self.remaining_ms():
             return ""
         # Just after the start, peers are SUSPECT until their first response.
         is_starting = self._turn.now_ms < self._started_ms + self._config.probe_timeout_ms
-        for name in op.local.readers:
+        for name in replicas:
             if name != self._me and (is_starting or self._detector.state(name) is UP):
                 return "" if name in self._not_substitutes else name
         return ""

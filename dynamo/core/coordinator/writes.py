@@ -378,7 +378,7 @@ class Writes:
         """Fetch the key from the replica that coordinated it before this node's restart, if any."""
         if op.last_write_wins or self._reservations.is_local(op.request.reservation):
             return False  # it cannot conflict, or its first round has done so
-        if substitute := self._failback.substitute(op):
+        if substitute := self._failback.substitute(op.local.readers):
             self.lookup.ask(op, [substitute], 1)
         return bool(substitute)
 

@@ -156,13 +156,17 @@ def test_only_the_primary_batches_a_put(hand):
     assert batched(hand, new_puts(hand, 3), via="n2") == 0
 
 
-def test_a_restarted_primary_forms_no_batch_during_its_failback(hand):
+@pytest.mark.parametrize("was_substituted", [True, False])
+def test_a_restarted_primary_forms_no_batch_while_it_must_ask_a_substitute(hand, was_substituted):
     hand.kill("n1")
+    if was_substituted:
+        hand.put("n2", "meanwhile", "meanwhile")
     hand.start("n1")
-    hand.run(FAILBACK_MS - 100)
+    hand.run(FAILBACK_MS - 1_000)
     assert batched(hand, new_puts(hand, 3)) == 0
-    hand.run(100)
-    assert batched(hand, new_puts(hand, 3, b"other")) == 3
+    assert batched(hand, new_puts(hand, 3, b"second")) == (0 if was_substituted else 3)
+    hand.run(1_000)
+    assert batched(hand, new_puts(hand, 3, b"third")) == 3
 
 
 def test_a_new_ring_forms_batches_at_once(hand):
