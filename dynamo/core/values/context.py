@@ -36,7 +36,10 @@ def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
         actor, n, _ = clock[0]
         body = _encode((actor, n))
     else:
-        body = _encode([part for actor, n, _ in clock for part in (actor, n)])
+        flat: list[bytes | int] = []
+        for actor, n, _ in clock:
+            flat += (actor, n)
+        body = _encode(flat)
     return b"\x01" + _tag(secret, key, body) + body
 
 
