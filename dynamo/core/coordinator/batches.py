@@ -83,10 +83,12 @@ class PutBatch(Batch):
     __slots__ = (
         "_batches",
         "expires_ms",
+        "last_write_wins",
         "left_ms",
         "puts",
         "request",
         "stamp_ms",
+        "step",
         "stored_ms",
         "ttl_start_ms",
         "value_flags",
@@ -111,11 +113,10 @@ class PutBatch(Batch):
         """Turn one put into an individual operation."""
         return self._batches.separate(self, req)
 
-    def on_timeout(self, now_ms: int) -> int:
-        """Separate all puts. Their own timers expire in this step."""
+    def separate_all(self) -> None:
+        """Turn all puts into individual operations."""
         for req in list(self.puts):
             self.separate(req)
-        return now_ms
 
     def on_replicate_ok(self, sender: str, message: m.ReplicateOk) -> None:
         """Handle the response to one put, which is all that a node before 0.8.0 sends."""

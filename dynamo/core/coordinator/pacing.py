@@ -126,10 +126,11 @@ class CrdtPacer:
         if not (self._started or self._queue):
             self._used = 0
             return
-        pending, now_ms = self._operations.pending, self._turn.now_ms
+        now_ms = self._turn.now_ms
         started, self._started = self._started, []
         for req, cost, began_ms in started:
-            if req in pending and not pending[req].done and now_ms - began_ms < HOLD_MS_MAX:
+            write = self._operations.find(req)
+            if write is not None and not write.done and now_ms - began_ms < HOLD_MS_MAX:
                 self._started.append((req, cost, began_ms))
             elif cost >= HEAVY_BYTES and self._queue:
                 self._closed_until_ms = now_ms + min(now_ms - began_ms, HOLD_MS_MAX)

@@ -273,7 +273,7 @@ def second_refusal_passed_on(patcher: Patcher) -> None:
     real = Forwarding.on_forwarded
 
     def on_forwarded(self: Forwarding, sender: str, message: Any, sent_at_ms: int) -> None:
-        op = self.operations.pending.get(message.req)
+        op = self.operations.find(message.req)
         if op is not None and sender in op.waiting:
             op.waiting = {sender: ""}
         real(self, sender, message, sent_at_ms)

@@ -32,6 +32,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.coordinator.batches import PutBatch
 from dynamo.core.coordinator.put_state import PutOperation
 from dynamo.core.coordinator.reads import GetOperation
+from dynamo.core.coordinator.requests import Operation
 from dynamo.core.node import EVENTS_MAX, Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, HintRow, decode_hint, intact
@@ -522,7 +523,7 @@ def _bytes_besides_largest(node: Node) -> int:
             sizes.append(len(op.puts[req].request.value))
         elif isinstance(op, GetOperation):  # a merge replaces the row that was admitted
             sizes.append(0 if op.done or op.repairing else len(op.local))
-        else:
+        elif isinstance(op, Operation):
             sizes.append(len(op.request.value) if isinstance(op, PutOperation) else op.size)
     return sum(sizes) - max(sizes)
 

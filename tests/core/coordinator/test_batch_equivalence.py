@@ -45,7 +45,7 @@ def ordered_timers(monkeypatch: pytest.MonkeyPatch) -> None:
         now_ms = self._turn.now_ms
         for due_ops in [ops for due_ms, ops in self._due.items() if due_ms <= now_ms]:
             for batch in [op for op in due_ops if isinstance(op, Batch) and op.open]:
-                batch.on_timeout(now_ms)
+                batch.separate_all()
             due_ops.sort(key=lambda op: 0 if isinstance(op, Batch) else op.req)
         run(self)
 
