@@ -47,7 +47,7 @@ from heapq import heappop, heappush
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.links import Links
-from dynamo.core.cluster.ringtime import RingTime
+from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.core.cluster.speed import Speed
 
 UP, SUSPECT, DOWN = "up", "suspect", "down"
@@ -121,7 +121,8 @@ class FailureDetector:
         self._ran_ms = context.started_ms
         self.due_ms = context.started_ms  # `run` has no work before this time
         self._seq = context.request_id_base  # so that no probe of an earlier boot matches
-        self._sent_ms: dict[int, int] = {}  # the send times of recent probes, by sequence number
+        # The monotonic and wall-clock send times of recent probes, by sequence number.
+        self._sent_ms: dict[int, tuple[int, int]] = {}
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
@@ -333,7 +334,7 @@ class FailureDetector:
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = self._timeout_ms(sender) if sender in self.clocks else config.suspicion_ms
-            probed_ms = self._sent_ms.get(message.seq)
+            probed_ms = self._probe_time(message.seq)
             if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
@@ -346,6 +347,17 @@ class FailureDetector:
             if sent_at_ms < due_ms:
                 self._outbox.append((requester, m.PongFor(seq, target)))
         return took_ms
+
+    def _probe_time(self, seq: int) -> int | None:
+        """Return when a probe was sent, or None if its response is of no use as a clock reading.
+
+        After this machine was suspended, a response from before would hide the missed time.
+        """
+        if (times := self._sent_ms.get(seq)) is None:
+            return None
+        probed_ms, wall_ms = times
+        jump_ms = (self.wall_ms - wall_ms) - (self._turn.now_ms - probed_ms)
+        return None if jump_ms > SLACK_MS and self.clocks.has_readings else probed_ms
 
     def on_ping_for(self, sender: str, message: m.PingFor, sent_at_ms: int) -> None:
         """Probe a node on behalf of a peer that could not reach it."""
@@ -444,7 +456,7 @@ class FailureDetector:
 
     def _next_seq(self, now_ms: int) -> None:
         self._seq += 1
-        self._sent_ms[self._seq] = now_ms
+        self._sent_ms[self._seq] = now_ms, self.wall_ms
         self._sent_ms.pop(self._seq - PROBE_TIMES_MAX, None)
 
     def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:

@@ -82,6 +82,7 @@ def test_local_clock_jump_does_not_move_ring_time_while_peers_are_known():
 
 def test_timely_probe_responses_are_preferred_as_clock_samples():
     node = fast_detector("n1", ["n2", "n3"])
+    node.ring_time(0, NOW_MS)
     node.run(0)
     node.heard("n2", 5)
     assert node.ring_time(5, NOW_MS) == NOW_MS

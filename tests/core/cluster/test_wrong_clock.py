@@ -203,6 +203,18 @@ def test_ttl_is_not_shortened_after_a_suspension():
     assert (jumped.at(0, resumed_ms), jumped.latest(0, resumed_ms)) == (start_ms, start_ms)
 
 
+def test_response_from_before_a_suspension_does_not_shorten_a_ttl():
+    with ring_with_wrong_clock("n1", 0, nodes=5) as ring:
+        host = ring.world.hosts["n1"]
+        node, now_ms, before_ms = host.node, host.clock(ring.world.now_ms), ring.correct_ms()
+        node.step(now_ms, [], before_ms)
+        node.detector._probe("n2", node.detector._peers["n2"], now_ms)
+        queued = m.Pong(node.detector._seq, before_ms)
+        node.step(now_ms, [("n2", queued, now_ms)], before_ms + HOUR_MS)
+        node.step(now_ms, [], before_ms + HOUR_MS)
+        assert abs(node.turn.latest_ms - (before_ms + HOUR_MS)) <= SLACK_MS
+
+
 def test_values_expire_on_time_in_a_simulated_ring_of_two_nodes():
     for seed in range(3):
         with Ring(nodes=2, seed=seed, partitions=4) as ring:
