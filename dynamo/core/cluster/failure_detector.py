@@ -95,9 +95,9 @@ class FailureDetector:
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
         "__dict__", "__weakref__", "_absent", "_config", "_events", "_has_clock_response", "_me",
-        "_ordinal", "_outbox", "_pace_ms", "_peers", "_ran_ms", "_relays", "_rng", "_sent_ms",
-        "_seq", "_slot_ms", "_timers", "_turn", "came_up", "changed", "clocks", "due_ms",
-        "has_hints", "lacks_clock", "links", "locked_out", "muted", "one_way", "opinion",
+        "_offset_ms", "_ordinal", "_outbox", "_pace_ms", "_peers", "_ran_ms", "_relays", "_rng",
+        "_sent_ms", "_seq", "_slot_ms", "_timers", "_turn", "came_up", "changed", "clocks",
+        "due_ms", "has_hints", "lacks_clock", "links", "locked_out", "muted", "one_way", "opinion",
         "outliers", "outsiders", "peers_not_up", "peers_with_hints", "slow", "speed", "stats",
         "sync_ms", "wall_ms",
     )  # fmt: skip
@@ -121,8 +121,8 @@ class FailureDetector:
         self._ran_ms = context.started_ms
         self.due_ms = context.started_ms  # `run` has no work before this time
         self._seq = context.request_id_base  # so that no probe of an earlier boot matches
-        # The monotonic and wall-clock send times of recent probes, by sequence number.
-        self._sent_ms: dict[int, tuple[int, int]] = {}
+        self._sent_ms: dict[int, int] = {}  # the send times of recent probes, by sequence number
+        self._offset_ms = 0  # the wall clock minus the monotonic one, at the last probe or response
         self._absent = 0
         self.wall_ms = 0  # this node's wall clock in this step
         self.clocks = RingTime()
@@ -334,7 +334,8 @@ class FailureDetector:
             # The send time of a late response, or of one that seems older than its probe, is
             # uncertain. A late clock sample is used only while there is no other.
             late_ms = self._timeout_ms(sender) if sender in self.clocks else config.suspicion_ms
-            probed_ms = self._probe_time(message.seq)
+            self._forget_probes_before_jump(self._turn.now_ms)
+            probed_ms = self._sent_ms.get(message.seq)
             if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms
@@ -348,16 +349,11 @@ class FailureDetector:
                 self._outbox.append((requester, m.PongFor(seq, target)))
         return took_ms
 
-    def _probe_time(self, seq: int) -> int | None:
-        """Return when a probe was sent, or None if its response is of no use as a clock reading.
-
-        After this machine was suspended, a response from before would hide the missed time.
-        """
-        if (times := self._sent_ms.get(seq)) is None:
-            return None
-        probed_ms, wall_ms = times
-        jump_ms = (self.wall_ms - wall_ms) - (self._turn.now_ms - probed_ms)
-        return None if jump_ms > SLACK_MS and self.clocks.has_readings else probed_ms
+    def _forget_probes_before_jump(self, now_ms: int) -> None:
+        """After a suspension, a clock reading from before it would hide the missed time."""
+        offset_ms, self._offset_ms = self._offset_ms, self.wall_ms - now_ms
+        if self._offset_ms - offset_ms > SLACK_MS and self.clocks.has_readings:
+            self._sent_ms.clear()
 
     def on_ping_for(self, sender: str, message: m.PingFor, sent_at_ms: int) -> None:
         """Probe a node on behalf of a peer that could not reach it."""
@@ -455,8 +451,9 @@ class FailureDetector:
         return due_ms
 
     def _next_seq(self, now_ms: int) -> None:
+        self._forget_probes_before_jump(now_ms)
         self._seq += 1
-        self._sent_ms[self._seq] = now_ms, self.wall_ms
+        self._sent_ms[self._seq] = now_ms
         self._sent_ms.pop(self._seq - PROBE_TIMES_MAX, None)
 
     def _probe(self, name: str, peer: _Peer, now_ms: int) -> None:
