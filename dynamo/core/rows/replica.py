@@ -417,7 +417,7 @@ class Replica:
         update: dvv.ValueBuilder | None,
         separate_actor: bool,
     ) -> StoredPut:
-        """Like `put`, but the caller must pass the row to `write_many`."""
+        """Like `put`, but without writing the row, which the caller must do."""
         superseded: list[bytes] = []
         if update is None and clock and (actor := self._overwrite_actor(partition, clock, context)):
             n = context[actor] + 1
