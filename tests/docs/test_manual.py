@@ -1,4 +1,4 @@
-"""The manual's structure: its index, links and size, and what belongs on which page."""
+"""The manual's structure: its index and links, and what belongs on which page."""
 
 from __future__ import annotations
 
@@ -90,9 +90,9 @@ def test_prose_lines_fit_100_columns() -> None:
     too_long = []
     for page in {*PAGES} - {*GENERATED}:
         text = page.read_text("utf-8")
-        shown = {line for block in blocks(text) for line in block.text.split("\n")}
+        shown = {line.strip() for block in blocks(text) for line in block.text.split("\n")}
         for number, line in enumerate(text.splitlines(), 1):
-            if len(line) > 100 and line[0] != "|" and line not in shown:
+            if len(line) > 100 and line[0] != "|" and line.strip() not in shown:
                 too_long.append(f"{page.relative_to(ROOT)}:{number}")
     assert too_long == []
 
@@ -135,7 +135,7 @@ def test_every_example_is_tested_or_says_why_not() -> None:
 
 @pytest.mark.thorough
 def test_the_runner_sees_every_code_block() -> None:
-    """It would miss one that is indented, for example in a list."""
+    """It would miss one that is only indented, and has no fence."""
     for page in {*PAGES} - {*GENERATED}:
         code = [x.map[0] + 2 for x in tokens(page) if x.map and x.type in ("fence", "code_block")]
         assert code == [block.line for block in blocks(page.read_text("utf-8"))], page

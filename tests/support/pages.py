@@ -41,7 +41,7 @@ from tests.support import ROOT, stand_in_hosts
 README = ROOT / "README.md"
 DOCS = ROOT / "dynamo" / "docs"
 PAGES = [README, *sorted(DOCS.rglob("*.md"))]
-FENCE = re.compile(r"```(\w*)$")
+FENCE = re.compile(r"( *)```(\w*)$")
 MARK = re.compile(r"<!-- (slow|output|may exit with \d|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
 NEEDS_HOSTS = "<!-- needs: three hosts -->"
@@ -61,7 +61,10 @@ class Block(NamedTuple):
 
 
 def blocks(markdown: str) -> list[Block]:
-    """Return all fenced blocks. A block's mark is on the last non-empty line above its fence."""
+    """Return all fenced blocks, without the indentation of those in lists.
+
+    A block's mark is on the last non-empty line above its fence.
+    """
     parsed: list[Block] = []
     lines = markdown.splitlines()
     at = 0
@@ -72,11 +75,12 @@ def blocks(markdown: str) -> list[Block]:
             above = lines[at].strip() or above
             at += 1
             continue
-        end = next((i for i in range(at + 1, len(lines)) if lines[i] == "```"), None)
+        indent, language = fence.groups()
+        end = next((i for i in range(at + 1, len(lines)) if lines[i] == f"{indent}```"), None)
         assert end is not None, f"line {at + 1}: this block is never closed"
         mark = MARK.match(above)
-        text = "\n".join(lines[at + 1 : end]) + "\n"
-        parsed.append(Block(fence[1], at + 2, text, mark[1] if mark else ""))
+        text = "\n".join(line.removeprefix(indent) for line in lines[at + 1 : end]) + "\n"
+        parsed.append(Block(language, at + 2, text, mark[1] if mark else ""))
         at, above = end + 1, ""
     return parsed
 
