@@ -120,14 +120,15 @@ PARTS = {
         tables.growth,
     ),
     "soak": Part(
-        5.0,
+        18.0,
         [
             Run(
                 "bench soak",
-                "--keys 500000 --seconds 240",
-                "--keys 2000 --seconds 8 --rate 50 --partitions 16 --timeout 10",
+                f"--keys {keys} --seconds {seconds}",
+                f"--keys {keys // 500} --seconds 8 --rate 50 --partitions 16 --timeout 10",
                 checks.soak,
             )
+            for keys, seconds in ((500_000, 240), (5_000_000, 600))
         ],
         tables.soak,
     ),

@@ -170,22 +170,28 @@ def growth(result: Json) -> Blocks:
     return {"growth": paragraph(sentence)}
 
 
-def soak(result: Json) -> Blocks:
-    costs, outage, config = result["costs"], result["outage"], result["config"]
+def soak(*results: Json) -> Blocks:
+    columns = [_soak_column(result) for result in results]
+    sizes = [f"{x['config']['keys']:,} keys of {x['config']['size']} B" for x in results]
+    rows = [[name, *(column[name] for column in columns)] for name in columns[0]]
+    return {"soak": table(["measurement", *sizes], rows)}
+
+
+def _soak_column(result: Json) -> dict[str, str]:
+    costs, outage = result["costs"], result["outage"]
     memory_mb = median(sample["memory_mb"] for sample in last_quarter(result))
     disk_mb = max(sample["disk_mb"] for sample in result["samples"])
     caught_up = "after the run"
     if "caught_up_s" in outage:
         caught_up = f"{rounded(outage['caught_up_s'] - outage['restarted_s'])} s"
-    rows = [
-        ["CPU per call, all nodes", f"{rounded(costs['last_quarter_call_us'] / 1000)} ms"],
-        ["CPU to clear 100 keys", f"{rounded(costs['quiet_clear_ms'])} ms"],
-        ["memory per node", f"{memory_mb:,.0f} MB"],
-        ["disk per node, peak", f"{disk_mb / 1000:.1f} GB"],
-        ["serving after SIGKILL", f"{rounded(outage['start_s'])} s"],
-        ["caught up", caught_up],
-    ]
-    return {"soak": table(["measurement", f"{config['keys']:,} keys of {config['size']} B"], rows)}
+    return {
+        "CPU per call, all nodes": f"{rounded(costs['last_quarter_call_us'] / 1000)} ms",
+        "CPU to clear 100 keys": f"{rounded(costs['quiet_clear_ms'])} ms",
+        "memory per node": f"{memory_mb:,.0f} MB",
+        "disk per node, peak": f"{disk_mb / 1000:.1f} GB",
+        "serving after SIGKILL": f"{rounded(outage['start_s'])} s",
+        "caught up": caught_up,
+    }
 
 
 def failures(run: Json, outage: Json) -> Blocks:
