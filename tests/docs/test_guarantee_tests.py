@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 
 from tests.support.pages import DOCS, ROOT
 
@@ -45,9 +46,11 @@ def test_each_named_test_exists() -> None:
 
 
 def test_the_operating_guides_are_quoted_and_their_tests_exist() -> None:
-    table = sections("internals/operations.md")["Tests of statements about failures"]
-    rows = re.findall(r"^\| `(.*)` \| (.*) \| (.*) \|$", table, re.MULTILINE)
-    assert rows
-    for page, statement, tests in rows:
-        assert statement in unwrapped((DOCS / "operating" / page).read_text("utf-8")), statement
-        assert [cited for cited in tests.split(", ") if not exists(cited)] == []
+    pages = tomllib.loads((ROOT / "tests/docs/operating_statements.toml").read_text("utf-8"))
+    assert pages
+    for page, statements in pages.items():
+        text = unwrapped((DOCS / "operating" / page).read_text("utf-8"))
+        assert [statement for statement in statements if statement not in text] == [], page
+        assert [
+            cited for tests in statements.values() for cited in tests if not exists(cited)
+        ] == []
