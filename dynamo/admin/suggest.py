@@ -3,9 +3,9 @@
     suggest.command("resolve", suggest.key(key), pick=1)
     dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
 
-A suggestion keeps the ring, bucket, group and access key file of the running command. Settings from
-the environment are included, because they may have been set for that one command only, unless the
-suggested command changes nothing.
+A suggestion keeps the ring, bucket and group of the running command. It is meant for the same
+shell, so it does not repeat DYNAMO_URL or DYNAMO_KEY. Advice in the console or from the Python API
+is read elsewhere, so it keeps the URL that was passed, and names the access key file.
 """
 
 from __future__ import annotations
@@ -38,11 +38,6 @@ IN_GROUP = frozenset({
     "ttl", "watch",
 })  # fmt: skip
 IN_BUCKET = IN_GROUP | {"export", "import", "range"}
-# Commands that only display something, as "NAME --OPTION --OPTION".
-_READ_ONLY = re.compile(
-    r"(cluster plan|explain|get|gossip|health|hints|links|repair status|siblings|status|tasks"
-    r"|transfers|version)\b(?!.* --(abort|resume))"
-)
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
 # A key or name as `repr` quotes it, or a command in backticks.
 _QUOTED = re.compile(r"""(?<!\w)b?(['"])(?:\\.|(?!\1)[^\\])*\1|`dynamo (?P<command>[^`]+)`""")
@@ -97,9 +92,7 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
             options.setdefault("bucket", current.bucket_name)
         if name in IN_GROUP and current.group is not None:
             options.setdefault("group", argument(current.group, grouped=False))
-        is_named = current.url or options.get("url")
-        uses_environment = not is_named and _READ_ONLY.match(" --".join([name, *options]))
-        if not name.startswith(OFFLINE) and not uses_environment:
+        if not name.startswith(OFFLINE):
             options["url"] = _url(current, options.pop("url", None))
     flags: list[str] = []
     for option, given in options.items():
@@ -160,16 +153,20 @@ def error_message(error: Exception) -> str:
 
 
 def _url(current: Invocation, other: object) -> str | None:
-    """Return the URL of the ring, or `other` if given, with the access key file in use."""
+    """Return the URL of the ring, or `other` if given, or None if the shell already selects it."""
     from dynamo.client.options import DEFAULT_URL
 
-    own = current.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
-    address, _, query = own.partition("?")
+    exported = os.environ.get("DYNAMO_URL")
+    address, _, query = (current.url or exported or DEFAULT_URL).partition("?")
+    is_read_elsewhere = isinstance(current, _ApiCall) and current.url
     file = os.environ.get("DYNAMO_KEY")
-    if file and not re.search(r"(^|&)key=", query):
+    if is_read_elsewhere and file and not re.search(r"(^|&)key=", query):
         query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
     url = f"{other or address}{'?' if query else ''}{query}"
-    return None if url == DEFAULT_URL and not current.url else url
+    if is_read_elsewhere:
+        return url
+    # Without any URL, a command may choose another local ring, so an explicit default is kept.
+    return None if url == exported or not (current.url or other) else url
 
 
 def is_printable(text: str) -> bool:

@@ -15,9 +15,9 @@ def test_commands_in_client_errors_keep_the_ring_and_keys_stay_intact(key, monke
         raise dynamo.DynamoError(message, hint="See `dynamo keys list` or `dynamo node start`")
 
     monkeypatch.setattr(AdminConnection, "client", refuse)
-    monkeypatch.setenv("DYNAMO_KEY", "my admin.key")
-    _, error = run_text(capsys, "get", "k", "--url", "dynamo://db1:7001", code=exits.FAILED)
-    url = "--url 'dynamo://db1:7001?key=my%20admin.key'"
+    given = "dynamo://db1:7001?key=my%20admin.key"
+    _, error = run_text(capsys, "get", "k", "--url", given, code=exits.FAILED)
+    url = f"--url '{given}'"
     assert error == (
         f"dynamo: read of {key!r} failed: n4's ring is not set: run `dynamo cluster join n4 {url}`"
         f". See `dynamo keys list {url}` or `dynamo node start`\n"

@@ -14,6 +14,7 @@ import pytest
 
 import dynamo
 from dynamo.admin import suggest
+from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import exits, show
 from dynamo.client.formatting import escaped, key_arg
 from tests.support.commands import run_json, run_text
@@ -56,26 +57,50 @@ def test_json_and_suggestions_survive_an_ascii_terminal(monkeypatch):
     assert show.json_line("é", terminal) == '"\\u00e9"'
 
 
+DB1, DB2, DEFAULT = "dynamo://db1:7001", "dynamo://db2:7001", "dynamo://127.0.0.1:7001"
+
+
 @pytest.mark.parametrize(
-    ("name", "options", "repeats_url"),
+    ("exported", "given", "repeated"),
     [
-        ("status", {}, False),
-        ("health --wait 60s", {}, False),
-        ("tasks", {"wait": True}, False),
-        ("tasks", {"abort": True}, True),
-        ("tasks c1 --resume", {}, True),
-        ("repair", {}, True),
-        ("cluster commit", {}, True),
+        (DB1, None, None),
+        (DB1, DB1, None),
+        (f"{DB1}?key=a.key", None, None),
+        (None, None, None),
+        (DB1, DB2, DB2),
+        (DB1, DEFAULT, DEFAULT),
+        (DB1, f"{DB1}?key=a.key", f"'{DB1}?key=a.key'"),
+        (f"{DB1}/carts", DB1, DB1),
+        (None, DEFAULT, DEFAULT),
     ],
 )
-def test_only_commands_that_change_something_repeat_the_environment(
-    monkeypatch, name, options, repeats_url
+def test_advice_repeats_only_a_url_that_differs_from_the_environment(
+    monkeypatch, capsys, exported, given, repeated
 ):
-    monkeypatch.setenv("DYNAMO_URL", "dynamo://db1:7001")
+    def refuse(*_, **__):
+        raise dynamo.DynamoError("run `dynamo cluster commit`")
+
+    monkeypatch.setattr(AdminConnection, "client", refuse)
+    monkeypatch.setenv("DYNAMO_URL", exported or "")
+    monkeypatch.setenv("DYNAMO_KEY", "admin.key")
+    _, error = run_text(capsys, "get", "k", *(("--url", given) if given else ()), code=exits.FAILED)
+    assert (
+        error == f"dynamo: run `dynamo cluster commit{f' --url {repeated}' if repeated else ''}`\n"
+    )
+
+
+def test_advice_about_one_node_keeps_the_options_in_the_exported_url(monkeypatch):
+    monkeypatch.setenv("DYNAMO_URL", f"{DB1}?key=a.key")
     with suggest.targeting(None, None):
-        assert ("--url dynamo://db1:7001" in suggest.command(name, **options)) == repeats_url
-    with suggest.targeting("dynamo://db2:7001", None):
-        assert "--url dynamo://db2:7001" in suggest.command(name, **options)
+        assert suggest.command("quarantine", url=DB2).endswith(f" --url '{DB2}?key=a.key'")
+        assert suggest.command("quarantine", url=DB1) == "dynamo quarantine"
+
+
+def test_advice_in_the_console_does_not_depend_on_the_environment(monkeypatch):
+    monkeypatch.setenv("DYNAMO_URL", DB1)
+    monkeypatch.setenv("DYNAMO_KEY", "a.key")
+    with AdminConnection(DB1, None).suggestions():
+        assert suggest.command("cluster commit").endswith(f" --url '{DB1}?key=a.key'")
 
 
 @pytest.fixture(scope="module")
