@@ -46,7 +46,7 @@ def matches(pattern: re.Pattern[str], pages: list[Path]) -> list[str]:
 
 def test_the_index_lists_every_page_under_its_part() -> None:
     parts = {section.anchor: "\n".join(section.lines) for section in manual.sections(INDEX)}
-    assert [*parts][2:] == ["getting-started", "developing", "operating", "reference", "internals"]
+    assert [*parts][3:] == ["getting-started", "developing", "operating", "reference", "internals"]
     pages = [page.relative_to(DOCS) for page in PAGES if page not in (README, INDEX)]
     assert [str(page) for page in pages if f"]({page})" not in parts[page.parent.name]] == []
 

@@ -1,13 +1,15 @@
-"""Each call in the tables of redis-and-dynamodb.md runs, and does what its row says."""
+"""The calls and commands on the pages for users of other stores work as their rows say."""
 
 from __future__ import annotations
 
 import re
 
+import click
 import pytest
 
 import dynamo
 import dynamo.sim
+from dynamo.cli.group import cli
 from tests.support.pages import DOCS
 
 PAGE = (DOCS / "getting-started/redis-and-dynamodb.md").read_text("utf-8")
@@ -53,3 +55,15 @@ def test_each_row_of_the_mapping_works() -> None:
             assert eval(CHECKS[name], names), name
         with pytest.raises(dynamo.KeyMissing):
             kv.ttl("k")
+
+
+def test_the_equivalents_of_riak_and_cassandra_commands_are_valid() -> None:
+    page = (DOCS / "getting-started/riak-and-cassandra.md").read_text("utf-8")
+    lines = re.findall(r"\| `dynamo ([^`]+)` \|$", page, re.MULTILINE)
+    assert len(lines) > 10
+    for line in lines:
+        command, words = cli, line.split()
+        while isinstance(command, click.Group):
+            command = command.get_command(click.Context(command), words.pop(0))
+        assert command is not None, line
+        command.make_context(line, words).close()  # raises UsageError for wrong arguments

@@ -98,7 +98,7 @@ def test_every_page_renders_as_in_commonmark(checkout: Path) -> None:
 
 def test_the_next_links_visit_every_page_in_the_order_of_the_index(checkout: Path) -> None:
     index = [DOCS / link for link in links(DOCS / "index.md") if "#" not in link]
-    # A page that is also listed as a task belongs to its later entry.
+    # A page that is also a starting point or a task belongs to its later entry.
     expected = [page for at, page in enumerate(index) if page not in index[at + 1 :]]
     page = DOCS / "index.md"
     for following in expected:
