@@ -244,9 +244,9 @@ def shrink(
     """Minimise a failing seed and save a regression file.
 
     Tries fewer clients, keys, operations, faults and nodes, a shorter run, a reliable network and
-    default settings, and keeps each change that still violates the same invariant. The test suite
-    runs the file from then on, and it must pass once the bug is fixed. The exit code is 0 if the
-    file was written, and 1 if there was nothing to shrink.
+    default settings, and keeps each change that still violates the same invariant. Run the file
+    with `dynamo sim replay`. The exit code is 0 if the file was written, and 1 if there was nothing
+    to shrink.
     """
     from dynamo.sim.campaigns.jobs import BROKEN, DIFFERS
     from dynamo.sim.campaigns.worker_pool import SeedPool
