@@ -4,6 +4,9 @@ Any function `merge(siblings: list) -> value` works. Siblings are ordered newest
 coordinators' timestamps; a value that is being put counts as the newest, and `touch` does not
 make a value newer.
 
+The function is called only when a key has siblings. A put replaces a single value without calling
+it, so `merge=max` alone does not keep the highest value: apply the rule in `modify` too.
+
 The function should be commutative, associative and idempotent. Otherwise, clients that merge the
 same siblings concurrently or in a different order get different results.
 `dynamo.testing.check_merge` searches for counterexamples. Some functions here depend on the order
@@ -13,7 +16,8 @@ With `always_available`, `modify` may start from its default or from a stale val
 becomes a sibling of the real record. A function that keeps only one sibling can then erase the
 record. Give such a function the attribute `discards_siblings = True`, so that `modify` requires a
 quorum. That already applies to `newest`, `greatest`, `longest`, `intersection`, `max` and `min`,
-also inside `by_field`, but not when your own function calls them.
+also inside `by_field`, but not when your own function calls them. Omit the attribute if `modify`
+only chooses between the stored value and a new one, by the same rule as the merge function.
 """
 
 from __future__ import annotations

@@ -127,7 +127,8 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     ) -> Entry[T]:
         """Return an Entry with all of the key's siblings, its context and its expiry.
 
-        With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
+        It never applies a merge function. With `explain=True`, the entry's `trace` lists each step
+        of the request, as for `put` and `delete`.
         """
         flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout, sites))
         return await self._driver.run(explained(flow) if explain else flow)

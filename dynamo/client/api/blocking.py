@@ -129,7 +129,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     ) -> Entry[T]:
         """Return an Entry with all of the key's siblings, its context and its expiry.
 
-        With `explain=True`, its `trace` lists each step of the request, as for `put` and `delete`.
+        It never applies a merge function. With `explain=True`, the entry's `trace` lists each step
+        of the request, as for `put` and `delete`.
         """
         flow = operations.read(self._calls, key, ReadArgs(r, pr, sloppy, timeout, sites))
         return self._driver.run(explained(flow) if explain else flow)
@@ -394,6 +395,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
         A scan visits every partition, whatever the prefix; to list related keys, use a `group`.
         It includes the groups whose names start with `prefix`; their entries have `.group` set.
+
+        `entry.value` applies the bucket's merge function, and does not write the result back.
         """
         return Scan(self, self._calls.scan(prefix, after, r, partial))
 
@@ -414,7 +417,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         Intermediate states may be skipped, but the latest always arrives, and an older state never
         follows a newer one. Deletes, expiry and siblings are changes too. With `after`, an Entry or
         its `etag`, the first state is skipped if it is that version. After the first state, failed
-        reads are retried for `retry_for` seconds before their error is raised.
+        reads are retried for `retry_for` seconds before their error is raised. A watch never
+        applies a merge function: if `entry.conflict` is true, call yours with `entry.siblings`.
 
         On a group, omit `key` to get every entry in order, and then each one that changes. The
         watch's `initial_complete` tells the two apart. With `from_now`, this call reads the current
@@ -450,7 +454,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         keys that start with it. For the next `limit` entries, pass the last entry's key as `after`.
 
         Each key has the guarantees of a read at `r`, but the result is not a snapshot. The iterator
-        is lazy, and `timeout` applies to each of its requests.
+        is lazy, and `timeout` applies to each of its requests. `entry.value` applies the bucket's
+        merge function, and does not write the result back.
         """
         span = span_of(start, stop, prefix, after, reverse)
         return Range(self, self._calls.range(span, limit, ReadArgs(r=r, timeout=timeout)))

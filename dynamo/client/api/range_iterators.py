@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from dynamo.client.calls.operations import scanned_entry
+from dynamo.client.calls.operations import listed_entry
 from dynamo.client.calls.ranges import RangeWalk
 from dynamo.client.calls.results import LiveEntry
 from dynamo.client.calls.view import View
@@ -39,7 +39,7 @@ class Range(_Range[T]):
                 raise StopIteration
             self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._driver)
-        return scanned_entry(self._group._calls, scanned, LiveEntry)
+        return listed_entry(self._group._calls, scanned)
 
 
 class AsyncRange(_Range[T]):
@@ -56,4 +56,4 @@ class AsyncRange(_Range[T]):
                 raise StopAsyncIteration
             await self._group._driver.run_batch(self._binding.apply(self._walk.fetch()))
         self._binding.check(self._group._driver)
-        return scanned_entry(self._group._calls, scanned, LiveEntry)
+        return listed_entry(self._group._calls, scanned)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Any, Generic, TypeVar
 
-from dynamo.client.calls.operations import scanned_entry
+from dynamo.client.calls.operations import listed_entry
 from dynamo.client.calls.results import LiveEntry
 from dynamo.client.calls.scan import ScanWalk
 from dynamo.client.calls.view import View
@@ -77,7 +77,7 @@ class Scan(_Scan[T]):
             self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
         self._binding.check(self._bucket._driver)
-        return scanned_entry(self._bucket._calls, scanned, LiveEntry)
+        return listed_entry(self._bucket._calls, scanned)
 
     def close(self) -> None:
         """Stop the scan. This is optional, because no request is in flight between entries."""
@@ -111,7 +111,7 @@ class AsyncScan(_Scan[T]):
             await self._bucket._driver.run_batch(self._binding.apply(self._walk.fetch()))
             scanned = self._walk.take()
         self._binding.check(self._bucket._driver)
-        return scanned_entry(self._bucket._calls, scanned, LiveEntry)
+        return listed_entry(self._bucket._calls, scanned)
 
     async def aclose(self) -> None:
         """Stop the scan, like `Scan.close`."""

@@ -31,12 +31,12 @@ from dynamo.client.calls.batch import (
 from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.converged import SHORTEST_MS, Convergence
 from dynamo.client.calls.responses import Expiry, Identical, response_of
-from dynamo.client.calls.results import Entry, Written, expiry_of
+from dynamo.client.calls.results import Entry, LiveEntry, Written, expiry_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.calls.trace import summary
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
-from dynamo.client.errors import DynamoError, KeyMissing, WrongType
+from dynamo.client.errors import ConflictError, DynamoError, KeyMissing, WrongType
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds, bucket_prefix
 from dynamo.client.protocol.binding import Binding
@@ -154,13 +154,18 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) ->
     if not contexts.updates_shared:
         calls.callers.shared.record_context(full, context, len(values))
     contexts.read(full, began, context, op.ended_ms, len(values))
+
+    def conflict() -> ConflictError:
+        hint = writing.conflict_hint(calls, siblings, None if kind is Entry else merges.raise_)
+        return writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False, hint)
+
     return kind(
         key,
         siblings,
         [value[m.VALUE_STAMP_MS] / 1000 for value in values],
         Context(context),
         summary(op, response.acked),
-        lambda: writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False),
+        conflict,
         expiry_of(op.response.values),
         None if full[0] else shown_group(full),
         bool(response.degraded),
@@ -170,6 +175,20 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) ->
 def scanned_entry(calls: CallContext, scanned: ScannedKey, kind: type[E]) -> E:
     """Build a scan's next entry. Prefetched keys count as read only from this point."""
     return entry_of(calls, shown_key(scanned.full), scanned.began, scanned.op, kind)
+
+
+def listed_entry(calls: CallContext, scanned: ScannedKey) -> LiveEntry[Any]:
+    """Build the next entry of a scan or range. Its siblings are merged when `value` is first used.
+
+    An error of the merge function therefore does not end the listing.
+    """
+    entry = scanned_entry(calls, scanned, LiveEntry)
+    if len(entry.siblings) > 1 and (merge := calls.merge_function()) is not merges.raise_:
+        # This decodes the siblings again, in case the function changes its arguments.
+        response = response_of(scanned.op)
+        arguments = calls, entry.key, response.values, response.context, merge, None, False
+        entry._merge = cache(partial(writing.single_value, *arguments))
+    return entry
 
 
 # --- writes ---------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from dynamo.client.calls.responses import Identical
@@ -51,6 +52,7 @@ class Entry(Generic[T]):
     __slots__ = (
         "_conflict",
         "_identical",
+        "_merge",
         "context",
         "degraded",
         "expires_at",
@@ -83,6 +85,7 @@ class Entry(Generic[T]):
         self.context = context
         self.trace = trace
         self._conflict = conflict
+        self._merge: Callable[[], T] | None = None  # returns the merged value of a listed entry
 
     @property
     def etag(self) -> str:
@@ -102,6 +105,8 @@ class Entry(Generic[T]):
     @property
     def value(self) -> T | None:
         """The value, or None if there is none. Raises ConflictError if there is a conflict."""
+        if self._merge is not None:
+            return self._merge()
         if self.conflict:
             raise self._detached() if self._conflict is None else self._conflict()
         return self.siblings[0] if self.siblings else None
@@ -120,15 +125,32 @@ class Entry(Generic[T]):
         conflict = None if self._conflict is None else LocalFunction(self._conflict)
         siblings = Identical(self.siblings) if self._identical else self.siblings
         parts = self.key, siblings, self.stamps, self.context, self.trace, conflict
-        return type(self), (*parts, self.expires_at, self.group, self.degraded)
+        state = None if self._merge is None else (None, {"_merge": _picklable(self._merge)})
+        return type(self), (*parts, self.expires_at, self.group, self.degraded), state
 
     def __repr__(self) -> str:
         group = "" if self.group is None else f" in group {self.group!r}"
         return f"<Entry {self.key!r}{group}: {self.siblings!r}>"
 
 
+def _picklable(merge: Callable[[], T]) -> Callable[[], T]:
+    """Merge now, because another process has neither the client nor its merge function."""
+    try:
+        return partial(_identity, merge())
+    except Exception:  # in another process, `value` raises ConflictError instead
+        return LocalFunction(merge)
+
+
+def _identity(value: T) -> T:
+    return value
+
+
 class LiveEntry(Entry[T]):
-    """An entry of a scan or range, which always has a value."""
+    """An entry of a scan or range, which always has a value.
+
+    If the bucket has a merge function, `value` is the merged value, which is not written back.
+    `siblings` and `conflict` still describe what is stored.
+    """
 
     __slots__ = ()
 
@@ -136,7 +158,7 @@ class LiveEntry(Entry[T]):
 
         @property
         def value(self) -> T:
-            """The value. Raises ConflictError if there is a conflict."""
+            """The value. Siblings are merged, or raise ConflictError without a merge function."""
 
 
 class Written:

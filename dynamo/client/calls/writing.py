@@ -70,6 +70,12 @@ EQUAL_SIBLINGS = (
     f"For a cache, {LAST_WRITE_WINS}. If each is a separate change, such as an increment, call "
     ".resolve(value), and make such changes with modify(key, function)"
 )
+NEVER_MERGED = "read() and watches never merge siblings"
+MERGE_NOT_APPLIED = (
+    f"{NEVER_MERGED}. Use get(key), which applies the bucket's merge function, or call that "
+    "function with entry.siblings"
+)
+MERGE_UNDECIDED = "The merge function raised Undecided. Inspect .siblings and call .resolve(value)"
 
 # Takes a response's values and context. Returns the payload and flags that replace the values, or
 # None to leave them unchanged.
@@ -236,7 +242,8 @@ def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[
         # An explicit `raise_` means that the caller resolves every conflict itself.
         if merge is merges.raise_ and not isinstance(values, Identical):
             siblings = calls.decode_all(key, values)
-            raise conflict_error(calls, key, siblings, context, Expiry.of(values), maybe_applied)
+            expiry, hint = Expiry.of(values), conflict_hint(calls, siblings, merge)
+            raise conflict_error(calls, key, siblings, context, expiry, maybe_applied, hint)
         if is_delete:
             return b""
         if merge is None or merge is merges.raise_:
@@ -390,7 +397,8 @@ def merge_siblings(
     except merges.Undecided:
         if isinstance(siblings, Identical):
             return siblings[0]
-        raise conflict_error(calls, key, siblings, context, expiry, maybe_applied) from None
+        hint = conflict_hint(calls, siblings, merge)
+        raise conflict_error(calls, key, siblings, context, expiry, maybe_applied, hint) from None
     calls.driver.metrics.merges += 1
     return merged
 
@@ -402,6 +410,7 @@ def conflict_error(
     context: bytes,
     expiry: Expiry,
     maybe_applied: bool,
+    hint: str,
 ) -> ConflictError:
     """Count a conflict, and build the error through which the caller can resolve it."""
     seen = Context(context)
@@ -412,9 +421,18 @@ def conflict_error(
         siblings=siblings,
         context=seen,
         resolve=lambda value, ttl: calls.driver.run(resolve(calls, key, value, seen, ttl, expiry)),
-        hint=EQUAL_SIBLINGS if _are_equal(siblings) else DIFFERENT_SIBLINGS,
+        hint=hint,
         maybe_applied=maybe_applied,
     )
+
+
+def conflict_hint(calls: CallContext, siblings: list[Any], tried: Merge | None) -> str:
+    """Return the advice for a conflict. `tried` is None if the call never merges siblings."""
+    has_function = calls.merge_function() is not merges.raise_
+    advice = EQUAL_SIBLINGS if _are_equal(siblings) else DIFFERENT_SIBLINGS
+    if tried is None:
+        return MERGE_NOT_APPLIED if has_function else f"{advice}. Note that {NEVER_MERGED}"
+    return MERGE_UNDECIDED if has_function or tried is not merges.raise_ else advice
 
 
 def _are_equal(siblings: list[Any]) -> bool:
