@@ -1,4 +1,4 @@
-"""Keeps the module paths and top-level names of releases up to 0.6.0 importable.
+"""Keeps the module paths of releases up to 0.7.0, and the top-level names up to 0.6.0, importable.
 
     moved.toml   the table of old and current paths
     moved        resolves an old path, using that table

@@ -7,7 +7,9 @@ order. A definition that has moved under the same name needs no argument, unless
 ambiguous. The script lists the released names that it cannot find and exits with 1; give each a
 successor, or move its definition to `dynamo/_compat/legacy.py`.
 
-Only the paths and names of releases up to 0.6.0 are kept. Later internal names need no entry.
+The paths and names of releases up to 0.6.0 are kept, and the module paths of 0.7.0. Later internal
+names need no entry.
+
 Private names are kept if an argument names their successor, because pickles refer to some of them.
 """
 
@@ -81,8 +83,8 @@ def names_of(revision: str) -> dict[str, list[str]]:
 
 
 def released() -> Inventory:
-    """List the modules of the releases up to 0.6.0, each with its `own_names`."""
-    modules: Inventory = {}
+    """List the modules of the releases up to 0.7.0, with their `own_names` up to 0.6.0."""
+    modules: Inventory = {module: {} for module in names_of(RELEASES["0.7.0"])}
     for release in WITH_STABLE_INTERNALS:
         for module, names in names_of(RELEASES[release]).items():
             modules.setdefault(module, {}).update(dict.fromkeys(names, ""))
