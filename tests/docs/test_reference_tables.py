@@ -33,18 +33,18 @@ def number(text: str) -> int:
     return (int(base.replace(",", "")) ** int(power or 1) - int(less or 0)) * UNITS.get(unit, 1)
 
 
-def main_limits() -> dict[str, int]:
-    """Return the limits on the users' page: its table, and the advice on groups below that."""
-    limits = {row[0]: number(row[1]) for row in rows("reference/limits.md", "Hard limits")}
-    page = (DOCS / "reference/limits.md").read_text("utf-8")
-    (advice,) = re.findall(r"should have at most ([\d,]+) rows", page)
-    return limits | {"rows in a group (advisory)": number(advice)}
+def user_limits() -> list[tuple[str, int]]:
+    """Return the limits on the users' page: its tables, and the advice on groups."""
+    page = "reference/limits.md"
+    tables = rows(page, "Hard limits") + rows(page, "Other limits")
+    (advice,) = re.findall(r"should have at most ([\d,]+) rows", (DOCS / page).read_text("utf-8"))
+    return [(row[0], number(row[1])) for row in [*tables, ["rows in a group (advisory)", advice]]]
 
 
-SOURCES = dict(rows("internals/limits.md", "Sources of the main limits"))
-OTHERS = rows("internals/limits.md", "Other limits") + rows("internals/console.md", "Limits")
-LIMITS = {name: (most, SOURCES.get(name, "")) for name, most in main_limits().items()}
-LIMITS |= {row[0]: (number(row[1]), row[3]) for row in OTHERS}
+SOURCES = tomllib.loads(Path(__file__).with_name("limit_sources.toml").read_text("utf-8"))
+INTERNAL = rows("internals/limits.md", "Internal bounds")
+LIMITS = {name: (most, SOURCES.get(name, "")) for name, most in user_limits()}
+LIMITS |= {row[0]: (number(row[1]), row[3]) for row in INTERNAL}
 SECTIONS = {f"[{name}]": kind for name, kind in config._SECTIONS.items()}
 SECTIONS["[[members]]"] = config.MemberSection
 
@@ -60,9 +60,9 @@ def test_every_setting_is_documented_with_its_default(section: str) -> None:
     assert documented == msgspec.structs.asdict(kind(**required))
 
 
-def test_each_main_limit_has_a_source_and_is_listed_once() -> None:
-    assert list(SOURCES) == list(main_limits())
-    assert len(LIMITS) == len(SOURCES) + len(OTHERS)
+def test_each_limit_has_a_source_and_is_listed_once() -> None:
+    assert sorted(SOURCES) == sorted(name for name, _ in user_limits())
+    assert len(LIMITS) == len(SOURCES) + len(INTERNAL)
 
 
 @pytest.mark.parametrize(

@@ -53,9 +53,12 @@ class Exemption(Enum):
     OVERLOAD = "| requests in flight per node | 20,000 | `Overloaded` |"
     RECREATED_RING = "Initial members that lose their disks together create the original ring again"
     RESENT_PUT = (
-        "A resent put may reappear after it was replaced or deleted: until the replicas converge, "
-        "or permanently if its id is lost first, with a disk or node, or in an eviction beyond "
-        "`ids_max`. Nodes report evictions, and evict the ids of known resent puts last."
+        "A resent put may reappear after it was replaced or deleted, in two ways: - Temporarily, "
+        "until the replicas have converged. - Permanently, if the record of its id is lost before "
+        "they converge. The record can be lost with a disk or a node. A node also evicts ids when "
+        "it has more than `ids_max` of them, which is 500,000 by default. That usually takes a "
+        "long outage of another node. Nodes report evictions, and evict the ids of known resent "
+        "puts last."
     )
     SINGLE_CLOCK = "Freeing an expired value during an outage needs the clocks of two nodes."
     STALLED_INCREMENT = (
