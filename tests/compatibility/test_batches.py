@@ -13,13 +13,13 @@ import dynamo.admin
 from dynamo.admin.survey import collect_survey
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import code_of, environment
+from tests.support.releases import RELEASES, code_of, environment
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
 
-BEFORE_BATCHES = "f462420c"  # 0.7.0
+BEFORE_BATCHES = RELEASES["0.7.0"]
 KEYS = [f"key{number}" for number in range(100)]
 POLL_S, WAIT_S = 0.25, 60
 

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.values import causal_context as cc
 from dynamo.core.values import crdt
-from tests.support.releases import code_of, environment
+from tests.support.releases import RELEASES, code_of, environment
 
 pytestmark = pytest.mark.thorough
 
@@ -23,8 +23,8 @@ print(packed.encode(packed.apply(state, [[[], crdt.ADD, b"old"]], b"c" * 12, 1, 
 """
 
 
-@pytest.mark.parametrize("revision", ["fe3148df", "f462420c"], ids=["0.6.0", "0.7.0"])
-def test_an_earlier_release_keeps_the_contents_and_the_tags(revision):
+@pytest.mark.parametrize("release", ["0.6.0", "0.7.0"])
+def test_an_earlier_release_keeps_the_contents_and_the_tags(release):
     tag = (1 << cc.TAG_BITS) - 1
     entries = frozenset({(cc.SINCE, 1_700_000_000_000, 0), (cc.RESENT, 1_700_000_000_000, tag)})
     empty = crdt.CrdtState(crdt.SET, removed=entries)
@@ -33,7 +33,9 @@ def test_an_earlier_release_keeps_the_contents_and_the_tags(revision):
         crdt.apply(empty, [[[], crdt.ADD, b"resent"]], B, 1, 1, {}, tag),
     ]
     command = [sys.executable, "-c", OLD_NODE, *(crdt.encode(state).hex() for state in states)]
-    printed = subprocess.check_output(command, env=environment(code_of(revision)), text=True)
+    printed = subprocess.check_output(
+        command, env=environment(code_of(RELEASES[release])), text=True
+    )
     result = crdt.decode(bytes.fromhex(printed))
     assert crdt.value(result, bytes) == {b"after a gap", b"resent", b"old"}
     assert result.removed == entries

@@ -18,10 +18,11 @@ import pytest
 from tests.support import ROOT
 from tests.support.pages import DOCS, commands
 from tests.support.procedures import STEP, Step, Terminal
+from tests.support.releases import RELEASES
 
 HERE = Path(__file__).parent
 PAGE = DOCS / "operating/containers.md"
-RELEASE_0_7 = "f462420c"
+RELEASE_0_7 = RELEASES["0.7.0"]
 COMMAND_TIMEOUT_S = 3_600  # compiling the image takes longest
 COMPILES = os.environ.get("CONTAINER_TESTS_COMPILE") != "0"
 VOLUMES = 24  # each claim uses one up, because they are not emptied
