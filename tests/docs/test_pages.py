@@ -36,7 +36,8 @@ from tests.support.pages import (
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
-ELSEWHERE = RECOVERY, THREE_HOSTS  # see tests/system for the second
+UPGRADE = DOCS / "operating/upgrade.md"  # its own test starts from the previous release
+ELSEWHERE = RECOVERY, UPGRADE, THREE_HOSTS  # see tests/system for the last
 WITH_COMMANDS = [x for x in PAGES[1:] if x not in ELSEWHERE and script(x.read_text("utf-8"))]
 # Replacements that make a page's commands cheaper. With `-m slow`, they also run as written.
 INIT = "dynamo config init prod"

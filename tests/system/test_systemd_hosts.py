@@ -16,25 +16,21 @@ from pathlib import Path
 
 import pytest
 
-import dynamo
-from tests.support import ROOT
+from tests.support import ROOT, upgrade_runbook
 from tests.support.debian_hosts import DebianHosts
 from tests.support.debian_hosts import debian_hosts as debian_hosts
 from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_output
 from tests.support.procedures import Terminal, section, steps
 from tests.support.releases import RELEASES
+from tests.support.upgrade_runbook import CURRENT, PREVIOUS
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
 
-CURRENT, PREVIOUS = dynamo.__version__, "0.6.0"
 WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
-UPGRADE, SECURITY, CHANGES, BACKUPS, RECOVERY, OPERATE = (
+SECURITY, CHANGES, BACKUPS, RECOVERY, OPERATE = (
     DOCS / f"operating/{name}.md"
-    for name in (
-        *("upgrade", "security", "change-the-ring"),
-        *("backup-and-repair", "disaster-recovery", "operate"),
-    )
+    for name in ("security", "change-the-ring", "backup-and-repair", "disaster-recovery", "operate")
 )
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
@@ -92,11 +88,18 @@ class Operator(Terminal):
         super().__init__(hosts.shared, hosts.login(WORKSTATION), None)
         self.hosts = hosts
         self.expected = {"7": "tea"}  # from the guide
+        self.members: tuple[int, ...] = MEMBERS
         self.round = 0
         self.run("export PATH=/opt/dynamo/bin:$PATH")
 
     def type_in(self, text: str) -> str:
         return self.run(text.rstrip("\n"))
+
+    def can_run(self, command: str) -> bool:
+        return True
+
+    def break_installation(self, number: int) -> None:
+        self.hosts.run(number, "rm -r /opt/dynamo/lib/python3*/site-packages/msgspec")
 
     def install(self, number: int, release: str) -> None:
         self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
@@ -126,14 +129,14 @@ class Operator(Terminal):
         self.run(f"python -c {shlex.quote(APPLICATION)} {self.folder}/changes.json")
         self.expected = {key: value for key, value in (self.expected | changes).items() if value}
 
-    def verify(self, members: tuple[int, ...] = MEMBERS) -> None:
+    def verify(self) -> None:
         """Check every key on all of its replicas, the units, and the owner of every file."""
         self.run("dynamo health --wait 120s")
         program = f"python -c {shlex.quote(APPLICATION)}"
         self.run(f"DYNAMO_KEY=shop.key {program} > {self.folder}/keys.json")
         stored = json.loads((self.folder / "keys.json").read_text())
         assert stored == {key: [value] for key, value in self.expected.items()}
-        for number in members:
+        for number in self.members:
             shown = "systemctl show --value -p ActiveState -p UnitFileState -p NRestarts"
             state = self.hosts.run(number, f"{shown} dynamo@n{number}")
             assert sorted(state.split()) == ["0", "active", "enabled"]
@@ -166,11 +169,8 @@ def deploy(operator: Operator, release: str) -> str:
 
 def upgrade(operator: Operator) -> None:
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
-    operator.run(f"pip install --quiet dynamo_ring-{CURRENT}-*.whl")
-    commands = for_wheel(CURRENT, text_of(UPGRADE, "Rolling upgrade"))
-    for number in MEMBERS:
-        operator.type_in(for_host(number, commands))
-        operator.write()
+    upgrade_runbook.follow(operator, "Prepare", changes={"all 3 ": "all 4 "})
+    upgrade_runbook.upgrade_nodes(operator, MEMBERS)
     assert PREVIOUS not in operator.run("dynamo version")
 
 
@@ -229,6 +229,13 @@ def restore_every_machine(operator: Operator, backup: str) -> None:
     for number in (0, 1):
         text = text_of(RECOVERY, "Every machine is lost", number=number)
         operator.type_in(text.replace("saved", backup).replace("in 1 2 3;", "in 1 2 3 4;"))
+
+
+def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
+    deploy(operator, PREVIOUS)
+    operator.members = (1, 2, 3)
+    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
+    upgrade_runbook.follow_the_page(operator)
 
 
 @pytest.mark.parametrize("release", [PREVIOUS, CURRENT])
