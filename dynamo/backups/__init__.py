@@ -7,6 +7,7 @@
     sets         reads and verifies the backups of a ring, and `coverage` whether they are whole
     retention    deletes old backups, and `failed_runs` incomplete ones. Both use `stored`
     restore_job  one restore: `restore_access` and `restore_duplicates` check it, `restore` copies
+    layout       the node names and settings that a separate ring needs to restore a backup
     stores       finds and opens offline stores, whose rows `keys` merges and `salvage` copies
 
 `admin/backup` asks the nodes for their snapshots, and `server/backups` takes them. Nothing here

@@ -291,9 +291,55 @@ def test_restore_with_different_ring_settings_is_refused_without_changes(
         argv = ["restore", str(saved / "n1"), "-c", staging.file("n1"), *more]
         _, err = run_text(staging.capsys, *argv, code=exits.REFUSED)
         assert said in err
+        assert "--from-backup" in err
         assert "`dynamo import FILE --url NEW_RING`" in " ".join(err.split())
         assert "127.0.0.1:9" not in err, "DYNAMO_URL names production"
     assert sorted(staging.folder.rglob("*")) == before
+
+
+def test_files_from_a_backup_have_its_node_names_and_fixed_settings(
+    tmp_path: Path, capsys: Out
+) -> None:
+    saved, folder = tmp_path / "saved", tmp_path / "staging"
+    with dynamo.local(sites={"eu": 1}, n=1, partitions=4) as ring:
+        ring.change([{"verb": "replace", "node": ring.nodes[0], "by": ring.add_node("db")}])
+        run_json(capsys, "backup", str(saved), "--fetch", "--url", ring.url)
+    report = run_json(capsys, "config", "init", str(folder), "--from-backup", str(saved))
+    assert report["files"] == [str(folder / "db.toml")]
+    assert not any("node start" in step for step in report["next"]), "it would start an empty ring"
+    config = load(folder / "db.toml", {}, make=False).config
+    assert (config.partitions, config.n, config.first_site) == (4, 1, "eu")
+    assert run_json(capsys, "restore", str(saved / "db"), "-c", report["files"][0])["own_ring"]
+
+
+@pytest.mark.parametrize("part", ["", "n2"], ids=["whole", "one part"])
+def test_files_from_a_backup_place_its_nodes_on_the_hosts_in_order(
+    saved: Path, tmp_path: Path, capsys: Out, part: str
+) -> None:
+    hosts = ["127.0.0.3", "127.0.0.2", "127.0.0.2"]
+    options = ["--from-backup", str(saved / part), "--hosts", ",".join(hosts)]
+    run_json(capsys, "config", "init", str(tmp_path), *options)
+    members = load(tmp_path / "n1.toml", {}, make=False).members
+    assert [(x.name, x.host) for x in members] == [*zip(NAMES, hosts, strict=True)]
+
+
+@pytest.mark.parametrize(
+    ("part", "options", "code"),
+    [
+        ("", ["--hosts", "127.0.0.1,127.0.0.2"], exits.USAGE),
+        ("", ["--nodes", "3"], exits.USAGE),
+        ("", ["--site", "us"], exits.USAGE),
+        ("", ["--join", "n1.toml"], exits.USAGE),
+        ("missing", [], exits.USAGE),
+        ("ring", [], exits.REFUSED),  # data directories instead of backups
+    ],
+)
+def test_no_files_are_written_for_a_wrong_backup_or_conflicting_options(
+    saved: Path, tmp_path: Path, capsys: Out, part: str, options: list[str], code: int
+) -> None:
+    argv = ["config", "init", str(tmp_path / "staging"), "--from-backup", str(saved / part)]
+    run_text(capsys, *argv, *options, code=code)
+    assert not (tmp_path / "staging").exists()
 
 
 def test_steps_for_a_joining_node_name_its_ring_rather_than_that_of_the_environment(

@@ -16,6 +16,7 @@ from dynamo.client.formatting import join_words, plural
 from dynamo.core.base.credentials import looks_like_a_secret
 
 if TYPE_CHECKING:
+    from dynamo.backups.layout import BackupLayout
     from dynamo.server.config import Settings
 
 MADE_MAX = 100
@@ -282,6 +283,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init ring --hosts db1,db2,db3 --nodes-per-host 4   three large machines
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
+    dynamo config init staging --from-backup saved   a separate ring for restoring a backup
     """,
     common_help=NO_RING,
 )
@@ -292,6 +294,13 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     metavar="FILE",
     help="Configure new nodes for the ring of this existing configuration file. DIR defaults to "
     "the directory of FILE.",
+)
+@click.option(
+    "--from-backup",
+    type=click.Path(path_type=Path),
+    metavar="BACKUP",
+    help="Configure a separate ring into which this backup can be restored. It gets the backup's "
+    "node names, partitions, n and first site.",
 )
 @click.option(
     "--nodes",
@@ -352,6 +361,7 @@ def init(
     shell: Shell,
     directory: Path | None,
     join: Path | None,
+    from_backup: Path | None,
     zone: str,
     force: bool,
     secure: bool,
@@ -380,6 +390,10 @@ def init(
         except ValueError as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
     places = _hosts(hosts, nodes, nodes_per_host)
+    if from_backup is not None:
+        if join or nodes or wanted["site"]:
+            raise click.UsageError("--from-backup cannot be used with --join, --nodes or --site")
+        wanted["layout"], places = _layout_and_hosts(from_backup, places if hosts else [])
     if join is None:
         if zone:
             raise click.UsageError(
@@ -396,6 +410,19 @@ def init(
             )
         del wanted["name"]
         write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
+
+
+def _layout_and_hosts(backup: Path, hosts: list[str]) -> tuple[BackupLayout, list[str]]:
+    """Read a backup's layout, and return it with the host of each of its nodes."""
+    from dynamo.backups.layout import read_layout
+
+    layout = read_layout(backup)
+    if hosts and len(hosts) != len(layout.names):
+        raise click.UsageError(
+            f"--hosts places {plural(len(hosts), 'node')}, but the ring of {backup} has "
+            f"{join_words(layout.names)}: list a host for each. A host can be repeated"
+        )
+    return layout, hosts or [LOOPBACK] * len(layout.names)
 
 
 def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:

@@ -32,6 +32,7 @@ from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
+    from dynamo.backups.layout import BackupLayout
     from dynamo.core.cluster.ring import Member
     from dynamo.server.config import Settings
 
@@ -70,7 +71,7 @@ secret_file = "cluster.secret"  # {secret}
 {admin}{first_site}n = {n}  # initial replication factor; change it with `dynamo cluster replicas`
 r = 0  # replicas that must respond to a read; 0 means a quorum
 w = 0  # replicas that must acknowledge a write; 0 means a quorum
-
+{partitions}
 # The initial members. Use the same list in every file. To add nodes to the running ring:
 # dynamo config init --join {file}
 # Replicas are spread across zones. Set a member's zone = "a" only before the first start.
@@ -106,14 +107,13 @@ def write(
     site: str | None = None,
     engine: str | None = None,
     limits_width: bool = False,
+    layout: BackupLayout | None = None,
 ) -> None:
     """Write and validate the configuration of a new ring, then print the next steps."""
-    nodes = len(hosts)
     members = _members(hosts, 1, client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT)
-    files = {
-        directory / ("dynamo.toml" if nodes == 1 else f"{member['name']}.toml"): member
-        for member in members
-    }
+    files = _files_of(directory, members, layout)
+    members = [*files.values()]
+    n = layout.n if layout else COPIES  # also where there are fewer nodes: the ring may grow
     _refuse_existing(list(files), force)
     make_directory(directory, 0o777)
     keys = None
@@ -140,16 +140,31 @@ def write(
             admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} can issue other access keys\n'
             if keys
             else "",
-            first_site=_first_site_line(site or DEFAULT_SITE),
-            n=COPIES,  # also where there are fewer nodes: the ring may grow
+            first_site=_first_site_line(layout.first_site if layout else site or DEFAULT_SITE),
+            n=n,
+            partitions=f"partitions = {layout.partitions}\n" if layout else "",
             members=listed,
         )
         write_user_file(file, text)
     settings = _check(directory, [*files], keys.new_files if keys else [])
-    width = SCATTER_WIDTH if limits_width and nodes > SCATTER_WIDTH + 1 else 0
-    warnings = layout_warnings(settings.members, COPIES)
-    _print_result(shell, directory, files, keys is not None, width, warnings)
+    if layout:
+        _print_restore_step(shell, files)
+    else:
+        width = SCATTER_WIDTH if limits_width and len(hosts) > SCATTER_WIDTH + 1 else 0
+        warnings = layout_warnings(settings.members, n)
+        _print_result(shell, directory, files, keys is not None, width, warnings)
     _warn_of_ports(shell, members)
+
+
+def _files_of(
+    directory: Path, members: list[MemberAddresses], layout: BackupLayout | None
+) -> dict[Path, MemberAddresses]:
+    """Return the member for each file to write. A backup's layout determines their names."""
+    if layout:
+        members = [x | {"name": name} for x, name in zip(members, layout.names, strict=True)]
+    elif len(members) == 1:
+        return {directory / "dynamo.toml": members[0]}
+    return {directory / f"{member['name']}.toml": member for member in members}
 
 
 def _members(
@@ -447,6 +462,20 @@ def _print_result(
     _print_steps(shell, "Next:", files, commands)
     for warning in warnings:
         shell.notify(f"\nWarning: {warning}")
+
+
+def _print_restore_step(shell: Shell, files: dict[Path, MemberAddresses]) -> None:
+    """Print no command that starts a node, which would create an empty ring before the restore."""
+    from dynamo.backups.restore_job import COPY_PROCEDURE
+
+    url = f"dynamo://{','.join(member['client'] for member in files.values())}"
+    runbook = f"dynamo docs {COPY_PROCEDURE}"
+    if shell.json:
+        shell.emit({"files": [str(file) for file in files], "url": url, "next": [runbook]})
+        return
+    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
+    shell.print(f"The new ring's URL is {url}")
+    shell.print(f"\nNext, restore every node before you start any of them:\n  {runbook}")
 
 
 def _starts(files: dict[Path, MemberAddresses]) -> Iterator[str]:

@@ -99,6 +99,15 @@ def weights(rows: Mapping[bytes, bytes]) -> dict[str, int]:
     return {name: desired.weight for name, desired in _items(rows, "w").items()}
 
 
+def node_names(rows: Mapping[bytes, bytes], saved: Collection[str]) -> tuple[set[str], set[str]]:
+    """Return the nodes that a copy must have, and those that it may have."""
+    needed = {name for x in _items(rows, "r").values() for name in (*x.current, *x.next)}
+    needed |= {name for goal in _items(rows, "g").values() for name in goal.owners}
+    members = {name for name, x in _items(rows, "w").items() if x.status in (IN, LEAVING)}
+    # A node in `saved` may have been joining or leaving, whatever this node recorded about it.
+    return needed, needed | members | set(saved)
+
+
 def _check(
     rows: Mapping[bytes, bytes],
     members: Sequence[Member],
@@ -106,23 +115,19 @@ def _check(
     n: int,
     saved: Collection[str],
 ) -> None:
-    ownerships, goals, statuses = (_items(rows, kind) for kind in "rgw")
+    ownerships = _items(rows, "r")
     if len(ownerships) != partitions:
         raise CloneMismatch(
             f"the source ring has {len(ownerships)} partitions, but this one has {partitions}: set "
             f"partitions = {len(ownerships)} in every node's configuration file"
         )
-    owners = [(*item.current, *item.next) for item in ownerships.values()]
-    owners += [item.owners for item in goals.values()]
     copies = max(len(item.current) for item in ownerships.values())
     if copies > n and SITES_IN_USE not in rows:
         raise CloneMismatch(
             f"the source ring has a replication factor of {copies}: set n = {copies} for all nodes"
         )
-    needed = {name for names in owners for name in names}
-    known = needed | {name for name, desired in statuses.items() if desired.status in (IN, LEAVING)}
+    needed, known = node_names(rows, saved)
     given = {member.name for member in members}
-    known |= set(saved)  # one that was joining or leaving, whatever this node recorded about it
     if not needed <= given <= known:
         raise CloneMismatch(
             f"the source ring has the nodes {_listed(known)}, but this one has {_listed(given)}: "

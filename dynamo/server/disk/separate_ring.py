@@ -39,6 +39,7 @@ ALTERNATIVE = (
     "; or create a new ring and move the data with `dynamo export FILE --url SOURCE_RING` and "
     "`dynamo import FILE --url NEW_RING`"
 )
+MATCHING_FILES = ". To generate matching files, run `dynamo config init DIR --from-backup BACKUP`"
 
 
 class RestoreError(ValueError):
@@ -177,7 +178,7 @@ def layout_of(settings: Settings) -> RingLayout:
     if not settings.members:
         raise RestoreError(
             "restoring into a separate ring needs its initial members: list all of them in "
-            f"[[members]] of each configuration file{ALTERNATIVE}"
+            f"[[members]] of each configuration file{ALTERNATIVE}{MATCHING_FILES}"
         )
     config = settings.config
     return RingLayout(settings.members, config.partitions, config.n, config.first_site)
@@ -190,7 +191,10 @@ def weights(data: Path) -> dict[str, int]:
 
 def check(data: Path, me: str, layout: RingLayout) -> None:
     """Raise RestoreError unless the data can be used by node `me` in a ring with this layout."""
-    _changes(read_space(data, RING)[1], me, layout)
+    try:
+        _changes(read_space(data, RING)[1], me, layout)
+    except RestoreError as error:
+        raise RestoreError(f"{error}{MATCHING_FILES}") from None
 
 
 def convert(data: Path, me: str, layout: RingLayout, relabel: Callable[[str], str]) -> None:
