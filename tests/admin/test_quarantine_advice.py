@@ -17,8 +17,8 @@ from dynamo.client.encoding.codec import AUTO
 from dynamo.server.security.keyring import new_pair, write_key
 from tests.support.faulty_ring import FaultyRing, run_twice
 from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use_transport
-from tests.support.pages import DOCS
-from tests.support.procedures import steps
+from tests.support.pages import DOCS, blocks, commands
+from tests.support.procedures import section
 
 VALUE = (bytes([AUTO]) + msgspec.msgpack.encode(7)).decode()
 
@@ -145,11 +145,18 @@ def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     hand.settle(6_000)
     run_cli(capsys, "health", code=exits.UNHEALTHY)
 
-    review, health = steps(DOCS / "operating/backup-and-repair.md", "Backup and restore", 1)
-    export, purge = (x.partition(">>")[0].split()[1:] for x in review.command.split("&&"))
-    assert re.findall(r'"key":"(\w+)"', run_cli(capsys, *export)) == ["deleted"]
-    run_cli(capsys, *purge)
-    assert health.output in run_cli(capsys, *health.command.split()[1:])
+    page = DOCS / "operating/backup-and-repair.md"
+    *_, export, purge, _, health = (
+        x.text.partition(">>")[0].split()[1:] for x in commands(section(page, "Restore one node"))
+    )
+    # These two blocks have no mark, because the page's own test has no quarantined keys.
+    shown = blocks(section(page, "Quarantined keys"))
+    reason, purged = (x.text for x in shown if x.language == "text" and not x.mark)
+    exported = run_cli(capsys, *export)
+    assert re.findall(r'"key":"(\w+)"', exported) == ["deleted"]
+    assert " ".join(reason.split()[:-1]) in " ".join(exported.split())
+    assert purged.strip() in run_cli(capsys, *purge)
+    assert "HEALTHY" in run_cli(capsys, *health)
     hand.run(500)
     assert [hand.read("n2", key, r=3) for key in ("kept", "deleted")] == [[VALUE], []]
 

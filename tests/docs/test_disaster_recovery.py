@@ -20,15 +20,15 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
-from tests.support.pages import DOCS, THREE_HOSTS, commands, shell_environment
-from tests.support.procedures import Step, Terminal, steps
+from tests.support.pages import DOCS, THREE_HOSTS, commands, script, shell_environment
+from tests.support.procedures import Step, Terminal, section, steps
 from tests.support.stand_in_hosts import on_loopback
 
 PAGE = DOCS / "operating/disaster-recovery.md"
 DISK, NODE, QUORUM = "A disk is lost", "A node is lost", "A quorum is lost"
 SITE, FOUNDING_SITE = "A site is lost", "The founding site is lost"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
-BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Backup and restore"
+BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Restore one node"
 RESET, RETURN = "Reset a ring", "A removed node or site returns"
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
@@ -303,11 +303,11 @@ def test_a_node_with_a_revoked_key_returns_its_write_but_no_deleted_key(ring: De
 @pytest.mark.slow
 def test_a_restored_node_ends_healthy_without_a_key_that_was_purged(ring: Deployment) -> None:
     ring.create()
-    backup, *restore = steps(BACKUPS, RESTORE)
-    ring.follow([backup])
+    ring.run("dynamo backup saved --fetch")
     ring.write({"key4": None})
     ring.await_purge()
-    ring.follow(restore + steps(BACKUPS, RESTORE, 1))
+    for block in script(section(BACKUPS, RESTORE)):
+        ring.run(block.text)
     kept = (ring.folder / "kept-n2.jsonl").read_text().splitlines()
     assert [json.loads(line)["key"] for line in kept] == ["key4"]
     ring.verify(*FIRST)

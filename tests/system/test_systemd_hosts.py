@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT, upgrade_runbook
+from tests.support import ROOT, pages, upgrade_runbook
 from tests.support.debian_hosts import DebianHosts
 from tests.support.debian_hosts import debian_hosts as debian_hosts
 from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_output
@@ -259,8 +259,8 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
     rotate_the_secret(operator)
     revert_a_secret_file(operator)
     start_a_node_by_hand(operator)
-    operator.type_in(text_of(BACKUPS, "Backup and restore"))
-    operator.type_in(text_of(BACKUPS, "Backup and restore", number=1))
+    for block in pages.script(section(BACKUPS, "Backup and restore")):
+        operator.type_in(block.text)
     operator.hosts.cut_power(1)
     operator.hosts.boot(1)
     operator.verify()
