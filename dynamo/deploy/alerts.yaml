@@ -186,7 +186,7 @@ groups:
         annotations:
           summary: "rebalancing is stalled on {{ $labels.instance }}"
           action: "run dynamo tasks to see what it is waiting for"
-          runbook: "dynamo docs change-the-ring#follow-or-abort-a-change"
+          runbook: "dynamo docs change-the-ring#a-change-is-stuck"
       - alert: DynamoDiskFillingUp
         expr: dynamo_disk_full_in_seconds < 2 * 86400
         for: 1m

@@ -9,8 +9,8 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.server.config import load
-from tests.support.pages import DOCS, shell_environment
-from tests.support.procedures import steps
+from tests.support.pages import DOCS, commands, shell_environment
+from tests.support.procedures import section
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +29,8 @@ def next_steps(capsys, *arguments):
 
 
 def test_the_printed_steps_are_those_of_the_runbook(capsys):
-    init, *shown = (x.command for x in steps(DOCS / "operating/change-the-ring.md", "Add a node"))
+    procedure = commands(section(DOCS / "operating/change-the-ring.md", "Add a node"))
+    init, *shown = (x.text.strip() for x in procedure if not x.text.startswith("dynamo health"))
     printed = next_steps(capsys, *shlex.split(init)[3:])
     assert printed == [command.removesuffix(" --yes --wait") for command in shown]
 

@@ -37,14 +37,14 @@ from tests.support.pages import (
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
 UPGRADE = DOCS / "operating/upgrade.md"  # its own test starts from the previous release
-ELSEWHERE = RECOVERY, UPGRADE, THREE_HOSTS  # see tests/system for the last
+CHANGES = DOCS / "operating/change-the-ring.md"  # see test_change_the_ring.py
+ELSEWHERE = CHANGES, RECOVERY, UPGRADE, THREE_HOSTS  # see tests/system for the last
 WITH_COMMANDS = [x for x in PAGES[1:] if x not in ELSEWHERE and script(x.read_text("utf-8"))]
 # Replacements that make a page's commands cheaper. With `-m slow`, they also run as written.
 INIT = "dynamo config init prod"
 FEW_PARTITIONS = INIT, f"export DYNAMO_CLUSTER_PARTITIONS=16; {INIT}"
 SMALLER = {
     "operating/sites.md": FEW_PARTITIONS,
-    "operating/change-the-ring.md": FEW_PARTITIONS,
     "operating/backup-and-repair.md": FEW_PARTITIONS,
     "internals/simulator.md": ("measure(1000)", "measure(20)"),
     "internals/testing.md": ("--seeds 0..9", "--seeds 0..1"),
@@ -124,8 +124,6 @@ def test_the_commands_of_a_page_run(page: Path, size: str, tmp_path: Path, site:
         assert shown != script(text), "the entry in SMALLER is out of date"
     printed = type_in(shown, tmp_path, None if page.parent.name == "internals" else site)
     check_output(text, COMMANDS, printed)
-    if page.name == "change-the-ring.md":
-        assert printed.count("DONE: ") == 5, "join, leave, N twice, scatter width"
 
 
 @pytest.mark.parametrize("task", TASKS)

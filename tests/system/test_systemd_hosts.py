@@ -248,7 +248,9 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
     operator.write()
 
     operator.new_host(4, release)
-    operator.type_in(text_of(CHANGES, "Add a node"))
+    operator.run("dynamo health --wait 120s")
+    for block in pages.commands(section(CHANGES, "Add a node")):
+        operator.type_in(block.text)
     operator.verify()
 
     if release == PREVIOUS:
