@@ -65,5 +65,7 @@ def test_source_files_cited_by_the_internals_pages_exist() -> None:
 def test_no_page_repeats_a_paragraph() -> None:
     for page in PAGES:
         if page not in GENERATED:  # related methods and commands share descriptions
-            counts = Counter(page.read_text("utf-8").split("\n\n"))
+            paragraphs = page.read_text("utf-8").split("\n\n")
+            # Each procedure is complete, so numbered steps may be repeated.
+            counts = Counter(x for x in paragraphs if not re.match(r"\d+\. |    ", x))
             assert [text for text, n in counts.items() if n > 1 and len(text) > 100] == [], page
