@@ -20,6 +20,7 @@ from tests.support.pages import (
     Block,
     blocks,
     check_output,
+    commands,
     script,
     three_hosts,
     type_in,
@@ -79,6 +80,26 @@ def test_the_drill_works_beside_a_ring_that_has_reused_a_name(tmp_path: Path) ->
     setup += [shell(REUSE_N4_TO_REPLACE_N3), shell("unset DYNAMO_CLUSTER_PARTITIONS\n")]
     printed = type_in([*setup, *script(DRILL), shell("dynamo health --wait 60s\n")], tmp_path)
     check_output(DRILL.replace("staging/n3.toml", "staging/n4.toml"), COMMANDS, printed)
+
+
+@pytest.mark.slow
+def test_a_staging_ring_is_restored_on_several_hosts_after_a_replacement(
+    tmp_path: Path, capsys: Out
+) -> None:
+    with dynamo.local(nodes=3, partitions=8) as ring:
+        with ring.client(timeout=30) as kv:
+            kv.put("tea", "restored")
+        ring.change([{"verb": "replace", "node": "n2", "by": ring.add_node("n4")}])
+        run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
+    init, _, *restore, start, health = commands(section(PAGE, "A staging ring on several hosts"))
+    nodes = [shell(f"NODE=n{x} HOST=10.0.0.{11 + at}\n") for at, x in enumerate((1, 3, 4))]
+    typed = [init, *(block for node in nodes for block in (node, *restore))]
+    typed += [block for node in nodes for block in (node, start)]
+    read = shell(health.text.replace("health --wait 60s", "get tea"))
+    printed = type_in([*typed, health, read], tmp_path)
+    assert printed.count("now belongs to a separate ring") == 3
+    assert "\nHEALTHY" in printed
+    assert "\nrestored\n" in printed
 
 
 def test_lost_keys_are_recovered_from_a_backup(tmp_path: Path, capsys: Out) -> None:
