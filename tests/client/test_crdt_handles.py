@@ -286,3 +286,24 @@ def test_crdt_expiry_is_reset_only_by_updates_with_a_ttl() -> None:
             assert (calls.value, tags.value) == (0, {"a", "b"})
             calls.increment()
             assert calls.value == 1
+
+
+def test_a_flag_is_true_only_while_it_is_enabled(kv: dynamo.Client) -> None:
+    beta = kv.flag("beta")
+    assert not beta
+    beta.enable()
+    assert beta
+    beta.disable()
+    assert not beta
+
+
+def test_other_handles_stay_true_and_warn_at_the_line_that_tests_them(kv: dynamo.Client) -> None:
+    kinds = ("counter", "set", "register", "map")
+    handles = [getattr(kv, kind)("k") for kind in kinds]
+    handles += [getattr(FakeAsyncClient(), kind)("k") for kind in (*kinds, "flag")]
+    with kv.map("k") as fields:
+        handles += [fields, *(getattr(fields, kind)("f") for kind in (*kinds, "flag"))]
+    for handle in handles:
+        with pytest.warns(RuntimeWarning, match=r"\.value") as caught:
+            assert handle
+        assert [warning.filename for warning in caught] == [__file__]

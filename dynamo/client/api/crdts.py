@@ -84,6 +84,9 @@ class _Handle(CrdtChanges[R], Generic[V, R]):
     def __repr__(self) -> str:
         return repr(self._wire)
 
+    def _how_to_test(self) -> str:
+        return "Test handle.value instead, or `await handle.value` with asyncio"
+
     def _value(self) -> V:
         current: V = self._wire.get()
         return current
@@ -204,9 +207,12 @@ class Register(_Register[Any, None]):
 
 
 class Flag(_Flag[bool, None]):
-    """A boolean flag CRDT."""
+    """A boolean flag CRDT. Testing it, as in `if kv.flag("beta"):`, reads its `value`."""
 
     __slots__ = ()
+
+    def __bool__(self) -> bool:
+        return self.value
 
 
 class Map(_Map[dict[str, Any], None]):

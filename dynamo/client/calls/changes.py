@@ -9,6 +9,7 @@ a concurrent addition survives.
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Hashable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
@@ -45,7 +46,21 @@ _OTHER_NUMBERS = [
 CHANGES_PER_MS = 100
 
 
-class CrdtChanges(Generic[R]):
+class _AlwaysTrue:
+    """A handle that warns when it is tested for truth, because the test does not read its value."""
+
+    __slots__ = ()
+
+    def __bool__(self) -> bool:
+        text = f"dynamo: this CRDT handle is always true, whatever its value. {self._how_to_test()}"
+        warnings.warn(text, RuntimeWarning, stacklevel=2)
+        return True
+
+    def _how_to_test(self) -> str:
+        return "A map's block only writes: read the field from the map's .value"
+
+
+class CrdtChanges(_AlwaysTrue, Generic[R]):
     """Operations on the value at `path` within a key. Each passes its changes to `put`."""
 
     __slots__ = ("_path", "_put")
@@ -111,7 +126,7 @@ class FlagChanges(CrdtChanges[R]):
         return self._put([[self._path, cv.REMOVE, None]])
 
 
-class MapChanges:
+class MapChanges(_AlwaysTrue):
     """The fields of a map inside its block. Nothing is sent before the block ends."""
 
     __slots__ = ("_path", "_put")
