@@ -106,6 +106,7 @@ if TYPE_CHECKING:
         WrongRing,
         WrongType,
     )
+    from dynamo.client.unknown_fields import UnknownFields
     from dynamo.collector import Collector
     from dynamo.embedded.processes import NodeFailed
     from dynamo.embedded.ring import LocalRing, local
@@ -180,6 +181,7 @@ __all__ = [
     "Step",
     "TooManySiblings",
     "Trace",
+    "UnknownFields",
     "ValueTooLarge",
     "Watch",
     "Written",
@@ -220,6 +222,7 @@ _MODULES = {
     "client.deadlines": "deadline",
     "client.encoding.codec": "Codec",
     "client.encoding.number_keys": "number_key",
+    "client.unknown_fields": "UnknownFields",
     "collector": "Collector",
     "embedded.processes": "NodeFailed",
     "embedded.ring": "LocalRing local",

@@ -106,7 +106,7 @@ FOUNDATIONS = {
     "dynamo.core.version",
     "dynamo.client.traces",
     *(f"dynamo.client.{name}" for name in ("deadlines", "errors", "merge", "options", "origin")),
-    *("dynamo.client.formatting", "dynamo.client.parsing"),
+    *("dynamo.client.formatting", "dynamo.client.parsing", "dynamo.client.unknown_fields"),
 }
 
 MESSAGES = {kind.__name__ for kind in KINDS.values()}

@@ -29,6 +29,8 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from dynamo.client.unknown_fields import UnknownFields
+
 T = TypeVar("T")
 Merge = Callable[[list[Any]], Any]
 
@@ -145,7 +147,8 @@ def _by_field(fields: Mapping[str, Merge], others: Merge, siblings: list[Any]) -
             held.setdefault(name, []).append(item)
     merged = {
         name: items[0]
-        if all(item == items[0] for item in items)
+        # The client combines unknown fields afterwards.
+        if all(item == items[0] for item in items) or type(items[0]) is UnknownFields
         else fields.get(name, others)(items)
         for name, items in held.items()
     }

@@ -145,7 +145,7 @@ def run(markdown: str, slow: bool, name: str = "README.md") -> dict[str, object]
     """Run the Python blocks in one new namespace. Tracebacks show the page and its line."""
     namespace: dict[str, object] = {"__name__": "__main__"}
     for block in programs(markdown, slow):
-        code = compile("\n" * (block.line - 1) + block.text, name, "exec")
+        code = compile("\n" * (block.line - 1) + block.text, name, "exec", dont_inherit=True)
         exec(code, namespace)
     return namespace
 

@@ -149,7 +149,7 @@ def sections() -> list[tuple[str, str, list[str]]]:
             "Sessions and utilities",
             "",
             _named("dynamo", "Session deadline request in_request per_request")
-            + _named("dynamo", "Codec number_key Collector"),
+            + _named("dynamo", "Codec UnknownFields number_key Collector"),
         ),
         (
             "Merge functions",

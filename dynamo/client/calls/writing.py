@@ -22,6 +22,7 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import deleting
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
+from dynamo.client.calls.merging import call_merge
 from dynamo.client.calls.overwrite import (
     continue_overwrite,
     is_last_round,
@@ -46,6 +47,7 @@ from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import PutParams
+from dynamo.client.unknown_fields import inherit
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.quorum.levels import is_degradable
@@ -249,7 +251,7 @@ def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[
         if merge is None or merge is merges.raise_:
             return None
         try:
-            merged = merge([value, *calls.decode_all(key, values)])
+            merged = call_merge(merge, [value, *calls.decode_all(key, values)])
         except merges.Undecided:
             return None
         calls.driver.metrics.merges += 1
@@ -393,7 +395,7 @@ def merge_siblings(
 ) -> Any:
     """Resolve siblings into one value, or raise ConflictError."""
     try:
-        merged = merge(list(siblings))
+        merged = call_merge(merge, siblings)
     except merges.Undecided:
         if isinstance(siblings, Identical):
             return siblings[0]
@@ -463,7 +465,7 @@ def modify(
         given = single_value(calls, key, values, context, chosen, start, False)
         can_change = isinstance(given, MUTABLE)
         before = calls.coder.encode(key, given) if can_change and values else b""
-        changed[:] = [change(given)]
+        changed[:] = [inherit(change(given), given)]
         # Compare a default directly, because the bucket may be unable to encode it.
         if (
             changed[0] is None

@@ -24,8 +24,9 @@ from typing import Any, Protocol, get_origin
 
 import msgspec
 
+from dynamo.client import unknown_fields
 from dynamo.client.encoding import values
-from dynamo.client.encoding.models import models_of
+from dynamo.client.encoding.models import Models, models_of
 from dynamo.client.errors import CodecError, ConfigurationError
 from dynamo.core.base.sort_keys import SortKey
 
@@ -220,6 +221,26 @@ def _fitting(
     return fitted
 
 
+class _WithUnknownFields:
+    """Converts between stored values and a type that declares `UnknownFields`."""
+
+    def __init__(self, type_: Any, collect: Callable[[Any], Any]) -> None:
+        self._type = type_
+        self._collect = collect
+
+    def load(self, stored: Any) -> Any:
+        """Return a decoded value as the bucket's type."""
+        return _typed(self._collect(stored), self._type)
+
+    def encoder(
+        self, encode: Callable[[Any], bytes], decode: Callable[[bytes], Any]
+    ) -> Callable[[Any], bytes]:
+        """Wrap `encode` to store the unknown fields beside the declared ones."""
+        fitted = _fitting(encode, lambda data: self._collect(decode(data)), self._type)
+        holder = unknown_fields.UnknownFields
+        return lambda value: fitted(unknown_fields.flatten(values.as_builtins(value, holder)))
+
+
 def _members_as_values(value: Any) -> Any:
     if isinstance(value, Enum):
         return value.value
@@ -240,7 +261,7 @@ def _type_name(type_: Any) -> str:
 class Coder:
     """Encodes values with a bucket's codec, and decodes payloads according to their tags."""
 
-    __slots__ = ("_custom", "_decode", "_encode", "_models", "_tag", "name", "type")
+    __slots__ = ("_converter", "_custom", "_decode", "_encode", "_tag", "name", "type")
 
     def __init__(self, codec: str | Codec = "auto", type_: Any = None) -> None:
         self.type = type_
@@ -258,9 +279,13 @@ class Coder:
             self._custom = codec
             decode = codec.decode
         self._decode = decode
-        self._models = models_of(type_)
-        if self._models is not None and tag in (AUTO, JSON):
-            self._encode = partial(self._models.dump, self._encode, decode)
+        models = models_of(type_)
+        self._converter: Models | _WithUnknownFields | None = models
+        if models is not None and tag in (AUTO, JSON):
+            self._encode = partial(models.dump, self._encode, decode)
+        elif type_ is not None and (collect := unknown_fields.collector(type_)):
+            self._converter = _WithUnknownFields(type_, collect)
+            self._encode = self._converter.encoder(self._encode, decode)
         elif type_ is not None:
             self._encode = _fitting(self._encode, decode, type_)
         self._tag = bytes([tag])
@@ -284,8 +309,8 @@ class Coder:
         try:
             decode = self._decode if payload[:1] == self._tag else self._other_decoder(payload)
             value = decode(payload[1:])
-            if self._models is not None and type(value) is not self.type:
-                return self._models.load(value)
+            if self._converter is not None and type(value) is not self.type:
+                return self._converter.load(value)
             return value if self.type is None else _typed(value, self.type)
         except Exception as error:
             raise CodecError(

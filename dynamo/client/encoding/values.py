@@ -97,6 +97,11 @@ def _plain(value: Any, depth: int = 0) -> Any:
     return _plain(_equal(value), depth + 1)
 
 
+def as_builtins(value: Any, unchanged: type) -> Any:
+    """Convert dataclasses and Structs to dicts as `encode` does, except for one class."""
+    return msgspec.to_builtins(value, builtin_types=(*_BUILT_IN, unchanged), enc_hook=_equal)
+
+
 def _plain_dict(value: dict[Any, Any], depth: int) -> Any:
     for key in value:
         if type(key) not in _KEYS or (type(key) is int and not _INT_MIN <= key <= _INT_MAX):
@@ -222,6 +227,9 @@ _INSTEAD = {
     "pandas.Timedelta": "value.to_pytimedelta()",
     "pandas.Series": "value.to_dict()",
     "pandas.DataFrame": "value.to_dict('list')",
+    "dynamo.UnknownFields": (
+        "its object in a typed bucket, kv.bucket(name, Class), whose annotations can be resolved"
+    ),
     "pydantic.BaseModel": "value.model_dump(), or use a typed bucket, kv.bucket(name, Model)",
 }
 

@@ -1,0 +1,229 @@
+"""A process with an older version of a class keeps the fields that a newer version has added."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import pickle
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+
+import msgspec
+import pytest
+
+import dynamo
+from dynamo import UnknownFields
+from dynamo.merge import by_field, newest, union
+from dynamo.testing import FakeAsyncClient, FakeClient, Ring
+
+
+@dataclass
+class User:
+    name: str
+    tags: list[str] = field(default_factory=list)
+    unknown: UnknownFields = field(default_factory=UnknownFields)
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenUser:
+    name: str
+    unknown: Annotated[UnknownFields, msgspec.Meta(title="rest")] = UnknownFields()  # noqa: RUF009
+
+
+class StructUser(msgspec.Struct, frozen=True, rename="upper", omit_defaults=True, tag="user"):
+    name: str = msgspec.field(name="name")
+    rest: UnknownFields = UnknownFields()
+
+
+class DictUser(TypedDict):
+    name: str
+    unknown: NotRequired[UnknownFields]
+
+
+class Robot(msgspec.Struct, tag="robot"):
+    serial: int
+    unknown: UnknownFields = UnknownFields()
+
+
+class Pair(NamedTuple):
+    number: int
+    user: FrozenUser
+
+
+@dataclass
+class Team:
+    lead: FrozenUser | None
+    members: list[FrozenUser]
+    by_role: dict[str, tuple[FrozenUser, ...]]
+    pair: Pair
+    mixed: list[StructUser | Robot | int]
+    parent: Team | None = None
+
+
+T = TypeVar("T")
+
+
+class Box(msgspec.Struct, Generic[T]):
+    item: T
+    extra: Any = None
+    unknown: UnknownFields | None = None
+
+
+class JsonCodec:
+    def encode(self, value):
+        return json.dumps(value).encode()
+
+    def decode(self, data):
+        return json.loads(data)
+
+
+@pytest.fixture(params=["fake", "ring"])
+def kv(request: pytest.FixtureRequest) -> Iterator[dynamo.Client]:
+    if request.param == "fake":
+        yield FakeClient()
+        return
+    with Ring(nodes=3) as ring:
+        yield ring.client()
+
+
+def test_modify_and_get_then_put_keep_the_fields_of_a_newer_class(kv):
+    stored, old = kv.bucket("users"), kv.bucket("users", User)
+    added = {"email": "a@b", "at": datetime(2030, 1, 1, tzinfo=UTC), "unknown": Decimal("1.50")}
+    added |= {"roles": {"admin"}, "idle": timedelta(seconds=3), "by_pair": {(1, 2): b"x"}}
+    stored["ada"] = {"name": "Ada", **added}
+    assert old["ada"].unknown == added
+    old.modify("ada", lambda user: replace(user, tags=["a"]))
+    user = old["ada"]
+    user.tags.append("b")
+    old["ada"] = user
+    old.put_many({"copy": pickle.loads(pickle.dumps(next(old.scan()).value))}).check()
+    assert stored["ada"] == stored["copy"] == {"name": "Ada", "tags": ["a", "b"], **added}
+
+
+@pytest.mark.parametrize("codec", ["auto", "json", "pickle", JsonCodec()])
+@pytest.mark.parametrize("kind", [User, FrozenUser, StructUser, DictUser])
+def test_a_new_instance_that_modify_returns_inherits_the_unknown_fields(kind, codec):
+    kv = FakeClient()
+    stored, old = kv.bucket("users", codec=codec), kv.bucket("users", kind, codec=codec)
+    old["ada"] = kind(name="Ada")
+    assert stored["ada"].keys() <= {"name", "tags", "type"}
+    before = stored.modify("ada", lambda user: user | {"email": "a@b"})
+    old.modify("ada", lambda _: kind(name="Grace"))
+    assert stored["ada"] == before | {"name": "Grace"}
+
+
+def test_nested_objects_keep_their_own_unknown_fields_when_they_move():
+    kv = FakeClient()
+    a, b = {"name": "a", "age": 1}, {"name": "b", "age": 2}
+    mixed = [a | {"type": "user"}, {"type": "robot", "serial": 1, "arms": 4}, 7]
+    team: dict[str, Any] = {"lead": a, "members": [a, b], "by_role": {"x": (b,)}, "pair": (1, b)}
+    team |= {"mixed": mixed, "parent": None}
+    kv["team"] = team | {"parent": team}
+    old = kv.bucket("default", Team)
+    old.modify("team", lambda team: replace(team, members=team.members[::-1]))
+    assert kv["team"] == team | {"members": [b, a], "parent": team}
+    kv["list"] = [a, b]
+    kv.bucket("default", list[FrozenUser]).modify("list", lambda users: users[1:])
+    assert kv["list"] == [b]
+
+
+def test_a_generic_class_keeps_unknown_fields_at_each_level():
+    kv = FakeClient()
+    kv["box"] = box = {"item": {"name": "a", "age": 1}, "extra": (1, [{"a": 2}]), "colour": "red"}
+    kv.bucket("default", Box[FrozenUser]).modify("box", lambda old: Box(old.item, old.extra))
+    assert kv["box"] == box
+
+
+def test_the_asyncio_client_keeps_unknown_fields():
+    async def main():
+        kv = FakeAsyncClient()
+        await kv.put("ada", {"name": "Ada", "email": "a@b"})
+        await kv.bucket("default", FrozenUser).modify("ada", lambda _: FrozenUser("Grace"))
+        return await kv.get("ada")
+
+    assert asyncio.run(main()) == {"name": "Grace", "email": "a@b"}
+
+
+def new_instance(users):
+    return User(users[0].name, union([user.tags for user in users]))
+
+
+def in_place(users):
+    users[0].tags = union([user.tags for user in users])
+    return users[0]
+
+
+@pytest.mark.parametrize("merge", [new_instance, in_place, by_field({"tags": union})])
+@pytest.mark.parametrize("call", ["get", "modify", "put"])
+def test_a_merged_value_has_the_unknown_fields_of_all_siblings(merge, call):
+    kv = FakeClient()
+    first, second = {"name": "Ada", "tags": ["b"], "age": 1}, {"name": "Ada", "tags": ["a"]}
+    kv.conflict("ada", first, second | {"age": 1, "email": "a@b"})
+    old = kv.bucket("default", User, merge=merge)
+    arguments = {"get": (), "modify": (lambda user: user,), "put": (User("Ada"),)}[call]
+    getattr(old, call)("ada", *arguments)
+    assert kv["ada"] == {"name": "Ada", "tags": ["a", "b"], "age": 1, "email": "a@b"}
+
+
+@pytest.mark.parametrize("merge", [new_instance, in_place, by_field({"tags": union})])
+def test_siblings_that_disagree_on_an_unknown_field_remain_for_a_newer_class(merge):
+    kv = FakeClient()
+    siblings = [{"name": "Ada", "tags": [tag], "email": tag} for tag in "ab"]
+    kv.conflict("ada", *siblings)
+    old = kv.bucket("default", User, merge=merge)
+    with pytest.raises(dynamo.ConflictError):
+        old.modify("ada", lambda user: user)
+    assert kv.read("ada").siblings == siblings
+
+
+@pytest.mark.parametrize("merge", [newest, lambda users: max(users, key=lambda user: user.name)])
+def test_a_merge_function_that_chooses_a_sibling_keeps_exactly_that_one(merge):
+    kv = FakeClient()
+    chosen = {"name": "Zoe", "tags": [], "email": "z"}
+    kv.conflict("k", chosen, {"name": "Ada", "email": "a", "age": 1})
+    kv.bucket("default", User, merge=merge).get("k")
+    assert kv["k"] == chosen
+
+
+def test_a_pydantic_model_that_allows_extra_fields_keeps_them():
+    pydantic = pytest.importorskip("pydantic")
+
+    class Model(pydantic.BaseModel, extra="allow"):
+        name: str
+
+    kv = FakeClient()
+    added = {"email": "a@b", "at": datetime(2030, 1, 1, tzinfo=UTC), "photo": b"\xff"}
+    kv["ada"] = {"name": "Ada", **added}
+    kv.bucket("default", Model).modify("ada", lambda user: user.model_copy(update={"name": "G"}))
+    assert kv["ada"] == {"name": "G", **added}
+
+
+def test_a_class_without_the_field_still_ignores_unknown_fields():
+    @dataclass
+    class Plain:
+        name: str
+
+    kv = FakeClient()
+    kv["ada"] = {"name": "Ada", "email": "a@b"}
+    kv.bucket("default", Plain).modify("ada", lambda user: user)
+    assert kv["ada"] == {"name": "Ada"}
+
+
+def test_uses_that_could_not_keep_the_fields_are_rejected():
+    class Row(NamedTuple):
+        unknown: UnknownFields
+
+    class Array(msgspec.Struct, array_like=True):
+        unknown: UnknownFields
+
+    kv = FakeClient()
+    for kind in (Row, list[Array]):
+        with pytest.raises(dynamo.ConfigurationError, match="stored by field name"):
+            kv.bucket("users", kind)
+    with pytest.raises(dynamo.CodecError, match="typed bucket"):
+        kv["ada"] = User("Ada")
+    with pytest.raises(dynamo.CodecError, match="does not fit"):
+        kv.bucket("users", User)["ada"] = User(7)
