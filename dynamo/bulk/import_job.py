@@ -35,9 +35,11 @@ from dynamo.datafiles import (
     Records,
     Row,
     dialects,
+    escapes,
     find_field,
     open_records,
 )
+from dynamo.datafiles.rows import TOO_LONG
 
 PROGRESS_ROWS = 500
 READ_STEP = "records read"
@@ -77,8 +79,9 @@ def _check_key_columns(source: Records, keys: tuple[str, ...], key_given: bool) 
             raise DataFileError(
                 f"the file was read as {source.format.upper()}, but its header on line "
                 f"{table.header_line:,} has no column {key!r}. {field_list(table.columns)}",
-                hint="Name the key column with --key. If the header was misread, use --delimiter, "
-                "--header-line, --columns or --format",
+                hint="Name the key column with --key. If the file has no header, name its columns "
+                "with --columns. If the header was misread, use --delimiter, --header-line or "
+                "--format",
             )
 
 
@@ -158,7 +161,7 @@ class ImportJob:
 
     def _rows(self, progress: ProgressCallback) -> Iterator[Row]:
         markers = self._markers
-        for count, row in enumerate(self.source, 1):
+        for count, row in enumerate(self._source_rows(), 1):
             markers.add(row.value)
             yield row
             if not count % PROGRESS_ROWS:
@@ -168,7 +171,38 @@ class ImportJob:
         if markers.gap:
             self.warnings.add("the export is incomplete", 1, 1, markers.gap)
 
+    def _source_rows(self) -> Iterator[Row]:
+        """Read the file. If its first value is too long, suggest reading the array inside it."""
+        try:
+            yield from self.source
+        except DataFileError as error:
+            if self.records_read or TOO_LONG not in str(error):
+                raise
+            if wrapper := self.source.wrapper():
+                raise DataFileError(wrapper.advice) from None
+            raise
+
+    def _explain_wrapper(self) -> None:
+        """Say how to import a file whose only value holds the records."""
+        is_only_value = self.records_read == 1 and self.start == (1, 1)
+        is_plain = self.dialect in ("", dialects.PLAIN)
+        if not (is_only_value and is_plain and (wrapper := self.source.wrapper())):
+            return
+        for reason in ("no key", TOO_LONG):
+            if reason in self.skips.examples:
+                as_record = f". To import it as one record: {self.skips.examples[reason][1]}"
+                advice = wrapper.advice + ("" if wrapper.is_geojson else as_record)
+                self.skips.examples[reason] = 1, advice
+                return
+        if wrapper.is_geojson:
+            self.warnings.add("all features were read as one record", 1, 1, wrapper.advice)
+
     def _add_file_warnings(self) -> None:
+        self._explain_wrapper()
+        if self.source.table and (example := self.source.table.escaped_cell):
+            line, cell = example
+            advice = f"found {cell[:60]}. {escapes.ADVICE}"
+            self.warnings.add("backslash escapes that were not decoded", line, 1, advice)
         for name in sorted(self._mapper.unseen):
             advice = "check the spelling in the options"
             self.warnings.add(f"no record has the field {name!r}", 1, 1, advice)

@@ -6,6 +6,7 @@
 
 Start with `reader`. `source` decompresses and decodes, `json_rows` and `csv_rows` parse, and
 `cells` converts CSV cells to types. `dialects` converts the typed JSON of other databases.
+`escapes` handles backslashes in CSV, and `wrappers` recognises records inside a JSON object.
 """
 
 from __future__ import annotations

@@ -10,9 +10,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import islice
 from statistics import median_low
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from dynamo.datafiles import advice, cells
+from dynamo.datafiles import advice, cells, escapes
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
 from dynamo.datafiles.source import TextSource, has_invalid_bytes
 from dynamo.textfile import BOM
@@ -45,10 +45,15 @@ def _parse(
     lines: Iterable[str], delimiter: str, options: ReadOptions, spaced: bool, strict: bool
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of lines that precede it."""
+    style = options.escapes
+    no_quotes = options.no_quotes or style == escapes.POSTGRES
+    if style == escapes.DSBULK and no_quotes:
+        style = None  # it escapes only inside quotes
     reader = csv.reader(
-        lines,
+        escapes.for_csv_reader(lines, style, delimiter) if style else lines,
         delimiter=delimiter,
-        quoting=csv.QUOTE_NONE if options.no_quotes else csv.QUOTE_MINIMAL,
+        escapechar=None if style in (None, escapes.DSBULK) else "\\",
+        quoting=csv.QUOTE_NONE if no_quotes else csv.QUOTE_MINIMAL,
         skipinitialspace=spaced,
         strict=strict,
     )
@@ -94,7 +99,10 @@ class CsvTable:
         # The csv module has one limit for the whole process. `_lines` enforces ours.
         csv.field_size_limit(max(csv.field_size_limit(), options.record_size_max + 2))
         declared = _DECLARED.match(source.head)
-        delimiters = declared[1] if declared else "\t" if options.format == "tsv" else DELIMITERS
+        is_tsv = options.format == "tsv" or options.escapes == escapes.POSTGRES
+        delimiters = declared[1] if declared else "\t" if is_tsv else DELIMITERS
+        if options.escapes and "\\" in (options.delimiter or delimiters):
+            raise DataFileError("with --escapes, the delimiter cannot be a backslash")
         first = options.header_line or (2 if declared else 1)
         layout = max(
             (_layout(source.head, d, first, options) for d in options.delimiter or delimiters),
@@ -103,6 +111,7 @@ class CsvTable:
         self.delimiter, self.header_line, self.titled = layout.delimiter, layout.line, layout.titled
         self._line, self._size = 1, 0  # of the record being read
         self._record_lines: list[str] = []
+        self._detector = escapes.EscapeDetector(self.delimiter)
         self._rows = self._read(layout)
         self._header = list(options.columns) or next(self._rows, [])
         names = [name.strip() for name in self._header]
@@ -122,6 +131,11 @@ class CsvTable:
             for row in layout.sample
             for name, cell in zip(self._names, row, strict=False)
         )
+
+    @property
+    def escaped_cell(self) -> tuple[int, str] | None:
+        """The line and text of a cell that seems to need the option `escapes`, once it is read."""
+        return self._detector.example
 
     def _column_types(self) -> dict[str, str]:
         asked = dict(self._options.types)
@@ -155,14 +169,21 @@ class CsvTable:
         rows = _parse(self._lines(), layout.delimiter, self._options, layout.spaced, strict=True)
         try:
             for _, row in rows:
-                if _width(row):
+                if _width(row) and not (self._options.escapes and row == [escapes.END_OF_COPY]):
                     yield row
                 self._size = 0
                 self._record_lines.clear()
         except csv.Error as error:
+            fix = f"{escapes.ADVICE}. " * self._may_have_escaped_quote() + _USE_NO_QUOTES
+            if self._options.escapes:
+                fix = "Check that --escapes names the program that last saved the file"
             raise DataFileError(
-                f"line {self._line:,}: unbalanced quotes in a CSV cell ({error}). {_USE_NO_QUOTES}"
+                f"line {self._line:,}: unbalanced quotes in a CSV cell ({error}). {fix}"
             ) from None
+
+    def _may_have_escaped_quote(self) -> bool:
+        """Whether an escape could explain why the current record was misread."""
+        return not self._options.escapes and any('\\"' in line for line in self._record_lines)
 
     def __iter__(self) -> Iterator[Row]:
         for row in map(self._row, self._rows):
@@ -170,9 +191,10 @@ class CsvTable:
             yield self._with_quote_warning(row) if is_doubtful else row
 
     def _with_quote_warning(self, row: Row) -> Row:
+        option = escapes.ADVICE if self._may_have_escaped_quote() else _USE_NO_QUOTES
         last = row.line + len(self._record_lines) - 1
         label = "quotes that enclose whole rows"
-        fix = f"lines {row.line:,} to {last:,} were read as one record. {_USE_NO_QUOTES}"
+        fix = f"lines {row.line:,} to {last:,} were read as one record. {option}"
         if row.problem:
             return row._replace(problem=label, warning=fix)
         return row._replace(warning=label, advice=fix)
@@ -191,6 +213,7 @@ class CsvTable:
         if len(row) != len(names):
             if _width(row) > len(names):
                 fix = f"quote cells that contain {self.delimiter!r}, or use --delimiter"
+                fix += f". {escapes.ADVICE}" * self._may_have_escaped_quote()
                 return Row(line, None, 0, "more cells than columns", fix)
             if len(row) < _width(self._header):
                 if len(row) == 1:
@@ -199,13 +222,48 @@ class CsvTable:
             row += [""] * (len(names) - len(row))
         if _TOTAL.fullmatch(row[0]):
             warning = "a row that looks like a total, read as a record"
-        text = dict(zip(names, row, strict=False))
+        text: dict[str, Any] = dict(zip(names, row, strict=False))
         for name in self._unnamed:
             if not text[name].strip():
                 del text[name]
-        typed, fix = {}, ""
+        fix = ""
+        if "\\" in (record := "".join(self._record_lines)):
+            escaped = self._unescaped(text, record)
+            if escaped.problem:
+                return escaped
+            text, warning, fix = escaped.value, escaped.warning or warning, escaped.advice
+        return self._typed(text, warning, fix)
+
+    def _unescaped(self, text: dict[str, str], record: str) -> Row:
+        """Decode the escapes of a row, or look for signs of them if no style was named."""
+        style, warning, fix = self._options.escapes, "", ""
+        decoded: dict[str, str | None] = dict(text)
+        for name, cell in text.items():
+            if "\\" not in cell:
+                continue
+            if not style:
+                if cell != escapes.NULL or self._types.get(name, "auto") == "auto":
+                    self._detector.add(self._line, cell, record)
+                continue
+            check = f"found {cell[:60]}: check that --escapes names the program that wrote the file"
+            check += ", or try --escapes backslash" * (style != escapes.BACKSLASH)
+            try:
+                decoded[name] = escapes.unescape(cell, style, self.delimiter)
+            except ValueError:
+                return Row(
+                    self._line, None, 0, f"an escape that is invalid with --escapes {style}", check
+                )
+            if escapes.is_doubtful(cell, style, record):
+                warning, fix = f"backslashes that are unusual with --escapes {style}", check
+        return Row(self._line, decoded, 0, warning=warning, advice=fix)
+
+    def _typed(self, text: dict[str, Any], warning: str, fix: str) -> Row:
+        """Convert the cells of a row to the types of their columns."""
+        line, typed = self._line, {}
         decimal_comma, is_certain = self._options.decimal_comma, self._is_mark_certain
         for name, kind in self._types.items():
+            if text[name] is None:
+                continue
             try:
                 typed[name] = cells.convert(text[name], kind, decimal_comma, is_certain)
             except ValueError as error:

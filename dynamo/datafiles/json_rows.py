@@ -17,6 +17,7 @@ from dynamo.textfile import BOM
 CHUNK = 1 << 16
 EXPORTED_SIZE_MAX = 1 << 30
 SIBLINGS_MAX = 1_000  # that extend the limit of a line
+NAMES_LISTED = 20
 _EXPORTED = re.compile(r'\{"bucket":.{1,10000}?,"siblings":\[')
 # The output of `aws dynamodb scan`, which wraps its array in an object.
 SCAN_OUTPUT = re.compile(
@@ -93,7 +94,7 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
     start = match.end()  # of the sibling that may be incomplete
     allowed = limit
     for _ in range(SIBLINGS_MAX):
-        if _is_truncated(text[start : start + CHUNK]) and _is_truncated(text[start:]):
+        if is_truncated(text[start : start + CHUNK]) and is_truncated(text[start:]):
             break
         try:
             end = _delimit(text, start)[1]
@@ -108,7 +109,7 @@ def _read_siblings(text: str, read: Callable[[int], str], limit: int) -> tuple[s
     return text, allowed
 
 
-def _is_truncated(text: str) -> bool:
+def is_truncated(text: str) -> bool:
     """Whether text ends within its first JSON value. This builds no objects, so it is cheap."""
     try:
         _skip(text.encode(errors="replace"))
@@ -132,17 +133,21 @@ def is_redis_object(head: str) -> bool:
     try:
         return all(map(dialects.is_redis_entry, _decode(head).values()))
     except (msgspec.DecodeError, RecursionError):
-        return _is_truncated(head)
+        return is_truncated(head)
 
 
 class JsonDocument:
     """Reads the elements of top-level arrays, and any other top-level values.
 
-    With `redis`, reads the members of top-level objects instead. `has_more_pages` tells whether
-    the last DynamoDB scan stopped before the end of its table.
+    With `redis`, reads the members of top-level objects instead, and with `path`, the array at that
+    dotted path in each. `has_more_pages` tells whether the last DynamoDB scan stopped before the
+    end of its table.
     """
 
-    def __init__(self, source: TextSource, limit: int, redis: bool = False) -> None:
+    def __init__(
+        self, source: TextSource, limit: int, redis: bool = False, path: str | None = None
+    ) -> None:
+        self._path = path
         self.has_more_pages = False
         self._redis = redis
         self._source = source
@@ -156,7 +161,9 @@ class JsonDocument:
         while token := self._peek():
             if len(self._text) - self._at < min(_SCAN_OUTPUT_SIZE, self._limit):
                 self._fill()
-            if self._redis and token == "{":
+            if self._path:
+                yield from self._array_at(self._path)
+            elif self._redis and token == "{":
                 yield from self._sequence(self._redis_entry, "object", "}")
             elif wrapper := SCAN_OUTPUT.match(self._text, self._at):
                 self._advance(wrapper.end())
@@ -171,24 +178,59 @@ class JsonDocument:
             else:
                 yield self._record()
 
+    def _array_at(self, path: str) -> Iterator[Row]:
+        """Read the array at a dotted path in the next object, and skip its other members."""
+        if self._peek() != "{":
+            start = self._text[self._at : self._at + 20]
+            raise DataFileError(
+                f"line {self._line:,}: --records expects a JSON object, not {start!r}"
+            )
+        line, is_found = self._line, False
+        names: list[str] = []
+        for _ in self._positions("object", "}"):
+            name = str(self._member_name().value)
+            if name == path and self._peek() == "[":
+                is_found = True
+                yield from self._sequence(self._record, "array", "]")
+            elif path.startswith(f"{name}.") and self._peek() == "{":
+                is_found = True
+                yield from self._array_at(path.removeprefix(f"{name}."))
+            else:
+                self._record()
+                names += [name[:40]] * (len(names) < NAMES_LISTED)
+        if not is_found:
+            raise DataFileError(
+                f"line {line:,}: --records expects a JSON object with an array in the field "
+                f"{path!r}. The fields are: {', '.join(names) or 'none'}"
+            )
+
     def _sequence(self, element: Callable[[], Row], kind: str, end: str) -> Iterator[Row]:
+        for _ in self._positions(kind, end):
+            yield element()
+
+    def _positions(self, kind: str, end: str) -> Iterator[None]:
+        """Stop at each element of an array or object, which the caller must then read."""
         self._at += 1
         while (token := self._peek()) != end:
             if not token:
                 raise self._invalid(f"the {kind} is not closed, so the file may be truncated")
-            yield element()
+            yield None
             if (token := self._peek()) == ",":
                 self._at += 1
             elif token not in (end, ""):
                 raise self._invalid(f"expected a comma between the elements of the {kind}")
         self._at += 1
 
-    def _redis_entry(self) -> Row:
+    def _member_name(self) -> Row:
         key = self._record()
         if self._peek() != ":":
             raise self._invalid("expected a colon after the key; the file may be truncated")
         self._at += 1
         self._peek()
+        return key
+
+    def _redis_entry(self) -> Row:
+        key = self._member_name()
         row = self._record()
         if key.problem or row.problem:
             return key if key.problem else row
@@ -203,7 +245,7 @@ class JsonDocument:
             except json.JSONDecodeError as error:
                 cut = error.msg.startswith("Unterminated") or len(self._text) - error.pos < 16
                 if cut and self._fill():
-                    while _is_truncated(self._text[self._at :]) and self._fill():
+                    while is_truncated(self._text[self._at :]) and self._fill():
                         pass
                     continue
                 self._advance(error.pos)

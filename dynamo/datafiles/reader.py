@@ -12,9 +12,16 @@ from itertools import islice
 from typing import IO
 
 from dynamo.datafiles.csv_rows import DELIMITERS, CsvTable
-from dynamo.datafiles.json_rows import SCAN_OUTPUT, JsonDocument, is_redis_object, line_rows
+from dynamo.datafiles.json_rows import (
+    SCAN_OUTPUT,
+    JsonDocument,
+    is_redis_object,
+    is_truncated,
+    line_rows,
+)
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row
 from dynamo.datafiles.source import TextSource
+from dynamo.datafiles.wrappers import Wrapper, find_wrapper
 
 SAMPLE_LINES = 20
 _STARTS_AS_JSON = re.compile(r'\{\s*(["}]|$)|\[\s*([{\["\]]|$)')
@@ -34,6 +41,9 @@ class Records:
         self._bytes = os.path.getsize(name) if os.path.isfile(name) else 0
         redis = options.key in ((), ("key",)) and is_redis_object(source.head)
         self.format = options.format or ("json" if redis else _detect(source.head, name, options))
+        if options.records:
+            self.format = "json"
+        self._may_be_wrapped = not (redis or options.records or SCAN_OUTPUT.match(source.head))
         self.is_empty = not source.head.strip()
         self.table: CsvTable | None = None
         self._rows: Iterable[Row]
@@ -41,7 +51,7 @@ class Records:
             if self.format == "jsonl":
                 self._rows = line_rows(source, options.record_size_max)
             elif self.format == "json":
-                self._rows = JsonDocument(source, options.record_size_max, redis)
+                self._rows = JsonDocument(source, options.record_size_max, redis, options.records)
             else:
                 self._rows = self.table = CsvTable(source, options)
                 self.format = "tsv" if self.table.delimiter == "\t" else "csv"
@@ -59,6 +69,10 @@ class Records:
     def has_more_pages(self) -> bool:
         """Whether the file, once it is read, ends with an unfinished DynamoDB scan."""
         return isinstance(self._rows, JsonDocument) and self._rows.has_more_pages
+
+    def wrapper(self) -> Wrapper | None:
+        """Describe the array of records inside the file's first JSON object, if it has one."""
+        return find_wrapper(self._source.head) if self._may_be_wrapped and not self.table else None
 
     @contextmanager
     def _decoding(self) -> Iterator[None]:
@@ -99,7 +113,10 @@ def _detect(head: str, name: str, options: ReadOptions) -> str:
         return "jsonl" if objects and end == len(first) else "json"
     if first.startswith("{"):
         indented = first == "{" and len(lines) > 1 and not lines[1].startswith("{")
-        return "json" if indented or end > len(first) else "jsonl"
+        # A value that is longer than `head` has no end there. Two lines could also be JSON Lines
+        # whose first line is cut off.
+        is_long = len(lines) > 1 and is_truncated(head) and (len(lines) > 2 or find_wrapper(head))
+        return "json" if indented or is_long or end > len(first) else "jsonl"
     if not head or objects or re.search(r"\.(nd)?jsonl?(\.gz)?$", name, re.IGNORECASE):
         return "jsonl"
     return "csv"
@@ -107,7 +124,8 @@ def _detect(head: str, name: str, options: ReadOptions) -> str:
 
 def _is_table(lines: list[str], json_end: int, name: str, options: ReadOptions) -> bool:
     """Whether a file's name, options or header show that it is CSV, whatever its cells contain."""
-    declared = bool(options.columns or re.search(r"\.[ct]sv(\.gz)?$", name, re.IGNORECASE))
+    is_named = re.search(r"\.[ct]sv(\.gz)?$", name, re.IGNORECASE)
+    declared = bool(options.columns or options.escapes or is_named)
     if _STARTS_AS_JSON.match(lines[0]):
         return declared and 0 < json_end < len(lines[0]) and lines[0][json_end] in DELIMITERS
     separator = f"[{re.escape(options.delimiter or DELIMITERS)}]"

@@ -23,7 +23,7 @@ class ReadOptions:
     format: str | None = None  # jsonl, json, csv or tsv
     encoding: str | None = None
     record_size_max: int = RECORD_SIZE_MAX  # in characters
-    # The remaining options apply to CSV and TSV.
+    # The remaining options apply to CSV and TSV, except for the last.
     key: tuple[str, ...] = ()  # columns that help to find the header; never typed by inference
     delimiter: str | None = None
     header_line: int | None = None
@@ -32,6 +32,8 @@ class ReadOptions:
     no_quotes: bool = False
     types: Mapping[str, str] = field(default_factory=dict)  # by column; "*" for all others
     decimal_comma: bool = False
+    escapes: str | None = None  # one of `escapes.STYLES`
+    records: str | None = None  # the dotted path of an array inside a JSON object
 
 
 class Row(NamedTuple):

@@ -342,3 +342,58 @@ def test_memory_does_not_grow_with_the_number_of_records(tmp_path):
             peaks.append(int(subprocess.check_output(command)))
     print(f"peak memory in KiB: {peaks}")
     assert peaks[1] < peaks[0] * 1.25
+
+
+def test_escapes_are_kept_with_a_warning_until_their_style_is_named(kv, load):
+    text = 'id,doc\n1,{\\"a\\":1}\n'
+    assert "--escapes cqlsh" in load(text, "--key id")
+    assert kv["1"]["doc"] == '{\\"a\\":1}'
+    assert "Warnings" not in load(text, "--key id --escapes cqlsh --types doc=json")
+    assert kv["1"]["doc"] == {"a": 1}
+    load('{"id": 1}', "--key id --escapes cqlsh", exits.USAGE)
+
+
+def test_a_postgresql_null_is_stored_as_none_but_is_not_a_key(kv, load):
+    for options in ("--columns key,value", "--columns key,a --key key --value a"):
+        load("k\t\\N\n\\N\tv\n", f"--escapes postgres {options}", exits.FAILED)
+        assert contents(kv) == {"k": None}
+
+
+@pytest.mark.parametrize("layout", ["one line", "indented", "a feature per line"])
+@pytest.mark.parametrize("padding", [0, 100_000, 400_000])
+def test_the_options_that_are_advised_for_geojson_import_its_features(kv, load, layout, padding):
+    features = [
+        {"type": "Feature", "properties": {"kind": "town", "geo_id": n}, "geometry": None}
+        for n in range(4)
+    ]
+    for feature in features[2:]:
+        feature["note"] = "x" * 2 * padding
+    whole = {"type": "FeatureCollection", "features": features, "bbox": [0, 0, 1, 1]}
+    text = json.dumps(whole, indent=1 if layout == "indented" else None)
+    if layout == "a feature per line":
+        text = text.replace('{"type": "Feature",', '\n{"type": "Feature",')
+    report = " ".join(load(text, "--max-record-mb 1", exits.FAILED).split())
+    assert "GeoJSON" in report
+    assert "not JSON" not in report
+    options = report.partition("pass ")[2].partition(", or")[0]
+    assert options == "--records features --key properties.geo_id"
+    load(text, f"--max-record-mb 1 {options}")
+    assert contents(kv) == {str(n): feature for n, feature in enumerate(features)}
+
+
+def test_records_are_found_in_nested_objects_and_in_several_pages(kv, load):
+    pages = [{"links": [{}], "data": {"items": [{"n": 1, "id": n}], "next": [n]}} for n in "ab"]
+    assert "--records data.items --key id" in load(pages[:1], "--key id", exits.FAILED)
+    assert "--records" not in load(pages, "--key id", exits.FAILED)  # JSON Lines without the key
+    assert "The fields are: links, data" in load(pages, "--records items --key id", exits.FAILED)
+    assert not contents(kv)
+    load(pages, "--records data.items --key id")
+    assert contents(kv) == {n: {"n": 1, "id": n} for n in "ab"}
+
+
+def test_an_object_that_has_the_key_is_still_one_record(kv, load):
+    order = {"name": "a", "items": [{"id": 1}]}
+    assert "--records" not in load([order], "--key name")
+    collection = {"type": "FeatureCollection", "name": "b", "features": [{"id": 1}]}
+    assert "--records features --key id" in load([collection], "--key name")
+    assert contents(kv) == {"a": order, "b": collection}

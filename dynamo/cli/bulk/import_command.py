@@ -52,6 +52,7 @@ FOR_REDIS |= {"as_json", "url", "timeout"}
     examples="""
     dynamo import shop.jsonl.gz              a file from `dynamo export`
     dynamo import users.csv --key id --types age=int --dry-run
+    dynamo import users.tsv --key id --columns id,name --escapes postgres
     dynamo import redis://localhost:6379/0   for the gateway's Redis clients
     mongoexport -c users | dynamo import - -b users
     echo '{"key": "user:1", "value": {"name": "Ada"}}' | dynamo import -
@@ -179,7 +180,7 @@ def _check_format(shell: Shell, source: Records, reading: ReadOptions) -> None:
     table = source.table
     if table is None:
         for_csv = reading.types or reading.columns or reading.delimiter or reading.lowercase_header
-        if for_csv and not source.is_empty:
+        if (for_csv or reading.escapes) and not source.is_empty:
             raise click.UsageError("CSV options were given, but the file is JSON: see --format")
     elif table.titled:
         shell.notify(

@@ -10,6 +10,7 @@ import click
 
 from dynamo.cli.common.shared import Function
 from dynamo.datafiles.cells import TYPES
+from dynamo.datafiles.escapes import STYLES
 from dynamo.datafiles.rows import RECORD_SIZE_MAX, ReadOptions
 
 MAX_RECORD_MB = click.option(
@@ -28,6 +29,10 @@ _OPTIONS = (
     ),
     MAX_RECORD_MB,
     click.option(
+        "--records", metavar="FIELD",
+        help="JSON: read the array in this field of an object, such as GeoJSON's features.",
+    ),
+    click.option(
         "--types", multiple=True, metavar="COLUMN=TYPE,...",
         help=f"CSV: convert columns to {', '.join(TYPES)}. A TYPE alone applies to all other "
         "columns. Default: text.",
@@ -41,6 +46,11 @@ _OPTIONS = (
     click.option("--columns", metavar="NAME,...", help="CSV: column names, if there is no header."),
     click.option("--lowercase-header", is_flag=True, help="CSV: make column names lowercase."),
     click.option("--no-quotes", is_flag=True, help="CSV: treat quotes as ordinary characters."),
+    click.option(
+        "--escapes", type=click.Choice(STYLES), metavar="STYLE",
+        help="CSV: decode the backslash escapes of cqlsh, dsbulk, postgres (COPY's text format), "
+        "or backslash for other programs. Default: none.",
+    ),
 )  # fmt: skip
 
 
@@ -51,6 +61,8 @@ def file_options(function: Function) -> Function:
     def run(*arguments: Any, max_record_mb: int | None, **given: Any) -> Any:
         names = {field.name for field in fields(ReadOptions)} - {"key", "record_size_max"}
         own = {name: given.pop(name) for name in names}
+        if own["records"] and (own["escapes"] or own["format"] in ("csv", "tsv")):
+            raise click.UsageError("--records applies to JSON, not to CSV or TSV")
         own["types"] = _types(own["types"])
         own["delimiter"] = _delimiter(own["delimiter"])
         own["columns"] = tuple(own["columns"].split(",")) if own["columns"] else ()
