@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 import json
+import os
 import shlex
 import subprocess
 import sys
@@ -259,12 +260,13 @@ def test_the_resume_command_keeps_every_option(kv, capsys, monkeypatch):
             raise KeyboardInterrupt
         return real(self, item)
 
+    url = os.environ["DYNAMO_URL"]
+    monkeypatch.setenv("DYNAMO_URL", "invalid")
     with monkeypatch.context() as patch:
         patch.setattr(importing, "BATCH_LINES", 10)
         patch.setattr(importing.Importer, "_store", interrupted)
-        argv = "import", "-b", "my shop", "--key", "a b", "--", "-it's.json"
+        argv = "import", "--url", url, "-b", "my shop", "--key", "a b", "--", "-it's.json"
         _, report = run_text(capsys, *argv, code=exits.INTERRUPTED)
-    monkeypatch.setenv("DYNAMO_URL", "invalid")
     _, report = run_text(capsys, *shlex.split(report.splitlines()[-1])[1:])
     assert report == "10 records: 10 written, 0 already present.\n"
     assert (len(contents(kv.bucket("my shop"))), contents(kv)) == (30, {})
