@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterator, Mapping
-from functools import lru_cache
+from functools import lru_cache, total_ordering
 from typing import Any, get_origin
 
 import msgspec
@@ -16,6 +16,7 @@ import msgspec
 from dynamo.client.errors import ConfigurationError
 
 
+@total_ordering
 class UnknownFields(Mapping[str, Any]):
     """The stored fields that a class does not declare, as a read-only mapping.
 
@@ -46,15 +47,32 @@ class UnknownFields(Mapping[str, Any]):
     def __hash__(self) -> int:
         return hash(frozenset(self._fields))  # the values may be unhashable
 
+    def __lt__(self, other: object) -> bool:
+        """Break ties between instances of an ordered class, as `merge=max` needs."""
+        if not isinstance(other, UnknownFields):
+            return NotImplemented
+        return sorted(map(repr, self.items())) < sorted(map(repr, other.items()))
+
     def __repr__(self) -> str:
         return f"UnknownFields({self._fields or ''})"
 
 
-# --- reading and writing --------------------------------------------------------------------------
+# --- reading --------------------------------------------------------------------------------------
+
+
+def may_be_declared(type_: Any) -> bool:
+    """Whether `type_` has UnknownFields, or names a class that is not defined yet."""
+    try:
+        return collector(type_) is not None
+    except NameError:
+        return True
 
 
 def collector(type_: Any) -> Callable[[Any], Any] | None:
-    """Return a function that prepares decoded values for `type_`, if that has UnknownFields."""
+    """Return a function that prepares decoded values for `type_`, if that has UnknownFields.
+
+    Raises NameError if an annotation cannot be resolved.
+    """
     try:
         hash(type_)
     except TypeError:  # the type has unhashable annotations
@@ -63,7 +81,7 @@ def collector(type_: Any) -> Callable[[Any], Any] | None:
         inspect_type = _inspect_type
     try:
         info = inspect_type(type_)
-    except ConfigurationError:
+    except (ConfigurationError, NameError):
         raise
     except Exception:  # the first put or get reports an invalid type
         return None
@@ -143,22 +161,6 @@ def _collect_fields(stored: dict[Any, Any], info: Any) -> dict[Any, Any]:
         elif field.encode_name in rest:
             known[field.encode_name] = _collect(rest.pop(field.encode_name), field.type)
     return known | (rest if holder is None else {holder: UnknownFields(rest)})
-
-
-def flatten(value: Any) -> Any:
-    """Replace each UnknownFields in nested dicts and lists by the fields that it holds."""
-    if type(value) in (list, tuple):
-        return type(value)(map(flatten, value))
-    if type(value) is not dict:
-        return value
-    known: dict[Any, Any] = {}
-    unknown: dict[str, Any] = {}
-    for name, item in value.items():
-        if type(item) is UnknownFields:
-            unknown.update(item)
-        else:
-            known[name] = flatten(item)
-    return known | {name: item for name, item in unknown.items() if name not in known}
 
 
 # --- the results of modify and of merge functions -------------------------------------------------

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
+from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from typing import Annotated, Any, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
@@ -227,3 +230,72 @@ def test_uses_that_could_not_keep_the_fields_are_rejected():
         kv["ada"] = User("Ada")
     with pytest.raises(dynamo.CodecError, match="does not fit"):
         kv.bucket("users", User)["ada"] = User(7)
+
+
+class Loose(TypedDict):
+    item: Any
+    unknown: NotRequired[UnknownFields]
+
+
+@pytest.mark.parametrize(
+    "item",
+    [{1, 2}, timedelta(days=1), time(9, tzinfo=ZoneInfo("UTC")), bytearray(b"a"), Counter("aab")],
+    ids=lambda item: type(item).__name__,
+)
+def test_adding_the_field_to_a_typed_dict_does_not_change_what_is_stored(item):
+    kv = FakeClient()
+    kv["k"] = {"item": item, "new": 1}
+    kv.bucket("default", Loose).modify("k", lambda value: value)
+    assert repr(kv["k"]) == repr({"item": item, "new": 1})
+
+
+def test_a_typed_dict_with_unknown_fields_can_hold_enums_and_objects():
+    class Colour(Enum):
+        RED = "red"
+
+    fields = {"colour": Colour, "users": dict[str, User], "unknown": NotRequired[UnknownFields]}
+    kv, ada = FakeClient(), User("Ada", unknown=UnknownFields({"age": 1}))
+    bucket = kv.bucket("default", TypedDict("Painted", fields))
+    bucket["k"] = {"colour": Colour.RED, "users": OrderedDict(ada=ada)}
+    assert kv["k"] == {"colour": "red", "users": {"ada": {"name": "Ada", "tags": [], "age": 1}}}
+
+
+def test_a_bucket_that_is_opened_before_a_nested_class_exists_keeps_unknown_fields(monkeypatch):
+    class Early(TypedDict):
+        user: DefinedLater  # noqa: F821
+        unknown: NotRequired[UnknownFields]
+
+    kv = FakeClient()
+    early = kv.bucket("default", Early)
+    monkeypatch.setitem(globals(), "DefinedLater", FrozenUser)
+    kv["k"] = stored = {"user": {"name": "Ada"}, "new": 1}
+    early.modify("k", lambda value: value)
+    assert kv["k"] == stored
+
+
+def test_max_chooses_the_same_sibling_in_any_order_if_only_unknown_fields_differ():
+    @dataclass(order=True)
+    class Score:
+        points: int
+        unknown: UnknownFields = field(default_factory=UnknownFields)
+
+    kv = FakeClient()
+    a, b = {"points": 1, "by": "a"}, {"points": 1, "by": "b"}
+    kv.conflict("ab", a, b)
+    kv.conflict("ba", b, a)
+    scores = kv.bucket("default", Score, merge=max)
+    assert scores["ab"] == scores["ba"] == Score(1, UnknownFields({"by": "b"}))
+
+
+@dataclass
+class Pickled:
+    name: str
+    unknown: UnknownFields = UnknownFields()  # noqa: RUF009
+
+
+def test_an_instance_that_was_pickled_without_the_field_uses_the_default_of_its_class():
+    kv, earlier = FakeClient(), Pickled("Ada")
+    del earlier.unknown
+    kv.bucket("users", codec="pickle")["ada"] = earlier
+    users = kv.bucket("users", Pickled, codec="pickle")
+    assert users.modify("ada", lambda user: replace(user, name="Grace")) == Pickled("Grace")

@@ -18,8 +18,10 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from copy import copy
+from dataclasses import is_dataclass
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Protocol, get_origin
 
 import msgspec
@@ -222,11 +224,24 @@ def _fitting(
 
 
 class _WithUnknownFields:
-    """Converts between stored values and a type that declares `UnknownFields`."""
+    """Converts between stored values and a type that may declare `UnknownFields`."""
 
-    def __init__(self, type_: Any, collect: Callable[[Any], Any]) -> None:
+    def __init__(self, type_: Any) -> None:
         self._type = type_
-        self._collect = collect
+
+    @cached_property
+    def _collector(self) -> Callable[[Any], Any] | None:
+        return unknown_fields.collector(self._type)
+
+    def _inspect(self) -> Callable[[Any], Any] | None:
+        """Inspect the type on first use, because it may name a class that is defined later."""
+        try:
+            return self._collector
+        except NameError:  # msgspec reports it, unless the codec does not need the annotations
+            return None
+
+    def _collect(self, stored: Any) -> Any:
+        return collect(stored) if (collect := self._inspect()) else stored
 
     def load(self, stored: Any) -> Any:
         """Return a decoded value as the bucket's type."""
@@ -237,8 +252,35 @@ class _WithUnknownFields:
     ) -> Callable[[Any], bytes]:
         """Wrap `encode` to store the unknown fields beside the declared ones."""
         fitted = _fitting(encode, lambda data: self._collect(decode(data)), self._type)
-        holder = unknown_fields.UnknownFields
-        return lambda value: fitted(unknown_fields.flatten(values.as_builtins(value, holder)))
+
+        def flattened(value: Any) -> bytes:
+            if self._inspect():
+                value = _members_as_values(_flatten(value))
+            return fitted(value)
+
+        return flattened
+
+
+def _flatten(value: Any) -> Any:
+    """Convert objects to dicts, and replace each UnknownFields by the fields that it holds."""
+    if isinstance(value, msgspec.Struct) or is_dataclass(type(value)):
+        value = values.as_builtins(value, unknown_fields.UnknownFields)
+    if type(value) is list:
+        return list(map(_flatten, value))
+    if isinstance(value, tuple):
+        return tuple(map(_flatten, value))
+    if not isinstance(value, dict):
+        return value
+    known = copy(value)  # it may be a Counter, an OrderedDict or a defaultdict
+    unknown: dict[str, Any] = {}
+    for name, item in value.items():
+        if type(item) is unknown_fields.UnknownFields:
+            unknown.update(known.pop(name))
+        else:
+            known[name] = _flatten(item)
+    for name, item in unknown.items():
+        known.setdefault(name, item)
+    return known
 
 
 def _members_as_values(value: Any) -> Any:
@@ -283,8 +325,8 @@ class Coder:
         self._converter: Models | _WithUnknownFields | None = models
         if models is not None and tag in (AUTO, JSON):
             self._encode = partial(models.dump, self._encode, decode)
-        elif type_ is not None and (collect := unknown_fields.collector(type_)):
-            self._converter = _WithUnknownFields(type_, collect)
+        elif type_ is not None and unknown_fields.may_be_declared(type_):
+            self._converter = _WithUnknownFields(type_)
             self._encode = self._converter.encoder(self._encode, decode)
         elif type_ is not None:
             self._encode = _fitting(self._encode, decode, type_)
