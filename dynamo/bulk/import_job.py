@@ -194,7 +194,7 @@ class ImportJob:
                 advice = wrapper.advice + ("" if wrapper.is_geojson else as_record)
                 self.skips.examples[reason] = 1, advice
                 return
-        if wrapper.is_geojson:
+        if wrapper.is_geojson and not self.skips.counts:
             self.warnings.add("all features were read as one record", 1, 1, wrapper.advice)
 
     def _add_file_warnings(self) -> None:

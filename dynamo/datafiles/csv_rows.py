@@ -167,9 +167,17 @@ class CsvTable:
 
     def _read(self, layout: _Layout) -> Iterator[list[str]]:
         rows = _parse(self._lines(), layout.delimiter, self._options, layout.spaced, strict=True)
+        has_ended = False
         try:
             for _, row in rows:
-                if _width(row) and not (self._options.escapes and row == [escapes.END_OF_COPY]):
+                if self._options.escapes and row == [escapes.END_OF_COPY]:
+                    has_ended = True
+                elif has_ended and row and row[0].startswith("COPY "):
+                    raise DataFileError(
+                        f"line {self._line:,}: another table of a PostgreSQL dump begins here. "
+                        "Export each table to a file of its own, with COPY ... TO"
+                    )
+                elif _width(row):
                     yield row
                 self._size = 0
                 self._record_lines.clear()

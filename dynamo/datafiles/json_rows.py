@@ -29,7 +29,7 @@ _SCAN_OUTPUT_SIZE = 1_000  # characters that are enough to recognize it
 _REDIS_LINE = re.compile(r'\{"db":\d+,"key":"')
 _FIRST_MEMBER = re.compile(r'\s*\{\s*"(?:[^"\\]|\\.)*"\s*:\s*(?=\{)')
 _REDIS_ENTRY = re.compile(r'\{\s*"type"\s*:\s*"(?:string|list|z?set|hash)"\s*,\s*"value"')
-_BLANK = f" \t\r\n\f\v\x1a{BOM}"
+_BLANK = f" \t\r\n\f\v\x1a\x1e{BOM}"  # \x1e starts each record of a JSON text sequence
 _TOKEN = re.compile(f"[^{_BLANK}]")
 _decode = msgspec.json.Decoder().decode
 _skip = msgspec.json.Decoder(msgspec.Raw).decode

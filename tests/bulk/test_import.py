@@ -399,3 +399,23 @@ def test_an_object_that_has_the_key_is_still_one_record(kv, load):
     collection = {"type": "FeatureCollection", "name": "b", "features": [{"id": 1}]}
     assert "--records features --key id" in load([collection], "--key name")
     assert contents(kv) == {"a": order, "b": collection}
+
+
+def test_a_second_table_of_a_postgresql_dump_does_not_overwrite_the_first(kv, load):
+    text = "1\tAda\n\\.\n\nCOPY public.orders (id, item) FROM stdin;\n1\ttea\n\\.\n"
+    report = load(text, "--key id --columns id,name --escapes postgres", exits.FAILED)
+    assert "line 4: another table" in report
+    assert contents(kv) == {"1": {"id": "1", "name": "Ada"}}
+
+
+def test_a_truncated_geojson_file_is_not_said_to_have_been_read(load):
+    text = '{"type": "FeatureCollection", "features": [{"type": "Feature", "id": 1}, {"ty'
+    report = load(text, "--key id", exits.FAILED)
+    assert "truncated" in report
+    assert "were read" not in report
+
+
+def test_a_geojson_text_sequence_is_read_as_json_lines(kv, load):
+    features = {str(n): {"type": "Feature", "id": n} for n in range(2)}
+    load("".join(f"\x1e{json.dumps(feature)}\n" for feature in features.values()), "--key id")
+    assert contents(kv) == features
