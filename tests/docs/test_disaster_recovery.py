@@ -6,7 +6,6 @@ import json
 import os
 import re
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import redirect_stdout
 from pathlib import Path
@@ -20,22 +19,28 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
-from tests.support.pages import DOCS, THREE_HOSTS, commands, script, shell_environment
+from tests.support.pages import DOCS, THREE_HOSTS, script, shell_environment
 from tests.support.procedures import Step, Terminal, section, steps
+from tests.support.recovery_steps import Reader, is_shown, procedures
 from tests.support.stand_in_hosts import on_loopback
 
-PAGE = DOCS / "operating/disaster-recovery.md"
-DISK, NODE, QUORUM = "A disk is lost", "A node is lost", "A quorum is lost"
-SITE, FOUNDING_SITE = "A site is lost", "The founding site is lost"
+HOST, DISK, SYSTEM_DISK = "Prepare a host", "A disk is lost", "A system disk is lost"
+NODE, REMOVE, QUORUM = "A node is lost", "Remove a dead node", "A quorum is lost"
+REBUILD_SITE, REMOVE_SITE, PROTECT = "Rebuild a site", "Remove a site", "Protect the founding site"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
+MOVE, RESET, RETURN = (
+    "Move the data to a new ring",
+    "Reset a ring",
+    "A removed node or site returns",
+)
+REVOKED, SALVAGE = "If its access key was revoked", "Salvage a removed node"
 BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Restore one node"
-RESET, RETURN = "Reset a ring", "A removed node or site returns"
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
+CHANGED = ("n2", "n3", "n4")  # the members after `replace_first_node`
 FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
 US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
 START = "3. Start the nodes under systemd"
 WAIT_S = 120
-RETURNED = 'import json, sys; json.load(sys.stdin)["returned"][sys.argv[1]]'
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(900)]
 
@@ -53,7 +58,13 @@ class Deployment(Terminal):
         self.expected: dict[str, list[Any]] = {}
 
     def run(self, command: str, code: int = 0) -> str:
-        return super().run(on_loopback(command, self.folder), code)
+        """Run a command. Its output and the files in `prod` get the manual's addresses."""
+        printed = super().run(on_loopback(command, self.folder), code)
+        network = on_loopback("10.0.0.1:1", self.folder).removesuffix("1:1")
+        for file in self.folder.glob("prod/*.toml"):
+            file.write_text(file.read_text().replace(network, "10.0.0."))
+        printed = re.sub(rf"{re.escape(str(self.folder))}/hosts/[\d.]+", "", printed)
+        return printed.replace(network, "10.0.0.")
 
     def create(self) -> None:
         """Start the ring, and store values, siblings, a TTL, a counter and tombstones."""
@@ -75,7 +86,7 @@ class Deployment(Terminal):
         self.follow(steps(THREE_HOSTS, START))
         self.run("export DYNAMO_KEY=prod/admin.key")
         self.use(FIRST_URL)
-        self.call("health", "--wait", f"{WAIT_S}s")
+        self.await_health()
 
     def add(self, *names: str, options: str = "") -> None:
         """Follow the steps that `config init` prints, up to `cluster join`."""
@@ -93,12 +104,22 @@ class Deployment(Terminal):
             admin.apply(wait=WAIT_S)
             assert admin.health(wait=WAIT_S).ok
 
+    def replace_first_node(self) -> None:
+        """Replace n1, so that the members differ from those in every configuration file."""
+        self.add("n4")
+        self.call("cluster", "replace", "n1", "n4")
+        self.call("cluster", "commit", "--yes", "--wait")
+        self.use("dynamo://10.0.0.2:7001,10.0.0.3:7001,10.0.0.4:7001")
+        self.destroy_hosts("n1")
+        self.call("keys", "revoke", "n1")
+
     def use(self, url: str) -> None:
         self.run(f"export DYNAMO_URL='{url}'")
 
     def url(self) -> str:
         """Return the URL and the access key that the shell's commands use."""
         url, key = self.run("echo $DYNAMO_URL $DYNAMO_KEY").split()
+        url = on_loopback(url, self.folder)
         return f"{url}{'&' if '?' in url else '?'}key={self.folder / key}"
 
     def call(self, *words: str) -> None:
@@ -133,6 +154,9 @@ class Deployment(Terminal):
     def repeat(self, command: str) -> None:
         """Run a command until it succeeds. Each attempt starts an interpreter, so they are rare."""
         self.run(f"until {command}; do sleep 2; done")
+
+    def await_health(self) -> None:
+        self.call("health", "--wait", f"{WAIT_S}s")
 
     def await_down(self, *names: str) -> None:
         def are_down() -> bool:
@@ -192,13 +216,13 @@ class Deployment(Terminal):
         self.check_reads(r="all")
         self.write({"key59": f"written after recovery {self.expected['key59']}"}, w="all")
 
-    def retire_returned(self, *names: str) -> None:
-        """Follow the procedure for removed nodes. The page shows it for n3."""
-        for name in names:
-            self.repeat(f"dynamo status --json | {sys.executable} -c '{RETURNED}' {name}")
-        *review, stop = steps(PAGE, RETURN)
-        self.follow(review)
-        self.follow([Step(stop.command.replace("3", name[1:]), stop.output) for name in names])
+    def await_return(self) -> None:
+        """Wait until the ring has found the removed node that the shell's NODE names."""
+        name, connection = self.run("echo $NODE").strip(), AdminConnection(self.url(), 10)
+        assert wait_until(lambda: name in collect_survey(connection).returned, WAIT_S, 0.5)
+
+    def follow_return(self, heading: str = RETURN, **options: Any) -> None:
+        Reader(self, before={"dynamo status": self.await_return}, **options).follow(heading)
 
 
 @pytest.fixture
@@ -209,11 +233,31 @@ def ring(tmp_path: Path) -> Iterator[Deployment]:
 
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
-    text = PAGE.read_text("utf-8")
-    tested = [DISK, NODE, QUORUM, SITE, FOUNDING_SITE, RESET, MACHINES, SECRET, ADMIN_KEY, RETURN]
-    headings = re.findall(r"(?m)^## (.*)", text)
-    assert headings == tested
-    assert len(commands(text)) == len(tested) + 4  # MACHINES and ADMIN_KEY have two, RETURN three
+    assert [*procedures()] == [
+        *(HOST, DISK, SYSTEM_DISK, NODE, REMOVE, QUORUM, REBUILD_SITE, REMOVE_SITE, PROTECT),
+        *(MACHINES, SECRET, ADMIN_KEY, MOVE, RESET, RETURN, REVOKED, SALVAGE),
+    ]
+
+
+def test_each_step_has_at_most_one_command_and_each_procedure_ends_with_a_check() -> None:
+    for heading, numbered in procedures().items():
+        assert numbered[-1].text.startswith("Check "), heading
+        for step in numbered:
+            command = step.shown("sh")
+            assert command is None or command.text.count("\n") == 1, step.text
+
+
+def test_a_host_is_prepared_with_the_commands_of_the_three_host_guide() -> None:
+    guide = " ".join(THREE_HOSTS.read_text("utf-8").split())
+    *installation, _ = procedures()[HOST]
+    shown = [" ".join(block.text.split()) for step in installation for block in step.blocks]
+    assert [text for text in shown if text not in guide] == []
+
+
+def test_only_measurements_may_differ_from_the_shown_output() -> None:
+    assert is_shown("n3  DOWN 11 s ...\nhas 60 keys.", "n3 DOWN 9.5 s - -\nIt has 1 key.")
+    assert not is_shown("n3  DOWN 11 s", "n2  DOWN 11 s")
+    assert not is_shown("all 3 nodes are up", "all 2 nodes are up")
 
 
 def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
@@ -221,13 +265,16 @@ def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
     ring.destroy("n3")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.check_reads()
-    ring.follow(steps(PAGE, DISK))
-    assert "empty data directory" in " ".join(ring.run("dynamo status").split())
+    Reader(ring, before={"Watch the progress": ring.await_health}).follow(DISK)
     ring.verify(*FIRST)
 
     ring.destroy("n2", "n3")  # a quorum
-    ring.start("n2")
-    ring.follow(steps(PAGE, DISK))
+    Reader(ring, shift=-1, others=1, before={"Watch the progress": ring.await_health}).follow(DISK)
+    ring.verify(*FIRST)
+
+    ring.destroy_hosts("n3")
+    ring.await_down("n3")
+    Reader(ring).follow(SYSTEM_DISK)
     ring.verify(*FIRST)
 
 
@@ -236,13 +283,34 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.destroy("n3")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down("n3")
-    ring.add("n4")
-    ring.follow(steps(PAGE, NODE), {"dynamo health": 5})
+    Reader(ring).follow(NODE)
     ring.verify("n1", "n2", "n4")
 
-    ring.destroy("n4")  # without a replacement
+
+def test_nodes_of_a_changed_ring_are_rebuilt_and_replaced(ring: Deployment) -> None:
+    ring.create()
+    ring.replace_first_node()
+    ring.destroy("n4")
+    only_former_members = """'s/^seeds = .*/seeds = ["10.0.0.1:7101"]/'"""
+    ring.run(f"sed -i {only_former_members} {ring.home('n4')}/n4.toml prod/n4.toml")
+    Reader(ring, shift=1, before={"Watch the progress": ring.await_health}).follow(DISK)
+
+    ring.destroy_hosts("n4")
     ring.await_down("n4")
-    ring.run("dynamo cluster remove n4 --yes && dynamo cluster commit --yes --wait")
+    Reader(ring, shift=1).follow(SYSTEM_DISK)
+
+    ring.destroy_hosts("n4")
+    ring.run("rm prod/n1.* prod/n2.key && echo outdated > prod/n2.toml")
+    ring.await_down("n4")
+    Reader(ring, shift=1).follow(NODE)
+    ring.verify("n2", "n3", "n5")
+
+
+def test_a_lost_node_is_removed_without_a_replacement(ring: Deployment) -> None:
+    ring.create()
+    ring.destroy("n3")
+    ring.await_down("n3")
+    Reader(ring).follow(REMOVE)
     ring.verify("n1", "n2")
 
 
@@ -259,15 +327,14 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.await_down("n2", "n3")
     ring.check_reads(r=1)
     ring.write({"key5": "during the outage"}, r=1, w=1)
-    ring.add("n4", "n5")
-    ring.follow(steps(PAGE, QUORUM), {"dynamo health": 5})
+    Reader(ring, others=1).follow(QUORUM)
     exported = (ring.folder / "rest.jsonl").read_text().splitlines()
     assert len(exported) == sum(map(bool, ring.expected.values())) + 1  # and the counter
     ring.verify("n1", "n4", "n5")
 
     ring.write({"key4": None})
-    ring.start("n3")
-    ring.retire_returned("n3")
+    ring.follow_return()
+    assert "only on n2 and n3" in (ring.folder / "kept-n3.jsonl").read_text()
     ring.expected["only on n2 and n3"] = [1]
     ring.verify("n1", "n4", "n5")
 
@@ -277,26 +344,24 @@ def test_a_node_with_a_revoked_key_returns_its_write_but_no_deleted_key(ring: De
     ring.create()
     ring.await_purge()  # so that the earlier writes are not among the last ones of n3
     ring.kill("n1", "n2")
-    ring.write({"only on n3": 1}, r=1, w=1)
+    ring.write({"only on n3": 1, "order-17": "paid"}, r=1, w=1)
     ring.kill("n3")
     ring.start("n1", "n2")
     ring.await_down("n3")
-    ring.add("n4")
-    ring.follow(steps(PAGE, NODE), {"dynamo health": 5})
-    ring.use(FIRST_URL.replace("10.0.0.3", "10.0.0.4"))
-    ring.run("dynamo keys revoke n3")
+    Reader(ring).follow(NODE)
     ring.write({"key4": None})
     ring.await_purge()
     ring.start("n3")
     assert "dynamo keys new n3 --allow node" in ring.run("dynamo quarantine", 4)
     ring.run("dynamo health")
 
-    ring.follow(steps(PAGE, RETURN, 2))
+    Reader(ring).follow(SALVAGE)
     salvaged = map(json.loads, (ring.folder / "left.jsonl").read_text().splitlines())
     assert {"only on n3", "key4"} <= {line.get("key") for line in salvaged}
 
-    ring.follow(steps(PAGE, RETURN, 1))
-    ring.retire_returned("n3")
+    ring.follow_return(REVOKED)
+    ring.follow_return()
+    ring.expected["order-17"] = ["paid", "paid"]  # it was both imported and restored
     ring.verify("n1", "n2", "n4")
 
 
@@ -313,6 +378,14 @@ def test_a_restored_node_ends_healthy_without_a_key_that_was_purged(ring: Deploy
     ring.verify(*FIRST)
 
 
+def check_that_the_founders_wait_for_the_other_site(ring: Deployment) -> None:
+    errors = dynamo.OperationError, dynamo.AccessDenied, ConnectionError
+    url = f"{on_loopback(FIRST_URL, ring.folder)}?key={ring.folder}/prod/admin.key"
+    with pytest.raises(errors), dynamo.connect(url, timeout=3) as kv:
+        kv.get("key7")
+    ring.start(*US)
+
+
 def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
@@ -320,20 +393,32 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.write({"key4": None, "key5": "during the outage"})
     ring.start(*US)
     ring.use(US_URL)
-    ring.call("health", "--wait", f"{WAIT_S}s")
+    ring.await_health()
     ring.verify(*FIRST, *US)
 
     ring.destroy_hosts(*FIRST)
     ring.write({"key6": None, "key7": "during the outage"})
-    ring.kill(*US)  # so that the founders could create an empty ring
-    ring.follow([*steps(PAGE, FOUNDING_SITE), *steps(THREE_HOSTS, START)])
-    errors = dynamo.OperationError, dynamo.AccessDenied, ConnectionError
-    url = f"{on_loopback(FIRST_URL, ring.folder)}?key={ring.folder}/prod/admin.key"
-    with pytest.raises(errors), dynamo.connect(url, timeout=3) as kv:
-        kv.get("key7")
-    ring.start(*US)
-    ring.follow([Step("dynamo health --wait 60s", "HEALTHY: all 6 nodes are up")])
+    ring.await_down(*FIRST)
+    before = {
+        "Repeat steps": lambda: ring.kill(*US),  # so that the founders could create an empty ring
+        "Check the ring": lambda: check_that_the_founders_wait_for_the_other_site(ring),
+    }
+    Reader(ring, others=2, before=before).follow(REBUILD_SITE)
     ring.use(FIRST_URL)
+    ring.verify(*FIRST, *US)
+
+
+@pytest.mark.slow
+def test_a_protected_founding_site_creates_no_ring_after_losing_its_disks(ring: Deployment) -> None:
+    ring.create()
+    ring.add_site()
+    Reader(ring, others=2).follow(PROTECT)
+    ring.destroy(*FIRST)
+    ring.kill(*US)
+    ring.run("rm -f hosts/*/var/lib/dynamo/*.seeds")
+    ring.start(*FIRST)
+    check_that_the_founders_wait_for_the_other_site(ring)
+    ring.await_health()
     ring.verify(*FIRST, *US)
 
 
@@ -345,68 +430,83 @@ def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: De
     ring.use(US_URL)
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down(*FIRST)
-    ring.follow(steps(PAGE, SITE))
+    Reader(ring).follow(REMOVE_SITE)
     ring.verify(*US)
 
     ring.kill(*US)  # the removed site returns while cut off, and accepts a write
     ring.start(*FIRST)
     ring.use(FIRST_URL)
     ring.repeat("dynamo get key9")
-    ring.write({"only in the removed site": 1})
+    ring.write({"only in the removed site": 1}, w="all")
+    ring.kill(*FIRST)
     ring.start(*US)
     ring.use(US_URL)
-    ring.retire_returned(*FIRST)
+    ring.await_health()
+    ring.follow_return(shift=-2)
+    ring.follow_return(shift=-1, others=1, skip=["--restore"], checks_output=False)  # no more keys
     ring.verify(*US)
 
 
-def test_every_machine_is_restored_at_new_addresses(ring: Deployment) -> None:
-    ring.create()
+def lose_every_machine(ring: Deployment, *names: str) -> None:
     ring.run("dynamo backup saved --fetch")
     backed_up = ring.expected | {"after the backup": []}
     ring.write({"key4": None, "after the backup": 1})
     ring.expected = backed_up
-    ring.destroy_hosts(*FIRST)
-    ring.run("for n in n1 n2 n3; do cp saved/$n/node.toml prod/$n.toml; done")
-    ring.run("cp saved/n1/cluster.secret prod")
-    ring.run(r"sed -Ei 's/:7([01]01)/:8\1/' prod/*.toml")
-    ring.use(FIRST_URL.replace(":7", ":8"))
-    ring.follow(steps(PAGE, MACHINES) + steps(PAGE, MACHINES, 1))
+    ring.destroy_hosts(*names)
+
+
+def test_every_machine_is_restored(ring: Deployment) -> None:
+    ring.create()
+    lose_every_machine(ring, *FIRST)
+    Reader(ring, others=2, skip=["cp -p $BACKUP"]).follow(MACHINES)
     ring.verify(*FIRST)
 
 
-def test_a_lost_secret_is_copied_from_the_workstation(ring: Deployment) -> None:
+def test_a_changed_ring_is_restored_at_new_addresses_without_its_files(ring: Deployment) -> None:
+    ring.create()
+    ring.replace_first_node()
+    lose_every_machine(ring, *CHANGED)
+    ring.run("rm prod/*.toml prod/cluster.secret")
+    before = {
+        "has a new address": lambda: ring.run(
+            r"sed -Ei 's/(\.[234]):7([01]01)/\1:8\2/' prod/$NODE.toml"
+        ),
+        "Check the ring": lambda: ring.run("DYNAMO_URL=${DYNAMO_URL//:7001/:8001}"),
+    }
+    Reader(ring, shift=1, others=2, before=before).follow(MACHINES)
+    ring.verify(*CHANGED)
+
+
+def test_a_lost_secret_is_copied_from_another_node(ring: Deployment) -> None:
     ring.create()
     (ring.home("n1") / "cluster.secret").unlink()
     ring.write({"key4": None, "key5": "without the secret"})
     ring.run("dynamo backup failed --fetch", code=5)
     ring.kill("n1")
     assert "there is no secret file" in ring.run("ssh root@10.0.0.1 systemctl start dynamo@n1", 1)
-    ring.follow(steps(PAGE, SECRET))
+    ring.run("rm prod/cluster.secret")
+    Reader(ring).follow(SECRET)
     ring.verify(*FIRST)
 
 
 def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo keys new second --allow admin && mv prod/admin.key lost.key")
-    ring.follow(steps(PAGE, ADMIN_KEY))
+    Reader(ring).follow(ADMIN_KEY)
     ring.verify(*FIRST)
 
     ring.run("rm second.key ops.key")
-    ring.follow(steps(PAGE, ADMIN_KEY, 1))
     old_secret = (ring.home("n1") / "cluster.secret").read_text()
-    ring.follow(steps(PAGE, RESET))
-    ring.start_configured()
+    reset = {"Create the new ring": lambda: Reader(ring, others=2).follow(RESET)}
+    Reader(ring, others=2, before=reset).follow(MOVE)
     assert (ring.home("n1") / "cluster.secret").read_text() != old_secret
-    ring.run("dynamo import all.jsonl")
     ring.verify(*FIRST)
 
 
 def test_backups_without_key_files_are_salvaged_into_a_new_ring(ring: Deployment) -> None:
     ring.create()
-    ring.run("dynamo backup saved --fetch")
+    ring.run("dynamo backup old --fetch")
     ring.destroy_hosts(*FIRST)
     ring.run("rm -r prod")
-    ring.run(steps(PAGE, ADMIN_KEY, 1)[-1].command.replace("old", "saved"))
-    ring.deploy()
-    ring.run("dynamo import all.jsonl")
+    Reader(ring, before={"Create the new ring": ring.deploy}).follow(MOVE, first=6)
     ring.verify(*FIRST)

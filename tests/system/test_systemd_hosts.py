@@ -20,7 +20,8 @@ from tests.support import ROOT, pages, upgrade_runbook
 from tests.support.debian_hosts import DebianHosts
 from tests.support.debian_hosts import debian_hosts as debian_hosts
 from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_output
-from tests.support.procedures import Terminal, section, steps
+from tests.support.procedures import Terminal, section
+from tests.support.recovery_steps import Reader
 from tests.support.releases import RELEASES
 from tests.support.upgrade_runbook import CURRENT, PREVIOUS
 
@@ -28,9 +29,9 @@ pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
-SECURITY, CHANGES, BACKUPS, RECOVERY, OPERATE = (
+SECURITY, CHANGES, BACKUPS, OPERATE = (
     DOCS / f"operating/{name}.md"
-    for name in ("security", "change-the-ring", "backup-and-repair", "disaster-recovery", "operate")
+    for name in ("security", "change-the-ring", "backup-and-repair", "operate")
 )
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
@@ -182,13 +183,13 @@ def rotate_the_secret(operator: Operator) -> None:
     for number in MEMBERS:
         restart = for_host(number, text_of(OPERATE, "Restart a node"), shown=2)
         assert "HEALTHY" in operator.type_in(restart)
-    operator.follow(steps(RECOVERY, "The admin key is lost"))  # the spare missed the rotation
+    Reader(operator).follow("The admin key is lost")  # the spare missed the rotation
 
 
 def revert_a_secret_file(operator: Operator) -> None:
     operator.run("scp retired.secret root@10.0.0.2:/var/lib/dynamo/cluster.secret")
     operator.run("until dynamo doctor | grep cluster.secret; do sleep 1; done")
-    operator.type_in(for_host(2, text_of(RECOVERY, "The secret is lost")))
+    Reader(operator, shift=1, checks_output=False).follow("The secret is lost")
 
 
 def start_a_node_by_hand(operator: Operator) -> None:
@@ -218,7 +219,7 @@ def replace_a_disk(operator: Operator) -> None:
     assert "node start" not in advice
     create, _ = for_host(number, text_of(THREE_HOSTS, "Use another disk")).splitlines()
     operator.hosts.run(number, f"mount /data; {create}")
-    operator.type_in(text_of(RECOVERY, "A disk is lost"))
+    Reader(operator, checks_output=False).follow("A disk is lost")
 
 
 def restore_every_machine(operator: Operator, backup: str) -> None:
@@ -226,9 +227,9 @@ def restore_every_machine(operator: Operator, backup: str) -> None:
         operator.hosts.destroy(number)
     for number in MEMBERS:
         operator.new_host(number, CURRENT)
-    for number in (0, 1):
-        text = text_of(RECOVERY, "Every machine is lost", number=number)
-        operator.type_in(text.replace("saved", backup).replace("in 1 2 3;", "in 1 2 3 4;"))
+    before = {"Verify the backup": lambda: operator.run(f"BACKUP={backup}")}
+    reader = Reader(operator, others=3, skip=["cp -p $BACKUP"], before=before, checks_output=False)
+    reader.follow("Every machine is lost")
 
 
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
