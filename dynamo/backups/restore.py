@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from shlex import quote
 
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory, sync, write_synced
@@ -36,7 +37,7 @@ from dynamo.server.backups.manifest import (
 from dynamo.server.config import ConfigError, Settings, is_fileless
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import StoreError
-from dynamo.storage.engines import choose_engine
+from dynamo.storage.engines import AUTO, ROCKSDB, TITLES, choose_engine, engine_of, has_rocksdb
 from dynamo.storage.locking import copy_permissions, locked
 
 
@@ -54,8 +55,27 @@ def check(backup: Path, manifest: reports.BackupNote, settings: Settings) -> Non
             f"{settings.data_dir} is a mount point, which cannot be replaced: set node.data_dir to "
             f"a directory in it, such as {settings.data_dir / settings.name}"
         )
+    _check_engine(backup, settings.engine)
+
+
+def _check_engine(backup: Path, wanted: str) -> None:
+    """`choose_engine` advises a conversion in place, after which a backup fails its checksums."""
+    saved = engine_of(backup / DATA)
+    if saved == ROCKSDB and not has_rocksdb():
+        raise BackupError(
+            f"{backup} is a RocksDB backup, but rocksdict is not installed. Run pip install "
+            "rocksdict on a Python version that it supports. Or run this where rocksdict is "
+            "installed, and use NEW as the node's data directory:\n"
+            f"  dynamo salvage {quote(str(backup))} --into NEW --engine sqlite"
+        )
+    if saved is not None and wanted not in (AUTO, saved):
+        raise BackupError(
+            f'{backup} is a {TITLES[saved]} backup, but node.engine is "{wanted}": set node.engine '
+            f'to "{saved}", and repeat the command. To convert the node afterwards: '
+            "dynamo docs storage-engines#change-the-engine"
+        )
     try:
-        choose_engine(backup / DATA, settings.engine)
+        choose_engine(backup / DATA, wanted)
     except StoreError as error:
         raise BackupError(str(error)) from None
 

@@ -18,8 +18,10 @@ from dynamo.backups import restore as backups
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.server.backups.manifest import BackupError
+from dynamo.storage.engines import engine_of
 from dynamo.storage.losses import Losses
 from tests.support.commands import Out, run_json, run_text
+from tests.support.engines import hide_rocksdict
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 
@@ -99,6 +101,34 @@ def test_a_corrupt_backup_is_refused_without_changes(
     assert "salvage" in err
     assert "--force" in err
     assert contents() == before
+
+
+def test_a_backup_of_the_other_engine_is_restored_without_modifying_it(
+    capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    saved = engine_of(Path("saved/n1/data"))
+    monkeypatch.setenv("DYNAMO_NODE_ENGINE", "sqlite" if saved == "rocksdb" else "rocksdb")
+    _, err = run_text(capsys, *RESTORE, code=exits.REFUSED)
+    assert "mv " not in err
+    assert f'set node.engine to "{saved}"' in err
+    monkeypatch.setenv("DYNAMO_NODE_ENGINE", str(saved))
+    assert run_json(capsys, *RESTORE)["keys"] == KEYS
+
+
+@pytest.mark.parametrize(
+    "original", [pytest.param("rocksdb", marks=pytest.mark.rocksdb)], indirect=True
+)
+def test_a_backup_is_converted_into_a_new_directory_for_a_host_without_rocksdict(
+    capsys: Out, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    with monkeypatch.context() as patch:
+        hide_rocksdict(patch)
+        _, err = run_text(capsys, *RESTORE, code=exits.REFUSED)
+    assert "mv " not in err
+    command = err.splitlines()[-1].replace("NEW", str(tmp_path / "new")).split()
+    assert f"the {KEYS} keys" in run_text(capsys, *command[1:])[1]
+    assert engine_of(tmp_path / "new") == "sqlite"
+    run_json(capsys, "verify", "saved")
 
 
 def test_a_backup_with_a_corrupt_manifest_can_still_be_salvaged(capsys: Out) -> None:
