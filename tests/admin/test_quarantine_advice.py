@@ -143,7 +143,8 @@ def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     hand.start("n2")
     hand.run(100)
     hand.settle(6_000)
-    run_cli(capsys, "health", code=exits.UNHEALTHY)
+    report = " ".join(run_cli(capsys, "health", code=exits.UNHEALTHY).split())
+    assert " >> kept-n2.jsonl" in report, "an earlier export may be the only copy of purged keys"
 
     page = DOCS / "operating/backup-and-repair.md"
     *_, export, purge, _, health = (

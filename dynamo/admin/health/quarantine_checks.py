@@ -21,7 +21,7 @@ def quarantined_keys(inputs: CheckInput) -> Iterator[Finding]:
         file = suggest.shell_word(f"kept-{name}.jsonl")
         yield Finding(
             f"{describe_quarantine(name, count)}: {advice.reason}",
-            f"{suggest.command('quarantine', node=name)} > {file} exports them for review. "
+            f"{suggest.command('quarantine', node=name)} >> {file} exports them for review. "
             f"{advice.choices}",
             UNREADABLE,
             DEGRADED,
