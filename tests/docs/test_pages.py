@@ -46,6 +46,7 @@ FEW_PARTITIONS = INIT, f"export DYNAMO_CLUSTER_PARTITIONS=16; {INIT}"
 SMALLER = {
     "operating/sites.md": FEW_PARTITIONS,
     "operating/backup-and-repair.md": FEW_PARTITIONS,
+    "operating/storage-engines.md": FEW_PARTITIONS,
     "internals/simulator.md": ("measure(1000)", "measure(20)"),
     "internals/testing.md": ("--seeds 0..9", "--seeds 0..1"),
 }
