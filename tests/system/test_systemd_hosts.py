@@ -90,6 +90,7 @@ class Operator(Terminal):
         self.hosts = hosts
         self.expected = {"7": "tea"}  # from the guide
         self.members: tuple[int, ...] = MEMBERS
+        self.broken_hosts: list[int] = []  # since the last `verify`
         self.round = 0
         self.run("export PATH=/opt/dynamo/bin:$PATH")
 
@@ -101,6 +102,7 @@ class Operator(Terminal):
 
     def break_installation(self, number: int) -> None:
         self.hosts.run(number, "rm -r /opt/dynamo/lib/python3*/site-packages/msgspec")
+        self.broken_hosts.append(number)
 
     def install(self, number: int, release: str) -> None:
         self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
@@ -137,6 +139,9 @@ class Operator(Terminal):
         self.run(f"DYNAMO_KEY=shop.key {program} > {self.folder}/keys.json")
         stored = json.loads((self.folder / "keys.json").read_text())
         assert stored == {key: [value] for key, value in self.expected.items()}
+        while self.broken_hosts:  # systemd has counted its attempts to start these nodes
+            number = self.broken_hosts.pop()
+            self.hosts.run(number, f"systemctl reset-failed dynamo@n{number}")
         for number in self.members:
             shown = "systemctl show --value -p ActiveState -p UnitFileState -p NRestarts"
             state = self.hosts.run(number, f"{shown} dynamo@n{number}")
