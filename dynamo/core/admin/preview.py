@@ -120,7 +120,8 @@ class Preview:
     def _moves_between_sites(self) -> int:
         """Count the first replicas of sites. The others are copied within their site."""
         sites = self._decision.sites
-        lists = [pair for _, pair in self._moving()]
+        # A partition without a surviving replica has nothing to send.
+        lists = [(now, then) for _, (now, then) in self._moving() if sites.live(now)]
         return sum(site not in sites.live(now) for now, then in lists for site in sites.split(then))
 
     def _lowered(self, site: reports.PlanSite) -> str:

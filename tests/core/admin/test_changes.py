@@ -331,6 +331,16 @@ def test_forced_removal_reports_data_loss_only_when_no_replica_remains() -> None
     assert "all keys there are lost" in done_plan(alone, "remove", "n2", force=True)["loss"]
 
 
+def test_partitions_without_a_surviving_replica_are_not_sent_between_sites() -> None:
+    hand = ManualRing(3, n=1, partitions=64)
+    for number in range(30):
+        hand.put("n1", f"v{number}", f"k{number}")
+    down(hand, "n2")
+    plan = done_plan(hand, "remove", "n2", force=True)
+    assert plan["bytes"] > 0
+    assert plan["bytes_between_sites"] == 0
+
+
 def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
     hand = ManualRing(3)
     assert (
