@@ -462,6 +462,28 @@ def test_every_machine_is_restored(ring: Deployment) -> None:
     ring.verify(*FIRST)
 
 
+@pytest.mark.slow
+def test_nodes_that_restarted_with_empty_disks_are_restored(ring: Deployment) -> None:
+    ring.create()
+    ring.run("dynamo backup saved --fetch")
+    ring.destroy(*FIRST)
+    ring.start(*FIRST)  # as systemd does
+    Reader(ring, others=2, skip=["cp -p $BACKUP"]).follow(MACHINES)
+    ring.verify(*FIRST)
+
+
+@pytest.mark.parametrize("name", ["", "n2", "."])
+def test_a_reset_deletes_nothing_if_the_node_name_is_wrong(ring: Deployment, name: str) -> None:
+    files = [ring.home("n1") / file for file in ("n1.toml", "n1.key", "cluster.secret")]
+    ring.home("n1").mkdir(parents=True)
+    for file in files:
+        file.touch()
+    (deletion,) = (step for step in procedures()[RESET] if "rm -rf" in step.text)
+    ring.run(f"NODE={name} HOST=10.0.0.1")
+    assert "No such file or directory" in ring.run(deletion.blocks[0].text.strip(), code=2)
+    assert all(file.exists() for file in files)
+
+
 def test_a_changed_ring_is_restored_at_new_addresses_without_its_files(ring: Deployment) -> None:
     ring.create()
     ring.replace_first_node()
