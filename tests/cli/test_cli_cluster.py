@@ -497,6 +497,14 @@ def test_abort_dry_run_and_abort_with_resume_change_nothing(moving: FakeRing, ca
     assert moving.done == []
 
 
+def test_abort_dry_run_says_that_a_removal_cannot_be_undone(moving: FakeRing, capsys: Out) -> None:
+    moving.tasks[0]["changes"] = ["n5 takes over from n2, which is removed"]
+    moving.tasks[0]["nodes"] = {"n2": "remove", "n5": "join"}
+    text = " ".join(command_text(capsys, "tasks", "--abort", "--dry-run").split())
+    assert "The removal of n2 cannot be undone" in text
+    assert "previous ownership" not in text
+
+
 def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
     assert "No ring changes" in command_text(capsys, "tasks")
     assert command_json(capsys, "tasks") == {"tasks": []}

@@ -212,6 +212,11 @@ def _abort_or_resume(
 def _effect(task: Task, verb: str) -> str:
     if verb == "resume":
         return "Its changes are replanned and continue."
+    if removed := [node for node, change in task_nodes(task).items() if change == "remove"]:
+        return (
+            f"The removal of {join_words(removed)} cannot be undone, so the remaining nodes take "
+            "over the partitions. Only the rest of the change can be rolled back."
+        )
     left = task["arcs"] - task["arcs_done"]
     stays = f"{plural(left, 'partition')} not yet moved {'stays' if left == 1 else 'stay'}"
     return f"The previous ownership is restored: {stays}, {task['arcs_done']:,} will move back."
