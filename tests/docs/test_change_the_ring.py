@@ -22,6 +22,7 @@ ADD, LEAVE, REPLACE = "Add a node", "Decommission a node", "Replace a running no
 FACTOR, WEIGHT = "Change the replication factor", "Change a node's weight"
 ZONES, WIDTH, ADDRESSES = "Change zones", "Limit the scatter width", "Change IP addresses"
 WATCH, STUCK, CANCEL = "Watch a change", "A change is stuck", "Cancel a change"
+UNJOINED = "Remove a node that has not joined"
 VALUES = {f"key{number}": bytes([number]) * 4000 for number in range(250)}
 # Ids, times, sizes and counts, but not node names, addresses, N or the number of nodes that are up.
 VARYING = re.compile(
@@ -110,7 +111,7 @@ def test_every_procedure_has_consecutive_steps_of_one_command_and_is_in_the_tabl
     text = PAGE.read_text("utf-8")
     headings = [x for x in re.findall("(?m)^## (.*)", text) if commands(section(PAGE, x))]
     followed = ADD, LEAVE, REPLACE, FACTOR, WEIGHT, ZONES, WIDTH, ADDRESSES, WATCH, STUCK, CANCEL
-    assert headings == [*followed]
+    assert headings == [*followed, UNJOINED]
     for heading in headings:
         assert f"| [{heading}](#" in text.partition("\n## ")[0]
         steps = numbered_steps(heading)
@@ -138,7 +139,8 @@ def test_a_join_is_cancelled_and_its_name_is_reused_to_replace_a_node(workstatio
     workstation.do(WATCH, 1, 2)
     workstation.do(CANCEL)
     assert "not joined" in workstation.run("dynamo status")
-    workstation.do(LEAVE, 5, 9)
+    workstation.do(UNJOINED)
+    assert "n4" not in workstation.run("dynamo status")
     workstation.check_values()
     workstation.do(REPLACE)
     workstation.check_values()
