@@ -50,7 +50,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running, but is not serving or does not count toward read quorums"
           action: "GET /healthz gives the reason"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#a-node-is-not-ready"
       # The comparison with the median finds nothing if half of the nodes or more are slow.
       - alert: DynamoEventLoopLagHigh
         expr: >
@@ -86,7 +86,7 @@ groups:
         annotations:
           summary: "the clock of {{ $labels.instance }} is more than half a second off"
           action: "correct it before other clocks drift too, and enable NTP with timedatectl"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#clock-skew"
       - alert: DynamoErrorRateHigh
         expr: >
           sum(rate(dynamo_requests_total{outcome=~"unavailable|timed_out|overloaded|disk_full|not_ready|other"}[5m]))
@@ -96,7 +96,7 @@ groups:
         annotations:
           summary: "more than 1 % of requests are failing"
           action: "check the outcome label: unavailable and timed_out indicate node failures, overloaded too much load"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#requests-fail-or-are-slow"
       # A gateway that cannot reach the ring fails requests that no node counts.
       - alert: DynamoGatewayErrorRateHigh
         expr: >
@@ -115,7 +115,7 @@ groups:
         annotations:
           summary: "p99 latency of {{ $labels.kind }} requests is above half a second"
           action: "use dynamo_turn_duration_seconds to find the node with a slow disk or CPU"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#requests-fail-or-are-slow"
       - alert: DynamoHintBacklogHigh
         expr: dynamo_hint_bytes > 512 * 1024 * 1024
         for: 5m
@@ -123,7 +123,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has used half of its hint capacity for {{ $labels.home }}"
           action: "restart or remove the target node. Beyond 1 GiB, anti-entropy replaces hinted handoff"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#hints-or-tombstones-accumulate"
       - alert: DynamoHintsOld
         expr: dynamo_oldest_hint_age_seconds > 90 * 60
         for: 5m
@@ -131,7 +131,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has hints that have been pending for half of the hint window"
           action: "run dynamo hints, and restart or remove the target node. After 3 hours, anti-entropy replaces hinted handoff"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#hints-or-tombstones-accumulate"
       - alert: DynamoReplicationLagHigh
         expr: min by (source, target) (dynamo_site_lag_seconds) > 60
         for: 5m
@@ -162,7 +162,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} reports about {{ $value }} lost keys that no replica has"
           action: "bring them back with dynamo import, rollback or restore, or run dynamo repair accept"
-          runbook: "dynamo docs backup-and-repair#disk-corruption"
+          runbook: "dynamo docs backup-and-repair#recover-lost-keys"
       - alert: DynamoDiskReadErrors
         expr: increase(dynamo_unreadable_ranges_total[1h]) > 0
         labels: {severity: warning}
@@ -177,7 +177,7 @@ groups:
         annotations:
           summary: "tombstones have been waiting to be purged for a day"
           action: "restart or remove the node named by dynamo_tombstones_kept_by"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#hints-or-tombstones-accumulate"
       # Transfers that are queued behind stalled ones count as moving, so that state is ignored.
       - alert: DynamoRebalanceStalled
         expr: dynamo_transfers{state="waiting"} > 0
@@ -223,14 +223,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is running out of file descriptors, and accepts no new clients at its connection limit"
           action: "find the source of the connections, or raise the limit (under systemd: set LimitNOFILE with systemctl edit dynamo@NAME) and restart the node"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#few-file-descriptors"
       - alert: DynamoLogBlocked
         expr: dynamo_log_blocked_seconds > 5 or increase(dynamo_log_lines_dropped_total[10m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot write its log, or has dropped log lines"
           action: "check the program that reads the node's stderr, or the disk of its log file"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#the-log-is-blocked"
       - alert: DynamoNodeAvoided
         expr: max by (peer) (dynamo_avoided_nodes) > 0
         for: 5m
@@ -280,4 +280,4 @@ groups:
         annotations:
           summary: "the files of {{ $labels.instance }} have changed, and its next start would fail"
           action: "run dynamo doctor to see which file to restore, and do not restart the node before that"
-          runbook: "dynamo docs monitoring#other-problems"
+          runbook: "dynamo docs monitoring#changed-files-would-stop-a-restart"
