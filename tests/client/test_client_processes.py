@@ -177,6 +177,7 @@ RESULTS: dict[str, Callable[[], Any]] = {
     "Results": results,
     "Step": lambda: STEP,
     "Trace": lambda: TRACE,
+    "UnknownFields": lambda: dynamo.UnknownFields({"email": "ada@example.com"}),
     "Written": written,
 }
 OTHERS = {

@@ -7,6 +7,7 @@ import sys
 from base64 import b64decode
 
 import click
+from click.core import ParameterSource
 
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
@@ -76,6 +77,10 @@ def quarantine(
         raise click.UsageError("--restore cannot be used with --purge")
     if force and not purge:
         raise click.UsageError("--force requires --purge")
+    source = click.get_current_context().get_parameter_source("node")
+    if (restore or purge) and not node and source is ParameterSource.COMMANDLINE:
+        # An unset shell variable must not extend an irreversible action to every node.
+        raise click.UsageError("--node is empty. Give a node's name, or omit it to select all")
     survey = collect_survey(shell.connection)
     holders = [one for one in find_holders(shell.connection, survey) if node in ("", one.name)]
     unexamined = find_unexamined(shell.connection, survey, holders, node)

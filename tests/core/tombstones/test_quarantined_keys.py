@@ -89,6 +89,8 @@ def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
 
 @pytest.mark.thorough
 def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
+    for action in ("--purge", "--restore"):  # an unset variable does not select every node
+        run_cli(capsys, "quarantine", action, "--node", "", code=exits.USAGE)
     assert "n5: 2 keys purged." in run_cli(capsys, "quarantine", "--purge", "--node", "n5")
     assert "n4 has quarantined 2 keys" in run_cli(capsys, "status")
     assert "n4: 2 keys purged" in run_cli(capsys, "aside", "--forget")
