@@ -217,8 +217,9 @@ def _grants_text(allow: list[list[str]]) -> str:
 def rotate(shell: Shell, name: str, out: Path | None) -> None:
     """Create a second key for NAME with the same permissions.
 
-    Both keys are valid until `revoke --old`, so you can deploy the new one without downtime. A node
-    loads its new key from node.key_file when it restarts.
+    Both keys are valid until `revoke --old`, so you can deploy the new one without downtime.
+    Before you revoke the old key, restart every client or node that uses it, because a running
+    process keeps the key with which it connected. A node loads its key from node.key_file.
     """
     _create_key(shell, name, out or Path(f"{name}.new.key"), None)
 
