@@ -182,8 +182,8 @@ def upgrade(operator: Operator) -> None:
 
 def rotate_the_secret(operator: Operator) -> None:
     operator.run("dynamo keys new second --allow admin && cp prod/cluster.secret retired.secret")
-    rotation = text_of(SECURITY, "Rotate the ring's secret")
-    operator.type_in(rotation.replace(" shop.key", " shop.key backup.key"))
+    for block in pages.commands(section(SECURITY, "Rotate the ring's secret")):
+        operator.type_in(block.text.replace(" shop.key", " shop.key backup.key"))
     operator.run("cmp prod/cluster.secret retired.secret", code=1)
     for number in MEMBERS:
         restart = for_host(number, text_of(OPERATE, "Restart a node"), shown=2)
