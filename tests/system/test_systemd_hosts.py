@@ -175,7 +175,8 @@ def deploy(operator: Operator, release: str) -> str:
 
 def upgrade(operator: Operator) -> None:
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
-    upgrade_runbook.follow(operator, "Prepare", changes={"all 3 ": "all 4 "})
+    four_nodes = {"all 3 ": "all 4 ", "3 nodes backed up": "4 nodes backed up"}
+    upgrade_runbook.follow(operator, "Prepare", changes=four_nodes)
     upgrade_runbook.upgrade_nodes(operator, MEMBERS)
     assert PREVIOUS not in operator.run("dynamo version")
 
