@@ -217,9 +217,14 @@ class Deployment(Terminal):
         self.write({"key59": f"written after recovery {self.expected['key59']}"}, w="all")
 
     def await_return(self) -> None:
-        """Wait until the ring has found the removed node that the shell's NODE names."""
+        """Wait until the removed node that the shell's NODE names has compared its keys."""
         name, connection = self.run("echo $NODE").strip(), AdminConnection(self.url(), 10)
-        assert wait_until(lambda: name in collect_survey(connection).returned, WAIT_S, 0.5)
+
+        def has_compared() -> bool:
+            node = collect_survey(connection).returned.get(name)
+            return node is not None and node["state"] == "compared"
+
+        assert wait_until(has_compared, WAIT_S, 0.5)
 
     def follow_return(self, heading: str = RETURN, **options: Any) -> None:
         Reader(self, before={"dynamo status": self.await_return}, **options).follow(heading)
