@@ -67,7 +67,7 @@ def test_ci_takes_the_test_command_from_readme_and_has_none_of_its_own() -> None
 
 
 def test_readme_is_short(readme: str) -> None:
-    assert len(readme.splitlines()) <= 175
+    assert len(readme.splitlines()) <= 170
 
 
 # --- The page parser --------------------------------------------------------------------------
