@@ -147,6 +147,10 @@ class FakeTransport:
     def wall_ms(self) -> int:
         return WALL_ORIGIN_MS + self.clock.at_ms
 
+    def begin_all(self, ops: list[Op], ended: Callable[[Op], None]) -> None:
+        for op in ops:
+            self.begin(op, ended)
+
     def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
         """Execute an operation. Only those of a watch can still be in flight afterwards."""
         with self._lock:

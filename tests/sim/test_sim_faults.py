@@ -251,6 +251,9 @@ def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
         cluster.put()
     assert cluster.world.network.counts["corrupted"] > 20
     dropped = cluster.world.marks["malformed frame dropped"]
+    dropped_by_clients = sum(x.engine.stats["malformed"] for x in cluster.world.clients.values())
+    assert dropped_by_clients
+    dropped += dropped_by_clients
     assert abs(dropped - cluster.world.network.counts["corrupted"]) <= 20, "some are in flight"
     cluster.world.heal()
     cluster.run(1_000)

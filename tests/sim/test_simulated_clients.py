@@ -6,11 +6,16 @@ from dataclasses import replace
 
 import pytest
 
+import dynamo.sim
+from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
+from dynamo.sim import run
 from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.hardware.network import Frame
 from dynamo.sim.runs import liveness
+from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.profiles import short
+from dynamo.sim.runs.swarm import generate
 from tests.sim.test_sim_faults import Ring
 
 
@@ -44,3 +49,28 @@ def test_each_client_of_the_liveness_check_starts_with_the_node_that_it_tests(
         if kind == "client" and details[0].startswith("core-"):
             first_asked.setdefault(details[0], details[1])
     assert first_asked == {f"core-{name}": name for name in ("n2", "n3", "n4", "n5")}
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch, method: str) -> list:
+    """Return a list that receives the last argument of each call of an engine's method."""
+    real, arguments = getattr(Engine, method), []
+    monkeypatch.setattr(Engine, method, lambda *x: arguments.append(x[-1]) or real(*x))
+    return arguments
+
+
+def test_swarm_clients_submit_groups_and_decode_frames(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups, frames = record_calls(monkeypatch, "submit_all"), record_calls(monkeypatch, "receive")
+    features = ("encoded frames", "grouped calls", "client crashes")
+    report = run(replace(generate(1, features, "short"), load_ms=1_000), tracing=False)
+    assert not report.violations, report.story()
+    assert {op.kind for group in groups if len(group) > 4 for op in group} >= {m.Get, m.Put}
+    assert len(frames) > 100
+    assert exercised(features[:2], report.marks) == list(features[:2])
+
+
+def test_application_ring_submits_a_batch_as_one_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    groups = record_calls(monkeypatch, "submit_all")
+    with dynamo.sim.Ring(seed=1, partitions=1) as ring:
+        ring.client().put_many(dict.fromkeys("abcde", 1)).check()
+        ring.run_async(lambda kv: kv.get_many(["a", "b", "c"]))
+    assert [len(group) for group in groups if len(group) > 1] == [5, 3]

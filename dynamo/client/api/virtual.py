@@ -49,8 +49,8 @@ class Transport(Protocol):
     def wall_ms(self) -> int:
         """Return the Unix time by which values expire, in milliseconds."""
 
-    def begin(self, op: Op, ended: Callable[[Op], None]) -> None:
-        """Start an operation. `ended` is called when it completes, possibly before this returns."""
+    def begin_all(self, ops: list[Op], ended: Callable[[Op], None]) -> None:
+        """Start operations. `ended` is called as each completes, possibly before this returns."""
 
     def cancel(self, op: Op) -> None:
         """Abandon an operation in any state; see `Engine.cancel`."""
@@ -137,8 +137,7 @@ class VirtualDriver:
             raise ClientClosed("the client is closed")
         finished = False
         try:
-            for op in ops:
-                self.transport.begin(op, done.append)
+            self.transport.begin_all(ops, done.append)
             if not done:
                 self.transport.wait(lambda: bool(done))
             finished = True
@@ -256,8 +255,7 @@ class VirtualAsyncioDriver:
         try:
             for op in under_way:
                 op.waiter = future
-            for op in ops:
-                self.transport.begin(op, ended)
+            self.transport.begin_all(ops, ended)
             if not done:
                 await future
             finished = True

@@ -9,10 +9,11 @@ from msgspec.structs import replace
 
 from dynamo.client.protocol.deadlines import Deadlines
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import Attempt
+from dynamo.client.protocol.op import Attempt, Op
 from dynamo.client.protocol.retries import Retries
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.coordinator import visibility
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import context, dvv
@@ -82,6 +83,25 @@ def late_answer_given_to_the_next(patcher: Patcher) -> None:
         real(self, now_ms, address, delivered, tag)
 
     patcher.set(Engine, "handle", handle)
+
+
+@bug(
+    "OR1: each operation of a group keeps its own deadline",
+    "I13",
+    trigger=scenario_with(
+        weather=LOSSY, clients=1, load_ms=300, weights={"bulk": 1}, groups_calls=True
+    ),
+)
+def only_the_first_of_a_group_has_a_timer(patcher: Patcher) -> None:
+    """Of the operations that start together, only the first is retried or times out."""
+    real = Engine.submit_all
+
+    def submit_all(self: Engine, now_ms: int, ops: list[Op]) -> None:
+        real(self, now_ms, ops)
+        for op in ops[1:]:
+            op.due_ms = NEVER_MS
+
+    patcher.set(Engine, "submit_all", submit_all)
 
 
 @bug("CL1, redis-raft: loops on any request", "I13")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import Op
@@ -34,7 +35,9 @@ class Caller:
         rng.shuffle(seeds)
         self.engine = Engine(seeds, rng, via=world.address_of.get(via, via), site=site)
         self._ended: dict[Op, Ended] = {}
-        world.add(self)
+        self._unstarted: list[Op] = []
+        self._is_grouping = False
+        world.add(self, decodes_frames=True)
 
     @property
     def home(self) -> str:
@@ -67,11 +70,36 @@ class Caller:
     def submit(self, op: Op, ended: Ended) -> None:
         """Start an operation. `ended` is called when it finishes, possibly before this returns."""
         self._ended[op] = ended
-        self.engine.submit_all(self.world.now_ms, [op])  # also runs `ordinary_requests`
+        self._unstarted.append(op)
+        if not self._is_grouping:
+            self._start_operations()
+
+    @contextmanager
+    def grouping(self) -> Iterator[None]:
+        """Start the operations of this block together, as the drivers do for a batch."""
+        self._is_grouping = True
+        try:
+            yield
+        finally:
+            self._is_grouping = False
+            self._start_operations()
+
+    def _start_operations(self) -> None:
+        ops, self._unstarted = self._unstarted, []
+        if len(ops) > 1:
+            self.world.mark("operations started together")
+        self.engine.submit_all(self.world.now_ms, ops)
+        for op in ops:
+            if op.kind is m.Put:
+                self._register_put(op)
         self._report()
+
+    def _register_put(self, op: Op) -> None:
+        """Called when a put has its id, and before it is sent."""
 
     def give_up(self, op: Op) -> None:
         """Release what a call holds through an operation, whose `ended` callback still runs."""
+        self._start_operations()  # the engine can cancel only what it has started
         self.engine.cancel(self.world.now_ms, op)
         if ended := self._ended.pop(op, None):
             ended(op)
@@ -86,7 +114,12 @@ class Caller:
     # --- endpoint interface ---------------------------------------------------------------------
 
     def receive(self, now_ms: int, frame: Frame) -> None:
-        self.engine.handle(now_ms, self.world.address_of[frame.sender], frame.body, TAG)
+        address = self.world.address_of[frame.sender]
+        if type(frame.body) is bytes:
+            self.world.mark("frame decoded by a client")
+            self.engine.receive(now_ms, address, frame.body)
+        else:
+            self.engine.handle(now_ms, address, frame.body, TAG)
         self._report()
 
     def wake(self, now_ms: int) -> None:

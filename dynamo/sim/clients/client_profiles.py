@@ -81,6 +81,7 @@ class ClientProfile:
     context_bytes: int = CONTEXT_BYTES_DEFAULT  # its `max_context_bytes`
     own_ms: int = OWN_CONTEXT_MS  # how long a thread prefers its own context of a key
     large_scale: int = 1  # multiplies the size of the `large` values
+    groups_calls: bool = False  # operations that are due together reach the engine in one call
 
 
 def vary(rng: random.Random, profile: ClientProfile, has_sites: bool) -> ClientProfile:

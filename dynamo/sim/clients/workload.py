@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Generator, Sequence
+from contextlib import nullcontext
 from itertools import accumulate
 from math import fsum
 from typing import NamedTuple
@@ -182,8 +183,9 @@ class SimClient(Caller):
                 due.append(lane)
             else:
                 self._sleep(at_ms, lane)
-        for lane in due:
-            self._resume(lane)
+        with self.grouping() if self.habit.groups_calls else nullcontext():
+            for lane in due:
+                self._resume(lane)
 
     def fork(self, lane: Lane, delay_ms: int) -> None:
         """Run part of an action concurrently with the rest."""
@@ -288,11 +290,12 @@ class SimClient(Caller):
             ended(op)
 
         self.submit(op, end)
-        if op.put_id:
-            self.world.uids[op.put_id] = op.waiter
         is_cancellable = op.kind in (m.Put, m.Get) and _is_call(op)
         if self.habit.hasty and is_cancellable and self.rng.random() < self.habit.hasty:
             self.world.at(now_ms + self.rng.randrange(1, 40), self._cancel, op)
+
+    def _register_put(self, op: Op) -> None:
+        self.world.uids[op.put_id] = op.waiter
 
     def _note_alone(self, op: Op) -> None:
         """Let the next queued writer of a key continue from a put that left no siblings."""

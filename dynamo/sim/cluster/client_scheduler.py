@@ -20,6 +20,7 @@ class ClientScheduler:
         self, world: WorldControl, clones: Clones, transmit: Transmit, notice_lost: bool
     ) -> None:
         self.clients: dict[str, Endpoint] = {}
+        self.decodes_frames: dict[str, bool] = {}
         # Nodes identify a client by a token, which is its encoded name.
         self.tokens: dict[str, bytes] = {}
         self.names: dict[bytes, str] = {}
@@ -29,9 +30,10 @@ class ClientScheduler:
         self._notice_lost = notice_lost
         self._wakes: dict[str, int] = {}
 
-    def add(self, client: Endpoint) -> None:
+    def add(self, client: Endpoint, decodes_frames: bool) -> None:
         name = client.name
         self.clients[name] = client
+        self.decodes_frames[name] = decodes_frames
         self.tokens[name] = name.encode()
         self.names[name.encode()] = name
         self._wakes[name] = NEVER_MS

@@ -277,14 +277,7 @@ class World:
     def _deliver(self, source: str, target: str, frame: Frame) -> None:
         host = self.hosts.get(target) or self.clones.hosts.get(target)
         if host is None:
-            client = self.clients[target]
-            opened = self._open(frame, m.TO_CLIENT) if self._encode_frames else frame
-            if opened is not None:
-                if source in self.clones.names:
-                    self.clones.answer(source, client, opened)
-                else:
-                    client.receive(self.now_ms, opened)
-                self.attend(client)
+            self._deliver_to_client(source, self.clients[target], frame)
         elif host.node is not None and frame.life in (0, host.lives):
             host.queue.append((source, frame))
             if not host.called:
@@ -294,6 +287,20 @@ class World:
                     self._event_queue.add(due_ms, self._call, (host, host.lives))
                 else:
                     self._runnable.append(host)
+
+    def _deliver_to_client(self, source: str, client: Endpoint, frame: Frame) -> None:
+        is_from_clone = source in self.clones.names  # each of its messages is routed separately
+        takes_bytes = self._client_scheduler.decodes_frames[client.name] and not is_from_clone
+        if self._encode_frames and not takes_bytes:
+            decoded = self._open(frame, m.TO_CLIENT)
+            if decoded is None:
+                return
+            frame = decoded
+        if is_from_clone:
+            self.clones.answer(source, client, frame)
+        else:
+            client.receive(self.now_ms, frame)
+        self.attend(client)
 
     def _open(self, frame: Frame, allowed: Any) -> Frame | None:
         try:
@@ -649,9 +656,9 @@ class World:
 
     # --- clients ----------------------------------------------------------------------------------
 
-    def add(self, client: Endpoint) -> None:
-        """Register a client."""
-        self._client_scheduler.add(client)
+    def add(self, client: Endpoint, decodes_frames: bool = False) -> None:
+        """Register a client. With `decodes_frames`, it receives encoded frames as bytes."""
+        self._client_scheduler.add(client, decodes_frames)
 
     def attend(self, client: Endpoint) -> None:
         """Send the client's outgoing messages and schedule its next timer."""

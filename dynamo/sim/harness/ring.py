@@ -336,6 +336,12 @@ class _RingTransport:
         self.clock._check_open()
         self.line.send(op, ended)
 
+    def begin_all(self, ops: list[Op], ended: Callable[[Op], None]) -> None:
+        with self.line.grouping():
+            for op in ops:
+                self.begin(op, ended)
+        self.line.world.attend(self.line)
+
     def cancel(self, op: Op) -> None:
         self.line.cancel(op)
 

@@ -263,16 +263,16 @@ class LoggingCaller(Caller):
             ended(op)
 
         self.submit(op, end)
-        if op.kind == m.Put:
-            # Timelines name a write after its client, and the oracle must know of it.
-            self._written += 1
-            uid = f"{self.name}.{self._written}"
-            delete = bool(op.flags & m.DELETE)
-            self.world.oracle.begin_write(op.key, uid, None, self.world.now_ms, delete)
-            payload = op.params.payload
-            self.world.payloads[payload] = uid
-            self.world.uids[op.put_id] = uid
         self.world.attend(self)
+
+    def _register_put(self, op: Op) -> None:
+        """Timelines name a write after its client, and the oracle must know of it."""
+        self._written += 1
+        uid = f"{self.name}.{self._written}"
+        delete = bool(op.flags & m.DELETE)
+        self.world.oracle.begin_write(op.key, uid, None, self.world.now_ms, delete)
+        self.world.payloads[op.params.payload] = uid
+        self.world.uids[op.put_id] = uid
 
     def _note(self, op: Op, ended: bool) -> None:
         if op.kind is m.Wait:

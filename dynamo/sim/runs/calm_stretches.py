@@ -80,10 +80,11 @@ class CalmStretches:
         self._changes = changes
         self._rng = random.Random(f"{scenario.seed}/stretches")
         self._interval_ms = BURST_MS + 4 * world.trip_ms
+        groups_calls = any(client.groups_calls for client in scenario.habits)
         self.clients = [
             SimClient(
                 f"b{i}",
-                replace(CLIENT, site=site),
+                replace(CLIENT, site=site, groups_calls=groups_calls),
                 world,
                 random.Random(f"{scenario.seed}/bursts/{i}"),
                 0,

@@ -62,7 +62,9 @@ RING = {
     "zones": _feature(option(zones=(("a", "b"), ("a", "b", "c")))),
     "interval durability": _feature(env.interval_durability),
     "background syncs": _feature(option(sync_ms=(1, 3, 8)), seen="background_syncs", chance=0.5),
-    "encoded frames": _feature(option(encode=(True,), split=(False, True)), chance=0.2),
+    "encoded frames": _feature(
+        option(encode=(True,), split=(False, True)), seen="frame decoded by a client", chance=0.2
+    ),
 }
 _INVALIDATING = dedicated_clients(800, invalidate=1)
 _EXPIRING = dedicated_clients(300, lanes=4, expire=1)
@@ -147,6 +149,9 @@ CALLERS = {
         actions(bulk=2, auto=4),
     ),
     "idle threads": _feature(call_option(own_ms=(20, 200)), actions(auto=4)),
+    "grouped calls": _feature(
+        workloads.grouped_calls, seen="operations started together", chance=0.5
+    ),
 }
 SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),

@@ -84,6 +84,12 @@ def callers(kind: str) -> Change:
     return lambda scenario, rng: _some_clients(scenario, rng, change, len(scenario.habits))
 
 
+def grouped_calls(scenario: Draw, rng: random.Random) -> Draw:
+    """Make every client start its simultaneous operations together, and give some batches."""
+    habits = tuple(replace(client, groups_calls=True) for client in scenario.habits)
+    return actions(bulk=3)(replace(scenario, habits=habits), rng)
+
+
 def strict_quorums(scenario: Draw, rng: random.Random) -> Draw:
     levels = strict(scenario.config, scenario.copies)
     return call_option(levels=(levels,))(scenario, rng)
