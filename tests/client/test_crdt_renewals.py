@@ -221,3 +221,18 @@ def test_a_change_does_not_reveal_a_state_that_a_later_delete_has_hidden(sites):
     assert eu.get("cart") is None
     eu.set("cart", ttl=60).add("jam")
     assert eu["cart"] == {"jam"}
+
+
+@pytest.mark.parametrize("order", ["123", "321", "132", "231"])
+def test_a_chain_of_overlapping_renewals_keeps_the_first_contents(order):
+    """The first state expires before the third is written. Only the second overlaps with both."""
+    with dynamo.sim.Ring(nodes=3, **QUICK) as ring:
+        clients = [ring.client(via=f"n{number}", w=1, r=1) for number in order]
+        for kv in clients:
+            kv.ping()
+        ring.partition({"n1"}, {"n2"}, {"n3"})
+        for kv, item in zip(clients, "abc", strict=True):
+            ring.advance(6)
+            change(kv, item, ttl=10)
+        ring.heal()
+        assert_contents(ring.client(r=3), "a", "b", "c")
