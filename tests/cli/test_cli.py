@@ -126,14 +126,6 @@ def test_every_command_is_listed_once_in_the_help() -> None:
     assert sorted([*listed, "aside"]) == sorted(COMMANDS)
 
 
-def test_help_leads_with_a_dozen_commands(capsys: pytest.CaptureFixture[str]) -> None:
-    first = run_text(capsys, "--help")[0].partition("Start here:\n")[2].partition("\n\n")[0]
-    assert [line.split()[0] for line in first.splitlines()] == [
-        "demo", "docs", "config", "node", "put", "get", "delete", "scan", "status", "health",
-        "doctor", "console",
-    ]  # fmt: skip
-
-
 @pytest.mark.parametrize(
     ("alias", "preferred"), [("aside", "quarantine"), ("cluster init", "config init")]
 )

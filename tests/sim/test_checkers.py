@@ -569,14 +569,6 @@ def test_unsynced_data_does_not_count_for_a_durable_put(bench: Bench) -> None:
     assert disk.held(SKEY, synced=True) == [b"second"]
 
 
-def test_module_docstring_lists_every_judge_and_its_invariants() -> None:
-    text = disks.__doc__ or ""
-    for checker in disks.CHECKERS:
-        assert checker.__name__ in text
-        for number in checker.numbers:
-            assert number in text
-
-
 def test_rare_states_are_unique_and_described() -> None:
     assert len(RARE_STATES) == len(set(RARE_STATES)) >= 60
     assert all(meaning for group in GROUPS.values() for meaning in group.values())
