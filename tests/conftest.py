@@ -1,11 +1,4 @@
-"""Test selection and process-wide setup.
-
-    python -m pytest                  the quick tests, in under five minutes
-    python -m pytest --thorough       the tests marked `thorough`; `.ci/run` runs both sets
-    python -m pytest tests/test_X.py  the quick and thorough tests of one file
-    python -m pytest -m slow          long campaigns
-
-A run that names no files uses several processes, unless `-n` is given: `-n 0` runs it in one.
+"""Process-wide setup. `support/tiers.py` selects the tests.
 
 The README's command installs the package before it runs the tests, and that copy is out of date
 after the next edit. The checkout therefore comes first on the import path, here and, through
@@ -16,7 +9,6 @@ from __future__ import annotations
 
 import gc
 import os
-import re
 import signal
 import sys
 from collections.abc import Iterator, Sequence
@@ -28,8 +20,6 @@ import hypothesis
 import pytest
 
 ROOT = str(Path(__file__).resolve().parent.parent)
-WORKERS_MAX = 8  # each one may run several nodes
-ALL_THOROUGH = re.compile(r"^pytestmark = .*\bpytest\.mark\.thorough\b", re.MULTILINE)
 
 if sys.path[0] != ROOT:
     sys.path.insert(0, ROOT)
@@ -87,6 +77,7 @@ pytest_plugins = (
     "tests.support.forked_nodes",
     "tests.support.passed_tests",
     "tests.support.shared_builds",
+    "tests.support.tiers",
 )
 
 assert Path(dynamo.__file__).resolve().is_relative_to(ROOT), f"not the checkout: {dynamo.__file__}"
@@ -106,60 +97,8 @@ def _collected() -> Iterator[None]:
     gc.freeze()  # keeps the next collection short
 
 
-def names_no_files(config: pytest.Config) -> bool:
-    source = pytest.Config.ArgsSource
-    return config.args_source in (source.TESTPATHS, source.INVOCATION_DIR)
-
-
-def part(config: pytest.Config) -> str:
-    """Which tests are asked for: "quick" ones, the "rest", or "all" that match."""
-    if config.getoption("--thorough"):
-        return "rest"
-    chosen = config.getoption("keyword") or config.getoption("markexpr") != "not slow"
-    return "quick" if names_no_files(config) and not chosen else "all"
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_cmdline_main(config: pytest.Config) -> None:
-    """Set the defaults of pytest-xdist, before that plugin reads them."""
-    option = config.option
-    if not config.pluginmanager.hasplugin("xdist") or hasattr(config, "workerinput"):
-        return
-    if option.numprocesses is None and (names_no_files(config) or option.seeds):
-        option.numprocesses = "auto"
-    if option.numprocesses and option.dist == "no":
-        option.dist = "worksteal"  # keeps the tests of a file together, so they share fixtures
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use more processes than cores, because tests of real nodes often wait."""
-    cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-    return min(cores + (2 if part(config) == "rest" else 1), WORKERS_MAX)
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """In a quick run, do not import the files that contain only thorough tests."""
-    if part(config) == "quick" and collection_path.match("test_*.py"):
-        return bool(ALL_THOROUGH.search(collection_path.read_text("utf-8"))) or None
-    return None
-
-
 def pytest_collection_finish() -> None:
     gc.freeze()  # later garbage collections skip the modules and the collected tests
-
-
-@pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    if (wanted := part(config)) == "all":
-        return
-    kept: list[pytest.Item] = []
-    left: list[pytest.Item] = []
-    for item in items:
-        is_quick = item.get_closest_marker("thorough") is None
-        (kept if is_quick == (wanted == "quick") else left).append(item)
-    config.hook.pytest_deselected(items=left)
-    items[:] = kept
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -168,10 +107,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the options that select tests, simulator seeds and the length of the soak test."""
-    parser.addoption(
-        "--thorough", action="store_true", help="run the tests that a plain run leaves out"
-    )
+    """Add the options that select simulator seeds and the length of the soak test."""
     parser.addoption("--seed", type=int, default=None, help="run this one seed of the simulator")
     parser.addoption(
         "--seeds", default=None, metavar="N or A..B",

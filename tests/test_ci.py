@@ -1,6 +1,7 @@
-"""`.ci/run --failed` repeats what failed or did not run, and nothing else."""
+"""Each test is in one tier, and `.ci/run --failed` repeats only what failed or did not run."""
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -84,4 +85,58 @@ def test_slowest_files_are_summed_over_their_tests(tmp_path: Path) -> None:
 
 def test_unknown_option_is_rejected_before_anything_runs() -> None:
     done = subprocess.run(["bash", ROOT / ".ci/run", "--faild"], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (2, "usage: .ci/run [--failed]\n")
+    assert (done.returncode, done.stdout, done.stderr[:6]) == (2, "", "usage:")
+
+
+def test_failed_continues_a_run_with_its_scope(tmp_path: Path) -> None:
+    def begin(options: str) -> tuple[int, list[str]]:
+        script = f"""
+            root='{ROOT}' results=$PWD/results
+            begin_run {options}
+            log() {{ echo "$1" >> ran; }}
+            log "$scope"
+            check first log checked
+        """
+        return bash(tmp_path, script).returncode, take_log(tmp_path)
+
+    assert begin("--failed") == (2, [])
+    assert begin("--release") == (0, ["checked", "release"])
+    for invalid in ("--heavy no-such-revision", "--heavy --failed", "--release main"):
+        assert begin(invalid) == (2, [])
+    assert begin("--failed") == (0, ["release"])
+    assert begin("") == (0, ["checked", "default"])
+    assert begin("--failed") == (0, ["default"])
+    assert begin("--release --failed") == begin("--failed") == (0, ["release"])
+
+
+TIERED_TESTS = """
+import pytest
+{file_marker}
+def test_unmarked(): pass
+@pytest.mark.thorough
+def test_thorough(): pass
+@pytest.mark.parametrize("size", [pytest.param("large", marks=pytest.mark.heavy)])
+def test_heavy(size): pass
+@pytest.mark.slow
+def test_slow(): pass
+"""
+
+
+def test_the_tiers_have_every_test_once_except_the_slow_ones(tmp_path: Path) -> None:
+    def collect(*options: str) -> list[str]:
+        command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "-m", "not slow"]
+        env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        output = subprocess.check_output([*command, "--co", "-q", *options], cwd=tmp_path, env=env)
+        return [".".join(x) for x in re.findall(r"test_(\w)\.py::test_(\w+)", output.decode())]
+
+    file_markers = {
+        "a": "",
+        "b": "pytestmark = pytest.mark.thorough",
+        "c": "pytestmark = [\n    pytest.mark.heavy,\n]",
+    }
+    for name, marker in file_markers.items():
+        (tmp_path / f"test_{name}.py").write_text(TIERED_TESTS.format(file_marker=marker))
+    assert collect() == ["a.unmarked"]
+    assert collect("--thorough") == ["a.thorough", "b.unmarked", "b.thorough"]
+    assert collect("--heavy") == ["a.heavy", "b.heavy", "c.unmarked", "c.thorough", "c.heavy"]
+    assert collect("test_b.py") == ["b.unmarked", "b.thorough", "b.heavy"]

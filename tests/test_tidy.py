@@ -476,11 +476,11 @@ def unexpected_entries(tracked: list[str]) -> list[str]:
 
 
 def has_quick_test(body: list[ast.stmt]) -> bool:
-    """Return whether a module or class has a test that is marked neither thorough nor slow."""
+    """Return whether a module or class has a test that has the marker of no later tier."""
 
     def is_quick(marks: list[ast.expr]) -> bool:
         marked = (ast.unparse(mark) for mark in marks)
-        return not any(re.search(r"mark\.(thorough|slow)\b", text) for text in marked)
+        return not any(re.search(r"mark\.(thorough|heavy|slow)\b", text) for text in marked)
 
     for node in body:
         is_mark = isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "pytestmark"
@@ -772,6 +772,7 @@ def test_settings_in_the_wrong_or_in_both_files_are_found() -> None:
         ("import dynamo.new\ndef test_it(): pass", True),
         ("import dynamo.new\nclass TestIt:\n  def test_it(self): pass", True),
         ("import dynamo.new", False),
+        ("import dynamo.new\n@pytest.mark.heavy\ndef test_it(): pass", False),
         ("def test_it(): pass", False),
         ("import dynamo.new\n@pytest.mark.slow\ndef test_it(): pass", False),
         ("import dynamo.new\npytestmark = [pytest.mark.thorough]\ndef test_it(): pass", False),
