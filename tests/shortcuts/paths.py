@@ -12,9 +12,11 @@ import pytest
 import dynamo
 from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.single_call import SingleCall
+from dynamo.core.base import messages as m
 from dynamo.core.coordinator.batches import Batches
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.node import Node
+from tests.support.manual_ring import ManualRing
 
 CLIENT = "client"
 KEYS = [f"key{number}" for number in range(4)]
@@ -35,6 +37,9 @@ on_each_write_path = pytest.mark.parametrize(
 )
 on_each_read_path = pytest.mark.parametrize(
     "path", ["general", *IN_CLIENT, "consecutive reads", "read between steps"], indirect=True
+)
+on_each_read_path_of_a_node = pytest.mark.parametrize(
+    "path", ["general", "consecutive reads", "read between steps"], indirect=True
 )
 
 
@@ -70,6 +75,19 @@ class RequestPath:
         results = kv.get_many(KEYS, **options)
         outcomes = results.found | {key: type(error) for key, error in results.failed.items()}
         return {outcomes.get(key) for key in KEYS}
+
+    def get_from_node(self, hand: ManualRing, name: str) -> list[m.Message]:
+        """Give a node two direct reads of "k", as its server would. Return the immediate responses.
+
+        This reaches a node in states that are too short for a client's call, or that clients avoid.
+        """
+        node, wall_ms = hand.nodes[name], hand.epoch_ms + hand.now + hand.ahead_ms.get(name, 0)
+        gets = [m.Get(req, 1_000, hand.full(), 1, 0, 0, 0, m.SLOPPY | m.DIRECT) for req in (1, 2)]
+        responses = [node.read_between_steps(hand.now, get, hand.now, wall_ms) for get in gets]
+        if None not in responses:
+            return responses
+        outbox = node.step(hand.now, [(b"client", get, hand.now) for get in gets], wall_ms)
+        return [response for receiver, response in outbox if receiver == b"client"]
 
     # --- expectations -----------------------------------------------------------------------------
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from dynamo.core.base import messages as m
 from dynamo.core.values import dvv
 from tests.core.cluster.test_wrong_clock import (
     HOUR_MS,
@@ -10,7 +11,8 @@ from tests.core.cluster.test_wrong_clock import (
     assert_safe_times,
     stored_values,
 )
-from tests.shortcuts.paths import on_each_read_path, on_each_write_path
+from tests.core.tombstones.test_release import ClockedRing
+from tests.shortcuts.paths import on_each_read_path, on_each_read_path_of_a_node, on_each_write_path
 from tests.shortcuts.rings import connect, first_reader, replicas, steady_ring
 
 
@@ -75,3 +77,21 @@ def test_read_follows_the_earlier_of_two_clocks(path):
         shift_clock(ring, first_reader(kv), HOUR_MS)
         with path.taken(first_reader(kv)):
             assert path.get(kv) == {"v"}
+
+
+@on_each_read_path_of_a_node
+def test_reads_after_a_restart_wait_for_a_clock_reading(path):
+    hand = ClockedRing(3)
+    hand.put("n1", "v", ttl_ms=TTL_S * 1000)
+    hand.kill("n1")
+    hand.ahead_ms["n1"] = HOUR_MS
+    hand.lose = lambda src, dst, message: isinstance(message, m.Ping)
+    hand.start("n1")
+    hand.run(30)
+    assert hand.nodes["n1"].trust.counts_toward_r(hand.partition())
+    assert path.get_from_node(hand, "n1") == []
+    assert not path.handled.total()
+    hand.heal()
+    hand.run(300)
+    with path.taken("n1"):
+        assert [len(x.values) for x in path.get_from_node(hand, "n1")] == [1, 1]

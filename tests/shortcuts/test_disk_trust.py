@@ -2,10 +2,19 @@
 
 import pytest
 
+from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.trust import Disk
 from dynamo.core.coordinator.failback import FAILBACK_MS
-from tests.shortcuts.paths import KEYS, on_each_read_path, on_each_write_path
+from dynamo.core.values.records import CHECKSUM_BYTES
+from tests.core.tombstones.test_full_disks import ring_with_outdated_rows_on_a_paused_node
+from tests.shortcuts.paths import (
+    IN_CLIENT,
+    KEYS,
+    on_each_read_path,
+    on_each_read_path_of_a_node,
+    on_each_write_path,
+)
 from tests.shortcuts.rings import (
     QUICK_PURGES,
     connect,
@@ -14,6 +23,7 @@ from tests.shortcuts.rings import (
     row_count,
     steady_ring,
 )
+from tests.support.manual_ring import ManualRing
 
 AFTER_EACH_LOSS = pytest.mark.parametrize("loss", ["empty disk", "power failure"])
 
@@ -115,3 +125,42 @@ def test_purged_values_are_not_served_by_restored_disks_without_space_for_a_quar
         kv = connect(ring, timeout=0.2)
         with path.declined(restored[0]):
             assert "deleted" not in path.get(kv)
+
+
+@on_each_read_path_of_a_node
+def test_outdated_rows_are_not_served_while_their_partition_still_counts_as_synced(path):
+    hand = ring_with_outdated_rows_on_a_paused_node()
+    restored = hand.owners()[-1]
+    assert hand.nodes[restored].trust.counts_toward_r(hand.partition())
+    with path.declined(restored):
+        responses = path.get_from_node(hand, restored)
+    assert [response.code for response in responses] == [m.NOT_READY] * 2
+
+
+@on_each_read_path
+def test_replica_that_has_silently_missed_a_write_does_not_decide_a_read(path):
+    with steady_ring(exchange_ms=600_000) as ring:
+        kv, writer = connect(ring), connect(ring)
+        reader = first_reader(kv)
+        disk = ring.world.hosts[reader].disk
+        assert not path.put(writer, "old", w="all")
+        old_rows = dict(disk.scan(OBJECTS))
+        assert not path.put(writer, "new", w="all")
+        replica = ring.world.hosts[reader].node.replica
+        for key, record in old_rows.items():
+            replica.write_many([(key, replica.record(key), record[CHECKSUM_BYTES:])])
+        disk.commit()
+        with (path.declined if path.name in IN_CLIENT else path.taken)(reader):
+            assert path.get(kv) == {"new"}
+
+
+@on_each_read_path_of_a_node
+def test_duplicate_node_serves_no_reads(path):
+    hand = ManualRing()
+    hand.put("n1", "v")
+    hand.run(200)
+    with path.taken("n1"):
+        assert [len(x.values) for x in path.get_from_node(hand, "n1")] == [1, 1]
+    hand.nodes["n1"].cluster.block_requests("duplicate", "n1 runs twice")
+    with path.declined("n1"):
+        assert [type(x) for x in path.get_from_node(hand, "n1")] == [m.Failed] * 2
