@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.mutation.mutant import sample
 
+pytestmark = pytest.mark.thorough
+
 needs_monitoring = pytest.mark.skipif(sys.version_info < (3, 12), reason="needs sys.monitoring")
 
 PRODUCT = """\
@@ -82,8 +84,8 @@ def test_a_sample_depends_on_the_seed_and_not_on_the_other_mutants():
     assert sample([*reversed(chosen), *sorted(set(names) - set(chosen))[::2]], 1, 10) == chosen
 
 
+@pytest.mark.heavy
 @needs_monitoring
-@pytest.mark.thorough
 def test_each_mutant_gets_its_status_and_no_source_file_changes(project):
     done = python(project, "-c", PROGRAM)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -96,7 +98,6 @@ def test_each_mutant_gets_its_status_and_no_source_file_changes(project):
 
 
 @needs_monitoring
-@pytest.mark.thorough
 def test_no_mutant_runs_if_a_test_fails_without_one(project):
     (project / "test_shop.py").write_text(TESTS.replace("== 6", "== 7"))
     done = python(project, "-c", PROGRAM)
@@ -105,8 +106,8 @@ def test_no_mutant_runs_if_a_test_fails_without_one(project):
     assert "killed" not in done.stdout
 
 
+@pytest.mark.heavy
 @needs_monitoring
-@pytest.mark.thorough
 def test_the_command_runs_a_sample_and_then_only_its_survivors(project):
     pytest.importorskip("mutmut")
     command = "-m", "tests.support.mutation", "--tests", "test_shop.py"

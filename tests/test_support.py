@@ -10,6 +10,8 @@ import pytest
 from tests.support.forked_nodes import PROGRAM
 from tests.support.repetitions import each_value_once
 
+pytestmark = pytest.mark.thorough
+
 
 def test_each_value_is_in_a_combination_that_is_not_slow():
     cases = each_value_once("abc", [1, 2])

@@ -32,6 +32,8 @@ import dynamo.core
 import dynamo.sim
 from dynamo.core.base.messages import KINDS
 
+pytestmark = pytest.mark.thorough
+
 ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = {
     *("setup.cfg", "pyproject.toml", "README.md", "dynamo", "tests", "bench"),

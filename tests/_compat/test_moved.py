@@ -60,8 +60,8 @@ def test_the_table_has_every_alias_of_0_6_0_and_no_later_name():
     assert {*table["names"]} - allowed == set()
 
 
+@pytest.mark.heavy
 @pytest.mark.rocksdb
-@pytest.mark.thorough
 @pytest.mark.parametrize("release", WITH_STABLE_INTERNALS)
 def test_every_top_level_name_of_an_earlier_release_can_be_imported(release):
     paths = [
@@ -157,6 +157,7 @@ def test_a_package_is_pickled_by_name():
 
 
 @pytest.mark.net
+@pytest.mark.thorough
 def test_a_module_runs_as_a_program_under_its_old_name() -> None:
     farm, profiles = import_module("dynamo.sim.farm"), import_module("dynamo.sim.profiles")
     draw = replace(profiles.short(1), load_ms=300, kinds=())

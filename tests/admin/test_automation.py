@@ -16,6 +16,8 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.group import dispatch
 from dynamo.core.base.reports import ErrorCode
 
+pytestmark = pytest.mark.thorough
+
 
 def code_of(step, *arguments, **options):
     with pytest.raises(AdminError) as raised:
@@ -93,8 +95,8 @@ def test_finished_steps_differ_from_failures(capsys):
         assert run("commit", "--if-needed")[1]["code"] == "needs_confirmation"
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_every_change_of_a_node_can_be_repeated():
     with dynamo.local(nodes=3, partitions=8) as ring:
         with ring.client(timeout=30) as kv:
@@ -125,8 +127,8 @@ def test_every_change_of_a_node_can_be_repeated():
             assert {key: kv[key] for key in items} == items
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_the_removal_of_a_site_can_be_repeated():
     with dynamo.local(sites={"eu": 1, "us": 1}, n=1, partitions=8) as ring:
         url = ring.url_of("n1")

@@ -58,8 +58,8 @@ def kill(ring: Ring, *names: str) -> None:
     until(is_detected)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("without", [["zone=a"], ["zone=a", "n3"], ["zone=a", "zone=b"]])
 def test_prediction_matches_what_fails_when_the_nodes_are_killed(ring, capsys, without) -> None:
     with ring.client(timeout=10) as kv:
@@ -81,8 +81,8 @@ def test_prediction_matches_what_fails_when_the_nodes_are_killed(ring, capsys, w
             assert len(writes.failed) / len(KEYS) == each["unwritable"]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_commands_with_one_node_down(ring, capsys, monkeypatch, tmp_path) -> None:
     with ring.client(timeout=10) as kv:
         kv.put_many(dict.fromkeys(KEYS, 1)).check()

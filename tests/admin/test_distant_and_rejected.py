@@ -29,6 +29,8 @@ from tests.support.commands import run_text
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize(
     ("probe", "peer_state", "levels"),
@@ -74,7 +76,6 @@ def test_a_proxy_without_a_node_is_not_blamed_on_the_key() -> None:
             proxy.shutdown(socket.SHUT_RDWR)
 
 
-@pytest.mark.thorough
 def test_a_distant_node_gets_time_to_connect(ring: SecureRing) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()
@@ -87,7 +88,6 @@ def test_a_distant_node_gets_time_to_connect(ring: SecureRing) -> None:
         assert wait_until(lambda: connection.transport.status(nodes, reports.STATUS, 1.5), 60, 0)
 
 
-@pytest.mark.thorough
 def test_commands_name_a_failed_handshake(ring: SecureRing, capsys, monkeypatch) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()

@@ -9,6 +9,8 @@ from tests.support.commands import run_json, run_text
 from tests.support.fake_sites import FakeSites
 from tests.support.hand_transport import use_transport
 
+pytestmark = pytest.mark.thorough
+
 
 class DrainableSites(FakeSites):
     def __init__(self) -> None:

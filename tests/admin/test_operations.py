@@ -21,6 +21,8 @@ from dynamo.embedded.ring import Ring
 from tests.support.fakering import FakeRing
 from tests.support.large_ring import admin_of
 
+pytestmark = pytest.mark.thorough
+
 PARTITIONS = 8
 ITEMS = {f"k{number}": number for number in range(40)}
 
@@ -129,7 +131,6 @@ def test_backup_returns_the_paths_and_raises_if_it_is_incomplete(
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_nodes_join_are_replaced_and_leave(ring: Ring, admin: AdminClient) -> None:
     first, second = ring.add_node(), ring.add_node()
     admin.join(first)
@@ -160,7 +161,6 @@ def test_nodes_join_are_replaced_and_leave(ring: Ring, admin: AdminClient) -> No
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_forced_removal_is_committed_only_if_data_loss_is_allowed() -> None:
     with (
         dynamo.local(nodes=2, partitions=PARTITIONS, durability="memory") as ring,

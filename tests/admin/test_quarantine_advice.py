@@ -20,6 +20,8 @@ from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use
 from tests.support.pages import DOCS, blocks, commands
 from tests.support.procedures import section
 
+pytestmark = pytest.mark.thorough
+
 VALUE = (bytes([AUTO]) + msgspec.msgpack.encode(7)).decode()
 
 

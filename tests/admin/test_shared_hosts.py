@@ -15,6 +15,8 @@ from tests.support.hand_transport import HandTransport, use_transport
 from tests.support.ring_changes import done, stage
 from tests.support.site_ring import SiteRing
 
+pytestmark = pytest.mark.thorough
+
 SHARED = "two or more replicas share a host"
 A, B, C = (f"127.0.0.{number}" for number in range(2, 5))
 

@@ -21,6 +21,8 @@ from tests.support.fake_sites import FakeSites
 from tests.support.fakering import FakeRing
 from tests.support.large_ring import admin_of
 
+pytestmark = pytest.mark.thorough
+
 EU, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 
 

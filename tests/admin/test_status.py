@@ -23,6 +23,8 @@ from tests.support.fakering import FakeRing
 from tests.support.large_ring import admin_of
 from tests.support.ports import port_ranges
 
+pytestmark = pytest.mark.thorough
+
 WAIT_S = 60
 
 

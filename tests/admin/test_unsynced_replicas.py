@@ -22,6 +22,8 @@ from dynamo.net.addresses import Address
 from dynamo.storage.runs import FAILURE_MARKER
 from tests.support.gateway import until
 
+pytestmark = pytest.mark.thorough
+
 
 def survey_of(ring):
     hosts = ring.world.hosts
@@ -125,7 +127,6 @@ def crash_us(ring):
     return restart_us(ring, lambda name: ring.world.lose_power(name, 0))
 
 
-@pytest.mark.thorough
 def test_always_available_serves_a_crashed_site_as_degraded(sites):
     crash_us(sites)
     with pytest.raises(dynamo.OperationError):
@@ -136,7 +137,6 @@ def test_always_available_serves_a_crashed_site_as_degraded(sites):
     assert kv.modify("k", lambda value: value + 1) == 2
 
 
-@pytest.mark.thorough
 def test_the_advice_for_a_crashed_site_resumes_reads_until_it_has_synced(sites):
     nodes, kv = crash_us(sites), sites.client(site="us")
     health = health_of(sites)
@@ -163,7 +163,7 @@ def test_a_site_that_lost_its_disks_while_cut_off_is_reported_and_cannot_be_over
         nodes[0].changes.handlers["repair"]({"do": "serve-unsynced"})
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_the_lag_is_unknown_while_the_target_site_refills():
     with dynamo.sim.Ring(
         sites={"eu": 3, "us": 3}, partitions=4, exchange_bytes_per_s=5_000
@@ -179,7 +179,6 @@ def test_the_lag_is_unknown_while_the_target_site_refills():
         assert ring.status()["lag"]["eu"]["us"] < 5
 
 
-@pytest.mark.thorough
 def test_keys_with_a_ttl_count_as_tombstones_only_after_they_expire():
     with dynamo.sim.Ring(nodes=4, partitions=4) as ring:
         kv = ring.client()
@@ -199,7 +198,7 @@ def test_keys_with_a_ttl_count_as_tombstones_only_after_they_expire():
         assert survey_of(ring).tombstones()[0] == 41
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 def test_serve_unsynced_on_real_processes(capsys):
     with dynamo.local(sites={"eu": 2, "us": 3}, partitions=4, durability="interval") as ring:
@@ -222,7 +221,6 @@ def test_serve_unsynced_on_real_processes(capsys):
             assert {key: kv[key] for key in values} == values
 
 
-@pytest.mark.thorough
 def test_health_names_a_bucket_whose_own_levels_cannot_be_met():
     with dynamo.local(nodes=3, partitions=4) as ring, dynamo.admin.connect(ring.url) as admin:
         with ring.client(bucket="strict") as kv:
@@ -237,7 +235,6 @@ def test_health_names_a_bucket_whose_own_levels_cannot_be_met():
             kv.get("k")
 
 
-@pytest.mark.thorough
 @pytest.mark.timeout(300)
 def test_removed_replicas_do_not_count_even_if_they_are_started_again():
     with dynamo.local(nodes=3, partitions=4) as ring:

@@ -104,6 +104,7 @@ FAULTS: list[tuple[Fault, str, int]] = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("fault", "invariant", "named"), FAULTS, ids=[fault.__name__ for fault, *_ in FAULTS]
 )

@@ -21,6 +21,8 @@ from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
+pytestmark = pytest.mark.thorough
+
 NAMES = ("n1", "n2", "n3")
 
 
@@ -40,8 +42,8 @@ def fill(ring: SecureRing) -> dict[str, bytes]:
     return values
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("engine", [pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"])
 def test_a_fetched_backup_verifies_rolls_back_and_restores(
@@ -81,7 +83,6 @@ def test_a_fetched_backup_verifies_rolls_back_and_restores(
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.timeout(180)
 def test_a_fetch_is_limited_resumed_and_checked(
     ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
@@ -113,7 +114,6 @@ def test_a_fetch_is_limited_resumed_and_checked(
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.timeout(180)
 def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
     ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch

@@ -21,7 +21,7 @@ from tests.backups.neighbours import tables_of
 from tests.backups.nightly import NightlyJob
 from tests.backups.nightly import job as job
 
-pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
+pytestmark = pytest.mark.rocksdb
 
 
 def calls_to(monkeypatch: pytest.MonkeyPatch, module: object, name: str) -> list:
@@ -67,6 +67,7 @@ def test_a_wrong_recorded_hash_does_not_make_a_table_damaged(job: NightlyJob) ->
     assert later["table_hashes"].items() >= note["table_hashes"].items() != set()
 
 
+@pytest.mark.thorough
 def test_a_full_backup_shares_nothing(job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job.fetch("1")
     decoded = calls_to(monkeypatch, check, "check_rows")
@@ -75,6 +76,7 @@ def test_a_full_backup_shares_nothing(job: NightlyJob, monkeypatch: pytest.Monke
     assert len(decoded) == 3
 
 
+@pytest.mark.thorough
 def test_without_hard_links_tables_are_copied(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,6 +115,7 @@ def test_a_damaged_table_is_fetched_again_and_its_backups_are_named(job: Nightly
     assert job.fetch("4")["damaged"] == []
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("options", [(), ("--full",)])
 def test_a_resumed_fetch_does_not_write_through_a_link(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
@@ -133,6 +136,7 @@ def test_a_resumed_fetch_does_not_write_through_a_link(
     job.run("verify", job.saved / "2")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("claim", [None, False])
 def test_tables_that_no_command_has_decoded_are_decoded(
     job: NightlyJob, monkeypatch: pytest.MonkeyPatch, claim: bool | None
@@ -146,6 +150,7 @@ def test_tables_that_no_command_has_decoded_are_decoded(
     assert len(decoded) == 3
 
 
+@pytest.mark.thorough
 def test_a_corrupt_row_in_a_new_table_is_found(job: NightlyJob) -> None:
     job.fetch("1")
     store = job.ring.machines["n2"]._store
@@ -158,6 +163,7 @@ def test_a_corrupt_row_in_a_new_table_is_found(job: NightlyJob) -> None:
     assert "1 row with a wrong checksum" in missing["n2"]
 
 
+@pytest.mark.thorough
 def test_a_bad_sector_on_a_node_does_not_outlast_its_stored_checksum(job: NightlyJob) -> None:
     job.fetch("1")
     table = job.ring.machines["n1"].settings.data_dir / job.largest_table("1").name
@@ -171,6 +177,7 @@ def test_a_bad_sector_on_a_node_does_not_outlast_its_stored_checksum(job: Nightl
     job.ring.machines["n1"].is_damaged = True
 
 
+@pytest.mark.thorough
 def test_backups_on_nodes_and_of_other_users_are_not_sources(job: NightlyJob) -> None:
     job.run("backup", job.saved / "on-nodes")
     assert is_store(job.saved / "on-nodes/n1/data")
@@ -180,6 +187,7 @@ def test_backups_on_nodes_and_of_other_users_are_not_sources(job: NightlyJob) ->
         assert job.fetch("2")["reused_bytes"] == 0
 
 
+@pytest.mark.thorough
 def test_all_nodes_together_stay_within_the_rate(job: NightlyJob) -> None:
     began_ms = job.ring.now_ms
     size = job.fetch("1", "--mib-per-s", 0.1)["transferred_bytes"]

@@ -8,6 +8,8 @@ import pytest
 
 from dynamo.backups import parallel
 
+pytestmark = pytest.mark.thorough
+
 
 def test_jobs_run_at_once_and_end_when_the_caller_stops_waiting() -> None:
     together, has_ended = Barrier(3, timeout=30), Event()

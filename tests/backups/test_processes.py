@@ -41,7 +41,7 @@ from tests.support.repetitions import slow_after
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(600), pytest.mark.heavy]
 
 KEYS = [b"k%d" % number for number in range(20)]
 VALUE_BYTES = 5_000

@@ -15,7 +15,7 @@ from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring, local
 from tests.support.commands import Out, run_json, run_text
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net]
+pytestmark = pytest.mark.net
 
 
 @pytest.fixture
@@ -74,6 +74,7 @@ def test_a_damaged_backup_does_not_count(ring: Ring, capsys: Out) -> None:
     assert nightly(capsys, "4", keep=2)[0] == ["1", "2"]
 
 
+@pytest.mark.thorough
 def test_the_last_backup_before_a_loss_stays(ring: Ring, capsys: Out) -> None:
     def restart(*emptied: str, backup: str = "") -> None:
         for name in ring.nodes:
@@ -100,6 +101,7 @@ def test_the_last_backup_before_a_loss_stays(ring: Ring, capsys: Out) -> None:
     assert (deleted, sorted(kept)) == (["6"], ["2", "4", "5"])
 
 
+@pytest.mark.thorough
 def test_a_loss_on_a_later_node_with_fewer_replicas_is_noticed(ring: Ring, capsys: Out) -> None:
     nightly(capsys, "1")
     ring.change([{"verb": "join", "node": ring.add_node()}])

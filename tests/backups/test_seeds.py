@@ -15,7 +15,9 @@ import pytest
 from tests.backups import drill
 from tests.backups.seeds import chosen_seeds, run_seed
 
-QUICK, THOROUGH, SEEDS = [1], [0, 2, 3], 200
+pytestmark = pytest.mark.thorough
+
+THOROUGH, HEAVY, SEEDS = [0, 1], [2, 3], 200
 COUNTED_SEEDS = 40
 DURING_A_BACKUP = (
     *("write", "wait", "heal", "join", "leave", "change replicas", "rotate secret"),
@@ -40,14 +42,14 @@ counts_of = cache(run_seed)
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "seed" in metafunc.fixturenames:
-        marks = dict.fromkeys(THOROUGH, pytest.mark.thorough) | dict.fromkeys(QUICK, ())
+        marks = dict.fromkeys(HEAVY, pytest.mark.heavy) | dict.fromkeys(THOROUGH, ())
         default = [pytest.param(x, marks=marks.get(x, pytest.mark.slow)) for x in range(SEEDS)]
         metafunc.parametrize("seed", chosen_seeds(metafunc.config) or default)
 
 
 def test_good_backups_restore_and_losses_are_reported(seed: int) -> None:
     counts = counts_of(seed)
-    if seed in (*QUICK, *THOROUGH):
+    if seed in (*THOROUGH, *HEAVY):
         assert counts["restored"] >= 2
         assert counts["writes compared"] >= 20
 

@@ -13,6 +13,8 @@ from bench.manual import checks, tables
 from bench.peers import cold_reads
 from dynamo.bench.results.document import document
 
+pytestmark = pytest.mark.thorough
+
 
 def verdicts(base_ops_s=1_000, **changes):
     """Return the texts of the goals that are missed."""
@@ -34,8 +36,8 @@ def test_each_missed_goal_is_reported(change):
     assert len(verdicts(**change)) == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("strace"), reason="needs strace")
 def test_a_store_that_fits_in_the_cache_gives_an_invalid_result(capsys):
     if subprocess.run(

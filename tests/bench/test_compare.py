@@ -53,6 +53,7 @@ def verdict(seed: int, speed: float, pairs: int = 40) -> dict[str, Any]:
     return evaluate(a, b, relevant=0.04, paired=True)
 
 
+@pytest.mark.heavy
 def test_a_planted_slowdown_of_5_percent_is_found_under_drift_six_times_as_large() -> None:
     comparison = [verdict(seed, 0.95) for seed in range(8)]
     assert all("put ops_s" in each["worse"] or "cpu_us" in each["worse"] for each in comparison)
@@ -191,6 +192,7 @@ def test_a_ratio_is_shown_with_the_range_of_its_pairs() -> None:
     assert stats.ratio_and_range(stats.paired([2], [1])) == "0.50"
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_single_calls_are_compared_with_and_without_authentication(
     capsys: pytest.CaptureFixture[str],
@@ -211,6 +213,7 @@ def test_increments_are_compared(capsys: pytest.CaptureFixture[str]) -> None:
     assert row["name"] == "cache.incr ops_s"
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_a_secure_ring_rejects_a_client_without_its_access_key() -> None:
     with deployed(1, "memory", secure=True) as ring:

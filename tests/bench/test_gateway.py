@@ -13,6 +13,8 @@ from bench.peers.servers import binary
 from dynamo.bench.workloads.values import CorruptValue
 from tests.bench.test_partial_failures import run
 
+pytestmark = pytest.mark.thorough
+
 
 class FirstWriteWins(dict):
     """A client whose store ignores overwrites and increments."""
@@ -63,8 +65,8 @@ def test_the_median_ratio_of_each_operation_must_meet_the_goal(capsys, monkeypat
     assert any("Redis was skipped" in note for note in command.report_of(result).notes)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.timeout(300)
 def test_real_servers_are_measured_with_checked_replies(capsys):
     pytest.importorskip("uvicorn", reason="needs the web extra")

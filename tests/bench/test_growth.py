@@ -14,6 +14,9 @@ from bench import arguments, listing
 from bench.common.cpu_limits import CpuLimits
 from bench.scale import growth
 
+pytestmark = pytest.mark.thorough
+
+
 V1_MOUNT = "30 25 0:26 / {} rw shared:9 - cgroup cgroup rw,cpu,cpuacct"
 V2_MOUNT = "31 25 0:27 / {} rw - cgroup2 cgroup2 rw"
 

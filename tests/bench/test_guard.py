@@ -19,6 +19,8 @@ from dynamo import sources
 from dynamo.core.node import Node
 from tests.support import ROOT
 
+pytestmark = pytest.mark.thorough
+
 NAME = "get, 64 per frame"
 needs_pinned_python = pytest.mark.skipif(bool(guard.obstacle()), reason=guard.obstacle())
 
@@ -32,7 +34,7 @@ def baseline(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     return guard.BASELINE
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @needs_pinned_python
 def test_a_regression_of_three_percent_fails_until_the_baseline_is_saved(
     baseline: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
@@ -101,7 +103,6 @@ def test_another_python_or_a_compiled_installation_is_an_error(
     assert not baseline.exists()
 
 
-@pytest.mark.thorough
 @needs_pinned_python
 def test_calls_of_python_and_c_functions_are_counted() -> None:
     def work() -> None:
@@ -116,7 +117,7 @@ def test_calls_of_python_and_c_functions_are_counted() -> None:
     assert counts.count(workload)["calls"] == 5  # with `work` and `stop`
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @needs_pinned_python
 def test_counts_depend_neither_on_the_hash_seed_nor_on_earlier_workloads() -> None:
     def rows(seed: str, *names: str) -> list[str]:

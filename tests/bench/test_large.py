@@ -12,6 +12,8 @@ from bench.large import suite
 from bench.large.network import ISOLATED
 from tests.bench.test_partial_failures import run
 
+pytestmark = pytest.mark.thorough
+
 GOOD = {"copies": 2.2, "put_s": [0.8], "call_s": [0.01], "failed_puts": 0, "failed_calls": 0}
 
 

@@ -13,6 +13,8 @@ from bench.common.machine import ROOT
 from bench.manual import checks, pages, parts, processes, suite, tables
 from bench.manual.parts import PARTS, Part, Run
 
+pytestmark = pytest.mark.thorough
+
 
 def marked(folder=ROOT):
     """Return the text after each mark in the pages."""
@@ -177,8 +179,8 @@ def test_the_readme_repeats_rows_of_the_table_of_faults():
     assert blocks["faults"].splitlines() == lines[:2] + lines[3:]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_a_real_part_is_measured_and_formatted(tmp_path):
     result = processes.measure(PARTS["crdts"].runs[0], True, False, tmp_path, tmp_path)
     names = [line.split("|")[1] for line in tables.crdts(result)["crdts"].splitlines()]

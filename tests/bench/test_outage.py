@@ -62,6 +62,7 @@ def test_an_unexpected_exception_is_raised() -> None:
         asyncio.run(some())
 
 
+@pytest.mark.heavy
 def test_a_short_run_on_real_nodes_meets_its_goals(tmp_path: Path) -> None:
     what = outage.Config(
         keys=300, rate=50.0, seconds=1.0, cuts=1, cut_s=0.5, timeout_s=5.0, log=str(tmp_path)

@@ -12,6 +12,8 @@ from bench.faults import overload
 from bench.faults.flood import Row
 from dynamo.bench.results.document import document
 
+pytestmark = pytest.mark.thorough
+
 
 def log(*bins: tuple[int, int, int]) -> dict[str, Any]:
     """Return one process's log, from (due, served, latency in ms) for each half second."""

@@ -10,6 +10,8 @@ from bench import __main__ as command
 from bench.results import charts
 from bench.sites.link import GREETING_BYTES, Splitter
 
+pytestmark = pytest.mark.thorough
+
 
 def run(capsys, words):
     code = command.main([*words, "--json"])
@@ -28,7 +30,7 @@ def test_the_proxy_finds_the_messages_however_the_bytes_arrive():
     assert [(part, start) for part, start in parts if start] == [(short, 2), (long, 9)]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_real_clients_avoid_a_primary_that_cannot_send(capsys):
     pytest.importorskip("django")
     words = ["bad-node", "--only", "cannot send", "--sizes", "3", "--seconds", "1", "--rate", "40"]
@@ -37,7 +39,7 @@ def test_real_clients_avoid_a_primary_that_cannot_send(capsys):
     assert list(row["avoided"]) == [row["bad"]]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_backlog_crosses_a_limited_link_once(capsys, monkeypatch):
     monkeypatch.setattr("bench.sites.drain.BACKLOG_BYTES_MAX", 4 << 20)
     _, row = run(capsys, ["drain", "--links", "10/20", "--seconds", "2"])["rows"]
@@ -45,7 +47,7 @@ def test_a_backlog_crosses_a_limited_link_once(capsys, monkeypatch):
     assert not row["marked_down"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_slow_member_is_measured_and_plotted(capsys, monkeypatch):
     monkeypatch.setattr("bench.peers.slow_member.DETECTION_S", 0.5)
     words = ["slow-member", "--stores", "dynamo", "--fault", "slow CPU", "--seconds", "1"]
@@ -54,7 +56,7 @@ def test_a_slow_member_is_measured_and_plotted(capsys, monkeypatch):
     assert [plot.name for plot in charts.of_results([result])[0]] == ["slow-member"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_one_node_of_three_keeps_serving(capsys, monkeypatch):
     monkeypatch.setattr("bench.peers.slow_member.DETECTION_S", 2)
     words = ["slow-member", "--stores", "dynamo", "--fault", "majority down", "--seconds", "2"]

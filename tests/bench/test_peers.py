@@ -116,6 +116,7 @@ def test_writes_to_redis_during_a_wait_share_the_next_one() -> None:
     assert asyncio.run(waits_sent()) == [1, 2, 2]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_stores_alternate_and_are_compared_with_both_variants_of_dynamo(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -133,6 +134,7 @@ def test_stores_alternate_and_are_compared_with_both_variants_of_dynamo(
     assert (tmp_path / "peers-single-calls.png").is_file()
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -218,6 +220,7 @@ def _tried(one: Any, any_replica: bool = False) -> list[list[bytes]]:
         return asyncio.run(calls())
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_sigterm_stops_the_servers_and_workers() -> None:
     name = "dynamo" if store("redis").missing() else "redis"

@@ -118,7 +118,7 @@ def test_out_of_range_arguments_are_rejected(
     assert "usage:" in capsys.readouterr().err
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_micro_measures_every_piece(capsys: pytest.CaptureFixture[str]) -> None:
     assert command.main(["micro", "--seconds", "0.001", "--json"]) == 0
     result = json.loads(capsys.readouterr().out)

@@ -9,6 +9,8 @@ import pytest
 from bench import __main__ as command
 from bench.scale import scatter
 
+pytestmark = pytest.mark.thorough
+
 
 def test_the_chance_of_loss_counts_the_failures_that_cover_a_replica_set() -> None:
     owners = [("a", "b", "c"), ("c", "a", "b"), ("b", "c", "a"), ("d", "e", "f")]

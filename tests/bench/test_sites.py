@@ -36,6 +36,7 @@ def test_the_link_delays_counts_and_holds_bytes_in_both_directions() -> None:
             assert far.recv(10) == b"held"
 
 
+@pytest.mark.heavy
 def test_the_suite_counts_the_data_once_and_no_call_fails(
     capsys: pytest.CaptureFixture[str],
 ) -> None:

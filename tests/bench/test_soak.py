@@ -18,6 +18,8 @@ from bench.soak import checks, ring_target
 from bench.soak.dataset import Sessions
 from bench.soak.mix import Mix
 
+pytestmark = pytest.mark.thorough
+
 Json = dict[str, Any]
 
 
@@ -154,7 +156,7 @@ def test_a_missing_value_is_a_failed_call() -> None:
     assert set(mix.failures.counts) == {f"{kind}: WrongValue" for kind in kinds}
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.parametrize("engine", ["auto", pytest.param("sqlite", marks=pytest.mark.slow)])
 def test_a_ring_serves_a_kept_build_through_an_outage(

@@ -146,6 +146,7 @@ def test_a_node_that_is_back_long_after_the_run_is_drawn(late_s: int) -> None:
         assert "<svg" in draw(result).svg()  # warnings are errors
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_a_short_open_loop_through_a_fault_is_measured_checked_and_drawn(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -173,6 +174,7 @@ def test_a_short_open_loop_through_a_fault_is_measured_checked_and_drawn(
     assert "within 1%" in capsys.readouterr().out
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_a_closed_loop_of_carts_keeps_every_item(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
@@ -188,6 +190,7 @@ def test_a_closed_loop_of_carts_keeps_every_item(
     assert result["repeats"][0]["check"]["writes"] > 20
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_scale_reads_back_a_directly_filled_ring(capsys: pytest.CaptureFixture[str]) -> None:
     words = "scale --nodes 2 --keys 300 --seconds 0.1 --repeats 1 --json"
@@ -224,6 +227,7 @@ def test_hot_key_goal_needs_half_the_throughput_without_errors(hot: dict, good: 
     assert hot_keys.summary("put", [pair, pair])["good"] is good
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_hot_key_suite_measures_each_write_on_both_sides(
     capsys: pytest.CaptureFixture[str],

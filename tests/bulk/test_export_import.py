@@ -36,6 +36,8 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.embedded.ring import Ring
 from dynamo.testing import Ring as SimRing
 
+pytestmark = pytest.mark.thorough
+
 Out = pytest.CaptureFixture[str]
 
 # --- one line -------------------------------------------------------------------------------------
@@ -122,7 +124,6 @@ values = st.recursive(
 )
 
 
-@pytest.mark.thorough
 @given(st.lists(values, min_size=1, max_size=3), st.binary(min_size=1, max_size=9))
 def test_any_value_and_key_round_trip(siblings, key):
     round_trip([payload(value) for value in siblings], full_key(b"b", key))
@@ -632,7 +633,6 @@ def url(ring: Ring, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DYNAMO_URL", ring.url)
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 @pytest.mark.usefixtures("url")
 class TestCommands:
@@ -819,7 +819,7 @@ def dying(real: Callable[..., Any], at: int, die: Callable[[], None]) -> Callabl
     return call
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 def test_two_thousand_records_round_trip_while_nodes_crash(capsys, tmp_path, monkeypatch):
     source, out, back = (tmp_path / name for name in ("source", "out", "back"))

@@ -23,6 +23,8 @@ from tests.support.commands import run_json, run_text
 from tests.support.engines import ENGINES
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 _numbers = count()
 
 
@@ -89,7 +91,6 @@ def sim():
         yield sim
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(4, [0, 2, 5, 7, 1, 3, 4, 6]))
 def test_any_history_is_undone_despite_an_interruption_and_a_stale_replica(sim, seed, monkeypatch):
     rng, real, puts = random.Random(seed), Raw.put, count()
@@ -181,7 +182,6 @@ def ring(request, tmp_path_factory):
         yield ring
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 class TestCommand:
     @pytest.fixture
@@ -265,6 +265,7 @@ class TestCommand:
         run_text(capsys, *shlex.split(err.splitlines()[-1])[1:])
         assert kv["same"] == "good"
 
+    @pytest.mark.heavy
     @pytest.mark.timeout(1_200)
     @pytest.mark.parametrize("size", [1_000, pytest.param(100_000, marks=pytest.mark.slow)])
     def test_a_backup_is_restored_exactly_while_another_bucket_serves(self, kv, capsys, size):

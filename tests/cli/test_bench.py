@@ -65,6 +65,7 @@ def test_passing_run_leaves_no_data_behind(
     assert contents(ring, "app") == {"user1": None}
 
 
+@pytest.mark.heavy
 def test_missed_latency_goal_is_reported_first_in_text_and_html(
     ring: Ring, capsys: Out, tmp_path: Path
 ) -> None:
@@ -92,6 +93,7 @@ def test_an_existing_ring_needs_confirmation(ring: Ring, capsys: Out, workload: 
     assert "Loading" not in out + err
 
 
+@pytest.mark.heavy
 def test_rate_search_without_a_url_starts_a_ring(
     capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:

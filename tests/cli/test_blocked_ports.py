@@ -11,6 +11,8 @@ from dynamo.cli.common import exits
 from dynamo.server.network.connection_limit import CLIENTS_SHARE, ListeningPort
 from tests.support.commands import run_text
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs socket filters")
 @pytest.mark.parametrize("is_blocked", [True, False])

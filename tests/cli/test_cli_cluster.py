@@ -689,7 +689,7 @@ def test_svg_option_works_with_json_but_not_with_key(
 # --- on real nodes ------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 def test_nodes_join_and_leave_a_real_ring_through_the_cli(
     tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch

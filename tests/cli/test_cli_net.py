@@ -353,7 +353,7 @@ def test_quorum_timeout_exits_7_and_quorum_unavailable_exits_1(ring: Ring, capsy
         ring.resume("n3")
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_every_command_reports_a_down_node(ring: Ring, capsys: Out) -> None:
     main(["put", "half", "old", "--w", "all"])
     ring.kill("n3")

@@ -12,6 +12,8 @@ from dynamo.server.config import load
 from tests.support.pages import DOCS, commands, shell_environment
 from tests.support.procedures import section
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def _workstation(tmp_path, monkeypatch, capsys):

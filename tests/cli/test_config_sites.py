@@ -10,6 +10,8 @@ from dynamo.cli.common import exits
 from dynamo.server.config import ConfigError, load
 from tests.support.commands import Out, run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def _in_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

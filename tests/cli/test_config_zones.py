@@ -13,6 +13,8 @@ from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.server.config import load
 from tests.support.commands import run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 A, B, C, D = (f"127.0.0.{number}" for number in range(2, 6))
 
 

@@ -16,6 +16,8 @@ from dynamo.embedded.ring import local
 from tests.cli.test_doctor import Replies, check_input, healthy_replies, hint, kill_n3
 from tests.support.commands import Out, run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 MIB = 1 << 20
 
 

@@ -18,6 +18,8 @@ from dynamo.cli.main import main
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 COMMAND = "dynamo backup " + "very/long/path/" * 8
 SAMPLE = {
     "index.md": "# Manual\n\n## Guides\n\n* [Client](guides/client.md)\n\n## Internals\n\nMore.\n",
@@ -175,7 +177,6 @@ def test_a_terminal_gets_a_pager_with_whole_commands_and_table_cells(
     assert run_text(capsys, "docs", "backup#restore")[0].split() == ["Restore", "Text."]
 
 
-@pytest.mark.thorough
 def test_every_command_that_a_page_or_the_source_suggests_shows_a_page() -> None:
     texts = [manual.read(topic)[1] for topic in manual.topics().values()]
     assert [link for text in texts for link in re.findall(r"\]\([^)]*\.md\b[^)]*\)", text)] == []
@@ -186,7 +187,6 @@ def test_every_command_that_a_page_or_the_source_suggests_shows_a_page() -> None
         assert manual.read(topic)[1].startswith("#")
 
 
-@pytest.mark.thorough
 def test_an_ascii_locale_and_a_closed_pipe_cause_no_error() -> None:
     command = [sys.executable, "-m", "dynamo", "docs", "architecture"]
     env = os.environ | {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}

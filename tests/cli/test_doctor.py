@@ -23,6 +23,8 @@ from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from tests.support.commands import Out, run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 NAMES = ("n1", "n2", "n3")
 HOUR_MS = 3_600_000
 

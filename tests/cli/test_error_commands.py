@@ -7,6 +7,8 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.cli.common import exits
 from tests.support.commands import run_text
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("key", ["k", "`dynamo status`", "it's `dynamo status`", b"'\"`dynamo x`"])
 def test_commands_in_client_errors_keep_the_ring_and_keys_stay_intact(key, monkeypatch, capsys):

@@ -32,6 +32,8 @@ from dynamo.server.monitoring.metrics import NAMED_MAX, _links
 from tests.support.fakering import FakeRing
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 Out = pytest.CaptureFixture[str]
 
 
@@ -191,7 +193,6 @@ def test_writes_that_outrun_a_link_degrade_the_ring() -> None:
     )
 
 
-@pytest.mark.thorough
 def test_status_names_a_real_node_that_stalls_and_why(capsys: Out) -> None:
     with local(nodes=3, durability="memory") as ring:
         deadline, said = time.monotonic() + 120, ""
@@ -555,7 +556,7 @@ def test_a_node_unreachable_only_from_here_is_not_reported_down() -> None:
 # --- real nodes -----------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 def test_gray_failures_are_reported_and_clear_after_recovery(
     monkeypatch: pytest.MonkeyPatch, capsys: Out

@@ -14,7 +14,7 @@ from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import Ring, local
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 Out = pytest.CaptureFixture[str]
 

@@ -16,6 +16,8 @@ from dynamo.core.version import VERSION
 from tests.support.fakering import FakeRing
 from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
 
+pytestmark = pytest.mark.thorough
+
 Out = pytest.CaptureFixture[str]
 
 

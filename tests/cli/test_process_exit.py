@@ -11,6 +11,8 @@ import pytest
 from dynamo.admin.progress import wait_until
 from dynamo.cli.nodes.stopping import _ended
 
+pytestmark = pytest.mark.thorough
+
 MAIN_THREAD_EXITS = (
     "import ctypes, os, threading; libc = ctypes.CDLL(None); "
     "threading.Thread(target=lambda: (os.read(0, 1), os._exit(0))).start(); "

@@ -15,7 +15,7 @@ from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 Out = pytest.CaptureFixture[str]
 PARTITIONS = 16
@@ -44,7 +44,6 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
         yield local_ring
 
 
-@pytest.mark.thorough
 def test_bit_rot_is_found_by_a_scrub_and_repaired(ring: Ring, capsys: Out) -> None:
     result = run_json(capsys, "repair")
     assert (result["arcs"], result["differing"], result["lost"]) == (PARTITIONS, [], [])
@@ -88,7 +87,7 @@ def test_refused_command_does_not_change_the_rate(ring: Ring, capsys: Out) -> No
     assert rates() == before
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_key_with_no_intact_replica_is_reported_as_lost(
     ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:

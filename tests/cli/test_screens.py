@@ -12,6 +12,8 @@ from dynamo.cli.main import main
 from dynamo.core.version import VERSION
 from tests.support.fakering import FakeRing
 
+pytestmark = pytest.mark.thorough
+
 Out = pytest.CaptureFixture[str]
 
 LONG = [f"storage-eu-west-1{letter}" for letter in "abcd"]

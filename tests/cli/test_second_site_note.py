@@ -1,8 +1,12 @@
 """`cluster plan` says that a second site changes which Redis commands the gateways accept."""
 
+import pytest
+
 from dynamo.cli.change import planview
 from tests.support.ring_changes import commit, done
 from tests.support.site_ring import SiteRing
+
+pytestmark = pytest.mark.thorough
 
 
 def mentions_nx(ring):

@@ -12,7 +12,7 @@ from dynamo.console.keys import list_keys
 from tests.support.commands import run_json, run_text
 from tests.support.gateway import until
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 
 ITEMS = {f"k{number}": number for number in range(40)}
 

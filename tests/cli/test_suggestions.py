@@ -19,6 +19,8 @@ from dynamo.cli.common import exits, show
 from dynamo.client.formatting import escaped, key_arg
 from tests.support.commands import run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 AWKWARD = [
     "a b", "it's", '"$(echo x)" `echo y` $HOME', "a;b&c|d>e", "*", "~", "#x", "!!", "-n", "--json",
     "-", "a\\nb", "100%s", "tab\there", "end\n", "\x1b[2J", "é😀", "b64:AA==", "text:x", "int:7",
@@ -110,7 +112,6 @@ def ring():
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 class TestOnARing:
     @pytest.fixture
     def kv(self, ring, monkeypatch, tmp_path):

@@ -12,6 +12,8 @@ from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import full_key
 from tests.support.commands import run_json, run_text
 
+pytestmark = pytest.mark.thorough
+
 MANY = 3 * PAGE_ROWS + 1
 SHOP = full_key(b"shop", b"").hex()
 
@@ -52,7 +54,6 @@ def ring():
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 class TestOnARing:
     def test_top_keys(self, ring, capsys):
         def top(*options):
@@ -75,6 +76,7 @@ class TestOnARing:
         with Shell(True, ring.url, 10.0) as shell:
             assert list(shell.connection.query(query)["n1"]) == ["error"]
 
+    @pytest.mark.heavy
     def test_every_live_key_is_counted_once_or_the_command_fails(self, ring, capsys):
         command = ("bucket", "list", "--all", "--url", ring.url, "--timeout", "1")
         buckets = run_json(capsys, *command, "--timeout", "10")["buckets"]

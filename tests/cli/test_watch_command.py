@@ -13,7 +13,7 @@ import dynamo
 from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture(scope="module")

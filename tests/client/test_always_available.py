@@ -10,6 +10,8 @@ import dynamo.sim
 from dynamo import merge
 from dynamo.client.causality.context import Context
 
+pytestmark = pytest.mark.thorough
+
 KEYS = [f"cart:{number}" for number in range(40)]
 SMALL = {"n1", "n2"}
 DETECTED_S = 10  # longer than `suspicion_ms`
@@ -94,7 +96,6 @@ def test_a_healthy_ring_gets_the_same_requests_and_no_result_is_degraded():
     assert run(always_available=True) == run()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seconds", [0, 2, DETECTED_S])
 def test_a_client_that_reaches_both_sides_uses_the_side_with_a_quorum(five, seconds):
     five.cut({"n1"}, seconds)
@@ -190,7 +191,6 @@ def test_writes_succeed_on_one_node_of_five_without_waiting(five, call, via):
         assert five.ring.now - began < NO_WAIT_S
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("call", sorted(CALLS.keys() - {"increment"}))
 @pytest.mark.parametrize("via", ["n1", None])
 @pytest.mark.parametrize("seconds", [0, 2])

@@ -6,6 +6,8 @@ import dynamo
 import dynamo.sim
 from tests.client.test_always_available import ENFORCED, alone
 
+pytestmark = pytest.mark.thorough
+
 ALLOWED = {
     "get": lambda kv: kv.get("cart"),
     "put": lambda kv: kv.put("cart", []),

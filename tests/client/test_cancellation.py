@@ -14,6 +14,8 @@ from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
 from tests.support.client_fakes import FakeRing
 
+pytestmark = pytest.mark.thorough
+
 LONG_S = 600  # a call that waits for half of this outlasts its test
 
 

@@ -75,6 +75,7 @@ def same(a: Any, b: Any) -> bool:
     return bool(a == b)
 
 
+@pytest.mark.thorough
 @given(VALUES)
 @settings(max_examples=300, deadline=None)
 def test_auto_codec_round_trips_any_value(value: Any) -> None:

@@ -14,6 +14,8 @@ from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
 from tests.support.client_fakes import FakeRing
 
+pytestmark = pytest.mark.thorough
+
 
 def test_requests_are_counted_by_outcome() -> None:
     with Ring(nodes=3) as ring:

@@ -30,7 +30,7 @@ from dynamo.core.base import messages as m
 from dynamo.net.key_files import write_secret
 from tests.support.client_fakes import FakeRing
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture

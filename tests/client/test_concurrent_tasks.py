@@ -9,6 +9,8 @@ import dynamo
 from dynamo.client.drivers.task_wakeups import complete
 from tests.support.client_fakes import HOLD, FakeRing, silent
 
+pytestmark = pytest.mark.thorough
+
 NUMBER: ContextVar[int] = ContextVar("number")
 
 

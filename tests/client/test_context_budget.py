@@ -19,7 +19,7 @@ from dynamo.client.causality.archive import Archive
 from dynamo.client.options import parse_url
 from dynamo.testing import FakeClient
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+pytestmark = [pytest.mark.filterwarnings("error::RuntimeWarning"), pytest.mark.thorough]
 
 CACHED = 10
 KEYS = [f"k{number}" for number in range(300)]
@@ -47,7 +47,6 @@ def outcomes(kv: Any, keys: Any = KEYS) -> set[tuple[str, ...]]:
         return {tuple(sorted(kv.read(key).siblings)) for key in keys}
 
 
-@pytest.mark.thorough
 def test_a_job_larger_than_the_real_caches_keeps_newer_writes() -> None:
     kv, keys = FakeClient(), [f"k{number}" for number in range(context_cache.KEYS_MAX + 2000)]
     kv.get_many(keys).check()
@@ -56,7 +55,6 @@ def test_a_job_larger_than_the_real_caches_keeps_newer_writes() -> None:
     assert outcomes(kv, keys[::100]) == {("mine", "theirs")}
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("caller")
 @pytest.mark.parametrize("read", ["get", "get_many", "scan", "session"])
 def test_every_kind_of_read_protects_puts_and_deletes(read: str) -> None:
@@ -77,7 +75,6 @@ def test_every_kind_of_read_protects_puts_and_deletes(read: str) -> None:
     assert outcomes(kv, KEYS[200:]) == {("mine",)}
 
 
-@pytest.mark.thorough
 @pytest.mark.usefixtures("caller")
 @pytest.mark.parametrize("batch", [5, len(KEYS)])
 def test_another_thread_does_not_refresh_the_contexts_of_a_job(batch: int) -> None:

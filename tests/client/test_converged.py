@@ -14,6 +14,8 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support.client_fakes import ring_is
 
+pytestmark = pytest.mark.thorough
+
 
 def lose_row(ring: Ring, name: str, bucket: str, key: str) -> None:
     """Silently remove one row from a node's store and Merkle tree."""
@@ -37,7 +39,6 @@ def test_returns_when_all_replicas_agree() -> None:
         kv.wait_converged(30, bucket="default")
 
 
-@pytest.mark.thorough
 def test_one_bucket_can_converge_while_another_diverges(monkeypatch: pytest.MonkeyPatch) -> None:
     with Ring(nodes=3) as ring, ring.client() as kv:
         shop, cart = kv.bucket("shop"), kv.bucket("cart")

@@ -50,6 +50,7 @@ def sites():
         yield ring, ring.client(site="eu"), ring.client(site="us")
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_released", [False, True])
 @pytest.mark.parametrize("first_site", ["eu", "us"])
 def test_an_update_in_a_site_that_is_cut_off_keeps_what_another_site_has_renewed(
@@ -72,6 +73,7 @@ def test_an_update_in_a_site_that_is_cut_off_keeps_what_another_site_has_renewed
     assert_contents(us, "tea", "eggs", "milk", "jam", *renewals)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("is_updated", [False, True])
 def test_changes_that_expired_in_one_site_hold_if_another_site_has_renewed_the_key(
     sites, is_updated
@@ -96,6 +98,7 @@ def test_changes_that_expired_in_one_site_hold_if_another_site_has_renewed_the_k
     assert eu.get("cart") is None
 
 
+@pytest.mark.thorough
 def test_a_released_copy_does_not_replace_a_state_that_a_sibling_has_renewed():
     with dynamo.sim.Ring(sites={"eu": 2, "us": 2, "ap": 2}, **QUICK) as ring:
         eu, us = ring.client(site="eu"), ring.client(site="us")

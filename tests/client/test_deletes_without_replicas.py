@@ -11,6 +11,8 @@ from dynamo.integrations.cache import Cache
 from dynamo.integrations.cache_errors import IgnoredErrors
 from tests.client.test_always_available import DETECTED_S, KEYS, Partitioned, append
 
+pytestmark = pytest.mark.thorough
+
 UNAVAILABLE = dynamo.QuorumUnavailable, dynamo.QuorumTimeout
 
 
@@ -25,7 +27,6 @@ def small(request, five):
     return five.ring.client(via="n1", always_available=request.param)
 
 
-@pytest.mark.thorough
 def test_a_delete_without_a_read_raises_exactly_if_it_has_no_replica(five, small):
     five.cut()
     with pytest.raises(dynamo.QuorumUnavailable) as caught:
@@ -43,7 +44,6 @@ def test_a_delete_raises_before_the_network_partition_is_detected(five, small):
         small.delete(five.none)
 
 
-@pytest.mark.thorough
 def test_a_delete_after_a_read_takes_effect_and_spares_a_later_write(five, small):
     read, rewritten, explicit = five.by_count[0][:3]
     small.get_many([read, rewritten])
@@ -58,7 +58,6 @@ def test_a_delete_after_a_read_takes_effect_and_spares_a_later_write(five, small
     assert five.strict.get_many([read, rewritten, explicit]).found == {rewritten: ["milk"]}
 
 
-@pytest.mark.thorough
 def test_a_read_from_fallback_nodes_does_not_make_a_delete_safe(five, small):
     key = five.none
     five.cut().small.put(key, ["jam"])
@@ -79,7 +78,6 @@ def test_a_modify_from_the_default_does_not_make_a_delete_safe(five):
         five.small.delete(five.none)
 
 
-@pytest.mark.thorough
 def test_pop_does_not_take_an_expired_hint_for_a_missing_key(five, small):
     five.cut().small.put(five.none, ["jam"], ttl=1)
     five.ring.advance(2)
@@ -87,7 +85,6 @@ def test_pop_does_not_take_an_expired_hint_for_a_missing_key(five, small):
         small.pop(five.none, None)
 
 
-@pytest.mark.thorough
 def test_last_write_wins_orders_a_delete_by_its_timestamp(five, small):
     deleted, rewritten = five.by_count[0][:2]
     five.strict.set_properties(conflicts="newest")

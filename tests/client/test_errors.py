@@ -14,6 +14,8 @@ import dynamo
 from dynamo.client import errors
 from tests.support.client_fakes import FakeRing, silent
 
+pytestmark = pytest.mark.thorough
+
 KINDS = [x for x in vars(errors).values() if isinstance(x, type) and issubclass(x, Exception)]
 
 

@@ -14,6 +14,8 @@ from dynamo.client.protocol.engine import Engine
 from dynamo.core.base import messages as m
 from dynamo.sim.hardware.network import Network
 
+pytestmark = pytest.mark.thorough
+
 ROUND_TRIP_MS = 150
 HANDSHAKE_MS = ROUND_TRIP_MS * 7 // 2
 DEAD, ALIAS = "dead:1", "alias:1"

@@ -17,6 +17,8 @@ from markupsafe import Markup
 import dynamo
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 class Colour(Enum):
     RED = "red"

@@ -6,6 +6,8 @@ import pytest
 
 from tests.support.generate_aio import TARGET, generate
 
+pytestmark = pytest.mark.thorough
+
 
 def test_the_generated_asyncio_api_is_current() -> None:
     pytest.importorskip("ruff")

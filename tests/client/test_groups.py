@@ -16,6 +16,8 @@ from dynamo.core.coordinator import group_pages
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
 
+pytestmark = pytest.mark.thorough
+
 NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
 ORDERED = [
     *(-(2**63), -256, -1, 0, 2, 10, 255, 256, 2**64 - 1),

@@ -14,6 +14,8 @@ from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.core.coordinator.put_options import PutOptions
 from dynamo.embedded.pidfile import until
 
+pytestmark = pytest.mark.thorough
+
 PLAIN = m.RESERVE | m.PLAIN
 
 
@@ -68,7 +70,6 @@ def test_the_value_that_remains_has_its_own_ttl(seed):
         assert kv.ttl("k") == (kv["k"] and pytest.approx(kv["k"], abs=10))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("layout", "restarts"),
     [

@@ -7,6 +7,8 @@ import pytest
 import dynamo
 from dynamo.sim import Ring
 
+pytestmark = pytest.mark.thorough
+
 CALLERS = 100
 
 
@@ -57,7 +59,7 @@ def test_forwarded_puts_are_combined_too(via):
         assert not ring.client().read("status").conflict
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_thousand_clients_that_keep_writing_leave_one_value(ring):
     def write(kv, number):
         for _ in range(3):

@@ -198,6 +198,7 @@ def test_interrupted_batch_leaves_nothing_in_flight() -> None:
         at_each_place(lambda: kv.get_many(["k"]), lambda: None, lambda: usable(kv))
 
 
+@pytest.mark.heavy
 def test_interrupted_modify_leaves_the_queue_of_its_key() -> None:
     def after() -> None:
         usable(kv)
@@ -212,6 +213,7 @@ def interrupted(*args: object) -> None:
     raise KeyboardInterrupt
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("methods", [("_deliver",), ("_select", "_poll_nodes")], ids=" or ".join)
 def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
     methods: tuple[str, ...], monkeypatch: pytest.MonkeyPatch

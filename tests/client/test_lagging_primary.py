@@ -16,6 +16,8 @@ from dynamo.core.coordinator.serving import Serving
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.hardware.network import Network
 
+pytestmark = pytest.mark.thorough
+
 KEY = "k"
 LAG_MS = 1_500
 

@@ -15,6 +15,8 @@ from dynamo.core.base.messages import VALUE_EXPIRES_MS
 from dynamo.core.values import crdt as cv
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def kv():

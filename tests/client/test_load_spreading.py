@@ -22,6 +22,8 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.core.coordinator.admission import WAIT_MS
 from tests.support.client_fakes import TAG, FakeRing, ring_is
 
+pytestmark = pytest.mark.thorough
+
 MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in (1, 2, 3)]
 PRIMARY = "127.0.0.1:1"
 KEYS = [full_key(b"default", b"%d" % i) for i in range(600)]

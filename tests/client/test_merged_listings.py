@@ -16,6 +16,8 @@ import dynamo.sim
 from dynamo.merge import Undecided, by_field, greatest, intersection, longest, newest, raise_, union
 from dynamo.testing import FakeAsyncClient, FakeClient
 
+pytestmark = pytest.mark.thorough
+
 Listing = Callable[[Any], Any]
 ADD_A_FUNCTION = "give the bucket a merge function"
 listings = pytest.mark.parametrize(

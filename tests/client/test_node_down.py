@@ -13,6 +13,8 @@ import dynamo.sim
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.sessions import WebSession
 
+pytestmark = pytest.mark.thorough
+
 TIMEOUT_S = 20
 KEYS = [f"key:{number}" for number in range(24)]
 DOWN = "n1"  # the first seed
@@ -134,7 +136,6 @@ def fail(ring, fault: str) -> None:
     ring.advance(12)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("nodes", "fault", "via"),
     [  # every pair of values, and with `-m slow` the other combinations

@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 
 from dynamo import number_key
 
+pytestmark = pytest.mark.thorough
+
 DECIMALS = st.builds("{}e{}".format, st.integers(-(10**38), 10**38), st.integers(-170, 170))
 NUMBERS = DECIMALS.map(Decimal) | st.integers() | st.decimals(-2, 2, places=2)
 

@@ -23,6 +23,8 @@ from dynamo.core.base.frames import NO_TAG
 from dynamo.core.cluster.ring import full_key
 from tests.support.client_fakes import ring_is
 
+pytestmark = pytest.mark.thorough
+
 MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in (1, 2, 3)]
 A1, A2, A3 = ALL = tuple(f"{host}:{port}" for _, host, port in MEMBERS)
 OLD, NEW, THIRD = (RingId("shop", tag) for tag in (b"old ring", b"new ring", b"3rd ring"))

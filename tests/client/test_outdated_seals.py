@@ -5,6 +5,8 @@ import pytest
 import dynamo
 from dynamo.sim import Ring
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def ring():

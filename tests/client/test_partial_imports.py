@@ -10,6 +10,8 @@ import pytest
 from dynamo.client.causality import callers
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 OPTIONAL = ("asyncio", "asyncio.events", "flask", "django.core.signals", "numpy", "pydantic")
 
 

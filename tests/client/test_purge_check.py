@@ -16,6 +16,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.values.context import seal_context
 from tests.support.client_fakes import ring_is
 
+pytestmark = pytest.mark.thorough
+
 TIMEOUT_MS, CHECK_MS = 200, 5_000
 ABSENT = m.GetOk(1, seal_context(b"secret", b"k", {}), [], ["n1"])
 NO_ROW = msgspec.json.encode({"corrupt": False, "row": None, "hint": None})

@@ -15,6 +15,8 @@ from dynamo.core.values.context import peek
 from dynamo.sim.runs.application_ring import LoggingCaller
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 TTL = 0.05
 # Short deadlines bring each purge forward, to about half a second after the expiry.
 SETTINGS = {"partitions": 2, "timeout_ms_max": 60, "background_timeout_ms": 60, "probe_ms": 1_000}

@@ -11,6 +11,8 @@ from dynamo.core.rows import retired_actors
 from dynamo.sim.hardware.network import NetworkConditions
 from tests.support.gateway import until
 
+pytestmark = pytest.mark.thorough
+
 SETTINGS = {"partitions": 4, "timeout_ms_max": 500, "background_timeout_ms": 300}
 
 
@@ -125,8 +127,8 @@ def test_wait_converged_with_via_names_a_node_that_the_via_node_cannot_reach(rin
     assert error.value.nodes == ["n4"]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_a_real_via_client_gets_past_a_purge():
     settings = SETTINGS | {"timeout_ms_max": 2_000}
     with dynamo.local(nodes=4, **settings) as ring, ring.client(via="n1", timeout=10) as kv:

@@ -10,6 +10,8 @@ from dynamo.client.calls import operations
 from dynamo.client.errors import BatchError, CodecError, ConfigurationError
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 class Counting:
     """A codec for bytes that counts its calls."""

@@ -15,6 +15,8 @@ import pytest
 import dynamo
 from tests.support.client_fakes import FakeRing
 
+pytestmark = pytest.mark.thorough
+
 
 @contextmanager
 def interrupted(handler, where="dynamo/client/"):

@@ -4,6 +4,8 @@ import pytest
 
 import dynamo.sim
 
+pytestmark = pytest.mark.thorough
+
 
 def in_map(kv, change):
     with kv.map("k") as fields:

@@ -12,6 +12,8 @@ import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def ring() -> Iterator[dynamo.sim.Ring]:

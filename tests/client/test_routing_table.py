@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from tests.support.client_fakes import ring_is
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_request_stays_in_the_site_of_its_partition_while_the_oldest_site_retires() -> None:

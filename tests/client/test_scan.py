@@ -24,6 +24,9 @@ from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
 from tests.support.manual_ring import ManualRing, value_id
 
+pytestmark = pytest.mark.thorough
+
+
 # --- one page from one node ---------------------------------------------------------------------
 
 
@@ -794,7 +797,6 @@ def test_cursor_for_a_different_partition_count_is_rejected(hand):
         Walker(hand, after=to_cursor(64, (3, b""), b"")).fetch()
 
 
-@pytest.mark.thorough
 def test_read_ahead_is_bounded_by_bytes():
     hand = ManualRing()
     ManualRing.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]
@@ -1009,7 +1011,6 @@ class Ledger:
         assert not gone & set(scanned), "a key whose deletion was acknowledged before"
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("faults", "seed"),
     [

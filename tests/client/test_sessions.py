@@ -14,6 +14,8 @@ import dynamo.sim
 from dynamo import Session
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 def one_user(seed: int, keep: bool) -> int:
     """Simulate a user who moves between processes while the network partitions and heals.

@@ -77,7 +77,7 @@ def test_requests_results_and_metrics_match_the_general_path(seed, monkeypatch):
     assert history(seed) == short
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_the_simulator_runs_the_short_paths_of_client_and_node(monkeypatch):
     accept, read, accepted, served = SingleCall.accept, Node.read_between_steps, [], []
     monkeypatch.setattr(

@@ -91,6 +91,7 @@ def test_a_client_without_a_site_finds_the_surviving_one_through_its_seeds():
                 eu.get("k", timeout=10)
 
 
+@pytest.mark.heavy
 def test_site_options_are_rejected_until_the_ring_is_upgraded(tmp_path, monkeypatch):
     def is_supported():
         with suppress(dynamo.ConfigurationError):

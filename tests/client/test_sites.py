@@ -14,10 +14,11 @@ from dynamo.core.coordinator.requests import Rejected
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 RTT = 0.2
 DETECTED_S = 10
 EU, US = {"n1", "n2", "n3"}, {"n4", "n5", "n6"}
-thorough = pytest.mark.thorough
 
 
 def two_sites(rtt: float = RTT) -> Ring:
@@ -116,7 +117,6 @@ CALLS = {
 }
 
 
-@thorough
 def test_every_call_waits_for_the_sites_that_it_names_and_never_degrades(ring):
     kv = ring.client(site="us", always_available=True)
     kv["k"] = 1
@@ -138,7 +138,6 @@ def test_every_call_waits_for_the_sites_that_it_names_and_never_degrades(ring):
     assert not kv.metrics()["degraded"]
 
 
-@thorough
 @pytest.mark.parametrize("via", [None, "n5"])
 def test_waiting_for_a_distant_site_causes_no_retry(via):
     with two_sites(rtt=0.7) as ring:
@@ -151,7 +150,6 @@ def test_waiting_for_a_distant_site_causes_no_retry(via):
         assert not any(node.failures for node in kv._driver.engine.ring.nodes)
 
 
-@thorough
 def test_a_request_for_several_sites_leaves_a_stalled_coordinator(ring):
     kv = ring.client(site="us", timeout=3)
     ring.pause(kv.put("k", 1, explain=True).trace.coordinator)
@@ -159,7 +157,6 @@ def test_a_request_for_several_sites_leaves_a_stalled_coordinator(ring):
     assert ring.client(site="eu")["k"] == 2
 
 
-@thorough
 def test_a_timeout_names_the_silent_site(ring):
     kv = ring.client(site="us")
     kv.ping()
@@ -170,7 +167,6 @@ def test_a_timeout_names_the_silent_site(ring):
     assert "w=1" not in str(caught.value)
 
 
-@thorough
 def test_a_put_for_two_sites_is_not_acknowledged_by_a_queued_local_put(ring):
     async def write(kv):
         await kv.ping()
@@ -185,7 +181,6 @@ def test_a_put_for_two_sites_is_not_acknowledged_by_a_queued_local_put(ring):
 # --- site= ----------------------------------------------------------------------------------------
 
 
-@thorough
 def test_a_client_uses_only_its_site_even_when_that_is_down(ring, monkeypatch):
     kv = ring.client(site="us", always_available=True).with_session(dynamo.Session())
     names = contacted(kv, monkeypatch)
@@ -206,7 +201,6 @@ def test_a_client_uses_only_its_site_even_when_that_is_down(ring, monkeypatch):
     assert names == US
 
 
-@thorough
 def test_an_unknown_site_fails_before_the_timeout(ring):
     for down in (), ("n1", "n5"):
         for name in down:
@@ -217,7 +211,6 @@ def test_an_unknown_site_fails_before_the_timeout(ring):
         assert ring.now - began < 1.5
 
 
-@thorough
 def test_one_node_that_denies_the_site_breaks_no_client(ring, monkeypatch):
     lagging(monkeypatch, "n4")
     for kv in [ring.client(site="us") for _ in range(6)]:
@@ -227,7 +220,6 @@ def test_one_node_that_denies_the_site_breaks_no_client(ring, monkeypatch):
             ring.advance(1.1)
 
 
-@thorough
 def test_via_selects_its_site_and_must_agree_with_site(ring):
     kv = ring.client(via="n5")
     kv["k"] = 1
@@ -239,7 +231,6 @@ def test_via_selects_its_site_and_must_agree_with_site(ring):
         ring.client(via="n5", site="eu").get("k")
 
 
-@thorough
 def test_a_client_of_a_filling_site_is_told_so_and_works_later():
     with Ring(nodes=3, partitions=4) as ring:
         ring.client().put("k", 1)
@@ -261,7 +252,6 @@ def test_a_client_of_a_filling_site_is_told_so_and_works_later():
             kv.get("k")
 
 
-@thorough
 def test_a_client_fails_while_its_site_retires_and_recovers_after_an_abort(ring):
     kv = ring.client(site="us")
     kv["k"] = 1
@@ -280,7 +270,6 @@ def test_a_client_fails_while_its_site_retires_and_recovers_after_an_abort(ring)
     assert kv["k"] == 1
 
 
-@thorough
 @pytest.mark.parametrize("by_force", [False, True])
 def test_a_client_without_a_site_follows_the_oldest_remaining_one(ring, monkeypatch, by_force):
     kv, named = ring.client(), ring.client(site="eu")
@@ -304,7 +293,6 @@ def test_a_client_without_a_site_follows_the_oldest_remaining_one(ring, monkeypa
         named.get("0", timeout=5)
 
 
-@thorough
 def test_wait_converged_covers_the_other_site(ring):
     kv = ring.client(site="us")
     kv.ping()
@@ -318,7 +306,6 @@ def test_wait_converged_covers_the_other_site(ring):
     assert kv.get("k", r=1) == 1
 
 
-@thorough
 def test_a_session_from_another_site_waits_for_its_write(ring):
     session = dynamo.Session()
     eu, us = (ring.client(site=site).with_session(session) for site in ("eu", "us"))
@@ -337,7 +324,6 @@ def test_a_session_from_another_site_waits_for_its_write(ring):
 # --- the replication factor -----------------------------------------------------------------------
 
 
-@thorough
 def test_an_idle_client_follows_the_replication_factor():
     with Ring(nodes=5, partitions=4) as ring:
         kv = ring.client()
@@ -352,7 +338,7 @@ def test_an_idle_client_follows_the_replication_factor():
         assert kv["k"] == 1
 
 
-@thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("r", [None, 1])
 def test_reads_and_open_scans_are_complete_while_the_replication_factor_changes(r):
     keys = [str(number) for number in range(60)]

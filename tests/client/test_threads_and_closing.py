@@ -13,6 +13,8 @@ from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
 from tests.support.client_fakes import FakeRing, silent
 
+pytestmark = pytest.mark.thorough
+
 
 def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
     for wait in (lambda kv: list(kv.scan()), lambda kv: kv.wait_converged(60)):
@@ -34,7 +36,6 @@ def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
             assert ended, "it goes on for ever"
 
 
-@pytest.mark.thorough
 def test_short_call_times_out_while_another_thread_polls_for_a_long_one() -> None:
     took: list[float] = []
 

@@ -11,6 +11,8 @@ from dynamo.core.base import messages as m
 from dynamo.testing import FakeAsyncClient, Ring
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 
 def steps(trace: dynamo.Trace | None) -> list[str]:
     """Check that the steps are in time order, and return them without their times."""

@@ -16,6 +16,8 @@ import pytest
 from dynamo.testing import FakeAsyncClient, FakeClient
 from tests.support import public_api, typed_program, wheel
 
+pytestmark = pytest.mark.thorough
+
 PROGRAM = Path(typed_program.__file__).read_text("utf-8")
 REPORTED = {n for n, line in enumerate(PROGRAM.splitlines(), 1) if line.endswith("# reported")}
 
@@ -29,7 +31,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return options | {"capture_output": True, "text": True}
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 def test_mypy_reports_exactly_the_mistakes(project: dict[str, Any]) -> None:
     done = subprocess.run([sys.executable, "-m", "mypy", "--strict", "app.py"], **project)
@@ -37,7 +39,7 @@ def test_mypy_reports_exactly_the_mistakes(project: dict[str, Any]) -> None:
     assert errors == {("app.py", str(line)) for line in REPORTED}, done.stdout + done.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 def test_pyright_reports_exactly_the_mistakes(project: dict[str, Any]) -> None:
     package = find_spec("pyright")

@@ -22,6 +22,8 @@ from dynamo import UnknownFields
 from dynamo.merge import by_field, newest, union
 from dynamo.testing import FakeAsyncClient, FakeClient, Ring
 
+pytestmark = pytest.mark.thorough
+
 
 @dataclass
 class User:

@@ -15,6 +15,8 @@ import dynamo
 from dynamo.client.api.unsupported import INSTEAD
 from dynamo.testing import FakeAsyncClient, FakeClient
 
+pytestmark = pytest.mark.thorough
+
 CODE = re.compile(r"\b([a-z_]+)\(")
 
 

@@ -21,6 +21,8 @@ from dynamo.core.values.context import seal_context
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
 
+pytestmark = pytest.mark.thorough
+
 SOON = 0.2  # virtual seconds, and less than the polling interval
 BRIEF = 0.02
 
@@ -260,7 +262,6 @@ def test_a_group_watch_forgets_purged_keys(ring):
     assert len(watch._watcher._versions) == 9
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("down", [[], ["n2"]])
 def test_an_idle_group_watch_reads_no_more_than_an_idle_key_watch(ring, down):
     ring.client().group("ada").put_many(dict.fromkeys(range(4), 1), w="all")
@@ -351,7 +352,6 @@ def test_finished_polls_with_long_timeouts_do_not_accumulate(ring):
     ring.run_async(main)
 
 
-@pytest.mark.thorough
 def test_one_write_wakes_more_watchers_than_the_client_may_have_requests(ring):
     async def main(kv):
         watches = [kv.watch("k", retry_for=0) for _ in range(600)]

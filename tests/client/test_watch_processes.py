@@ -16,7 +16,7 @@ from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.thorough]
 
 
 @pytest.fixture(scope="module")
@@ -82,7 +82,7 @@ def test_cancelled_tasks_leave_nothing_in_flight_and_their_watches_resume(ring):
     asyncio.run(main())
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("release", BEFORE_0_4)
 def test_a_watch_polls_old_nodes_and_continues_through_an_upgrade(release, monkeypatch):
     old = code_of(RELEASES[release])

@@ -20,6 +20,8 @@ import dynamo
 from dynamo.client.causality import callers
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 def seen_twice(ask: Callable[[str], Any], kv: FakeClient) -> list[Any]:
     """Return the siblings left after one request reads, a second writes, and a third writes.

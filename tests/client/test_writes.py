@@ -101,7 +101,7 @@ def split(ring: Any, connect: Connect) -> None:
     ring.wait_converged()
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_puts_replace_each_other_but_keep_siblings_until_they_are_read(
     new_ring: Callable[[int], Any],
     connect: Connect,

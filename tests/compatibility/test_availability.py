@@ -15,7 +15,7 @@ from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 OLD_WORKER = """
 import json, sys, dynamo

@@ -9,7 +9,7 @@ from dynamo.core.values import causal_context as cc
 from dynamo.core.values import crdt
 from tests.support.releases import RELEASES, code_of, environment
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 A, B = b"a" * 12, b"b" * 12
 # Merges the given states, adds an element as another actor, and prints the result.

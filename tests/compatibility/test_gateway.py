@@ -8,7 +8,7 @@ from tests.support.gateway import Api, gateway_for, running
 from tests.support.http_client import fetch
 from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough]
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 
 @pytest.mark.parametrize("release", BEFORE_0_5)

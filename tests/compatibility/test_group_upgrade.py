@@ -16,7 +16,7 @@ from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 from tests.support.ringload import Load
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 # Leaves a stopped ring with hints for a replica of the group, and prints a context and a session.
 WRITE = """

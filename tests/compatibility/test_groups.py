@@ -18,7 +18,7 @@ from dynamo.storage import offline
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 
 def run_old(code: Path, *argv: str) -> subprocess.CompletedProcess[str]:

@@ -19,7 +19,7 @@ from dynamo.embedded import lifecycle, processes
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 # With one attempt, a request fails if it goes to the locked-out node.
 CLIENT = """

@@ -9,7 +9,7 @@ import pytest
 import dynamo
 from tests.support.releases import RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough]
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 DUMP = """
 import dynamo, pickle, sys

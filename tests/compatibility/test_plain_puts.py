@@ -12,7 +12,7 @@ from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 OLD_CLIENT = """
 import sys, dynamo

@@ -9,7 +9,7 @@ from tests.support import ROOT
 from tests.support.gateway import until
 from tests.support.releases import RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 SETTINGS = {"partitions": 1, "timeout_ms_max": 600, "background_timeout_ms": 300}
 
 

@@ -16,6 +16,8 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
 from tests.support.releases import RELEASES, code_of, environment
 
+pytestmark = pytest.mark.heavy
+
 QUERIES = {
     reports.STATUS: reports.Status,
     reports.METRICS: reports.Metrics,
@@ -39,7 +41,6 @@ def check(reply: object, kind: Any) -> None:
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("release", [*RELEASES, "current"])
 def test_replies_match_their_declared_types(
     release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -13,7 +13,7 @@ from dynamo.storage.engines import SQLITE_FILE
 from tests.support import ROOT
 from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 # Checks the previous step through every node, and then writes the next one in both sites.
 CLIENT = """

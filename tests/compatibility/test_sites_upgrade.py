@@ -19,7 +19,7 @@ from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring
 from tests.support.releases import RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 # Writes with one client and reads with another. After each line of stdin, it completes one more
 # round over its keys and prints the number of rounds. Any error or stale read ends it.

@@ -7,7 +7,7 @@ from dynamo.cli.main import main
 from dynamo.embedded import processes
 from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough]
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 
 @pytest.mark.parametrize("release", BEFORE_0_4)

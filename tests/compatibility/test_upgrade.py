@@ -32,6 +32,7 @@ from tests.support.ringload import Load
 pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
 
 BEFORE_PROPERTIES = "2d142c2"  # the last commit without bucket properties
+*OLDER, LATEST = RELEASES
 KEYS = [f"key{number}" for number in range(20)]
 
 
@@ -64,7 +65,7 @@ def test_data_written_by_the_first_release_is_readable_and_writable(tmp_path: Pa
     check_stored_ring(tmp_path / "ring")
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=[*(pytest.param(x, marks=pytest.mark.heavy) for x in OLDER), LATEST])
 def old(request: pytest.FixtureRequest) -> Path:
     """The code of each earlier release."""
     return code_of(RELEASES[request.param])
@@ -192,7 +193,7 @@ def sides(
             client.close()
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("old", "upgraded"), each_value_once([*RELEASES], ["n2 n3", "n1"]), indirect=["old"]
 )
@@ -227,7 +228,7 @@ def test_old_and_current_clients_and_nodes_share_a_key(
         assert new("read", key) == ["both"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_rolling_upgrade_under_load_preserves_counters(monkeypatch: pytest.MonkeyPatch) -> None:
     """Updates that first-release nodes would corrupt are rejected until the last one is
     upgraded.

@@ -14,7 +14,7 @@ from tests.support.commands import run_text
 from tests.support.http_client import fetch
 from tests.support.serving import served
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture(scope="module")
@@ -127,7 +127,6 @@ def test_listings_and_counts_cover_several_pages(ring, link):
     assert {x["name"]: x["keys"] for x in result["buckets"]}["many"] == 799
 
 
-@pytest.mark.thorough
 def test_all_groups_are_listed_and_rows_are_in_order(ring, link):
     with ring.client(w="all") as kv:
         bucket = kv.bucket("chat")
@@ -160,7 +159,6 @@ def test_only_siblings_that_need_resolving_are_a_conflict(ring, link):
     assert api(link, "key", bucket="conflicts", group="g", key="b").json()["conflict"] == 2
 
 
-@pytest.mark.thorough
 def test_concurrent_increments_are_not_a_conflict():
     with dynamo.local(nodes=3) as ring, served("console", "--url", ring.url) as link:
         ring.partition(["n1"], ["n2", "n3"])
@@ -174,7 +172,6 @@ def test_concurrent_increments_are_not_a_conflict():
         assert (result["converged"], result["silent"]) == (True, 1)
 
 
-@pytest.mark.thorough
 def test_browsing_is_limited_to_what_the_access_key_may_read(secure, tmp_path):  # noqa: F811
     env, run = secure
     run("keys new viewer --allow metrics --allow read:chat:open")

@@ -17,7 +17,7 @@ from tests.support.fake_sites import FakeSites
 from tests.support.large_ring import LargeRing, console_of
 from tests.support.serving import served
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 
 MARKUP = "<script>window.ran = 1</script><img src=x onerror='window.ran = 1'>"
 # The demo's totals of pending hints: over the nodes, in the chart's legend and under "Health".

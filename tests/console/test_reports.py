@@ -14,6 +14,8 @@ from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
 from tests.support.faulty_ring import FaultyRing
 from tests.support.large_ring import LargeRing, admin_of, metrics
 
+pytestmark = pytest.mark.thorough
+
 
 def inputs_of(ring):
     return collect_all(admin_of(ring)._connection)

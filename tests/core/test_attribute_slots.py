@@ -3,7 +3,11 @@
 Their `__dict__` exists only so that tests can replace methods.
 """
 
+import pytest
+
 from tests.support.manual_ring import ManualRing
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_node_and_its_failure_detector_list_all_their_attributes_as_slots():

@@ -7,6 +7,8 @@ import pytest
 from dynamo.core.base import spaces
 from dynamo.sim import Ring
 
+pytestmark = pytest.mark.thorough
+
 KEYS = {f"k{number}": number for number in range(20)}
 HOLD_S = 90  # several times what each removal takes
 

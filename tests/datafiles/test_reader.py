@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
 from dynamo.textfile import EncodingError, decode_text
 
+pytestmark = pytest.mark.thorough
+
 PEOPLE = [{"id": "007", "name": "Zoë, Z"}, {"id": "8", "name": ""}, {"id": "9", "name": "a;b"}]
 CSV = 'id,name\n007,"Zoë, Z"\n8,\n9,a;b\n'
 SEMICOLONS = 'id;name\n007;Zoë, Z\n8;\n9;"a;b"\n'
@@ -226,7 +228,6 @@ def test_a_redis_object_is_read_one_entry_at_a_time():
 
 
 @given(st.lists(st.dictionaries(st.text(), st.text() | st.integers() | st.none()) | st.integers()))
-@pytest.mark.thorough
 def test_an_array_may_be_split_anywhere(items):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_rows, "CHUNK", 3)

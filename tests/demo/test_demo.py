@@ -261,6 +261,7 @@ def test_scripted_demo_passes_and_cleans_up(tmp_path):
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_scripted_demo_json_report(tmp_path):
     done = subprocess.run(
@@ -283,6 +284,7 @@ def test_scripted_demo_json_report(tmp_path):
     assert facts["load"]["kept"] == facts["load"]["keys"] > 0
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_failed_check_is_marked_and_exits_1(tmp_path):
     """Convergence cannot be confirmed within 1 ms, because it takes two rounds of requests."""
@@ -300,6 +302,7 @@ def test_failed_check_is_marked_and_exits_1(tmp_path):
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.parametrize(
     ("number", "code"),
@@ -324,6 +327,7 @@ def test_signal_during_the_demo_cleans_up_without_a_traceback(tmp_path, number, 
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_broken_pipe_ends_the_demo_silently(tmp_path):
     env = environment(tmp_path)
@@ -422,6 +426,7 @@ def on_screen(tmp_path: Path) -> Iterator[Screen]:
     screen.close()
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path):
     """Kill, restart, partition, heal, inspect, resolve and quit."""
@@ -457,6 +462,7 @@ def test_interactive_tour_completes_by_following_the_advice(on_screen, tmp_path)
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.parametrize(
     ("stop", "code"),
@@ -478,6 +484,7 @@ def test_the_terminal_is_restored_however_the_view_ends(on_screen, tmp_path, sto
     assert left_behind(tmp_path) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_dumb_terminal_gets_plain_scripted_output(tmp_path):
     screen = Screen(tmp_path, TERM="dumb")

@@ -19,6 +19,8 @@ from dynamo.sim import run
 from dynamo.sim.runs.profiles import short
 from tests.support import ROOT
 
+pytestmark = pytest.mark.thorough
+
 BUILDER = ROOT / "dynamo" / "deploy" / "builder.py"
 
 SERVES = """
@@ -81,7 +83,6 @@ def test_no_exception_shares_its_name_with_another_variable() -> None:
     assert reused_exception_names(example) == ["f: e"]
 
 
-@pytest.mark.thorough
 def test_no_class_outside_inherits_from_a_compiled_one() -> None:
     """mypyc refuses that, and only when the module is imported. The simulator runs the sources."""
     files = {ROOT / name for name in compiled_modules()}
@@ -139,7 +140,7 @@ def python(site: Path, *args: str, **more: str) -> str:
     return done.stdout if done.returncode == 0 else done.stderr
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(600)
 class TestInstalled:

@@ -21,7 +21,7 @@ from tests.support.pods import (
 )
 from tests.support.procedures import steps
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.heavy]
 
 FOUNDERS = ["dynamo-0", "dynamo-1", "dynamo-2"]
 EXTRA = ["dynamo-3", "dynamo-4"]

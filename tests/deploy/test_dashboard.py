@@ -27,6 +27,8 @@ from tests.support.commands import Out, run_json, run_text
 from tests.support.gateway import Api
 from tests.support.serving import served
 
+pytestmark = pytest.mark.thorough
+
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 
 DEPLOY = ROOT / "dynamo" / "deploy"
@@ -136,8 +138,8 @@ def expected_series() -> Iterator[tuple[str, set[str]]]:
         yield selector, {label}
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("prometheus"), reason="needs prometheus")
 def test_every_query_returns_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out

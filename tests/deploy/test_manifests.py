@@ -44,7 +44,7 @@ def docker_compose() -> list[str]:
     pytest.skip("Docker Compose 2 or later is not installed")
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_the_compose_file_is_valid_and_gives_every_node_the_same_environment(
     docker_compose: list[str], tmp_path: Path
 ) -> None:

@@ -12,6 +12,8 @@ from dynamo.cli.main import main
 from dynamo.net.key_files import SecretFileError, read_client_key
 from tests.support.mounts import run_with_private_mounts, write_secret_volume
 
+pytestmark = pytest.mark.thorough
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files of root")
 
 USER = 10001
@@ -49,7 +51,6 @@ def read_mounted(volume: Path) -> list[str]:
 
 
 @needs_root
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("mode", "group"),
     [(0o644, None), (0o644, USER), (0o600, USER), (0o400, USER)],
@@ -63,7 +64,6 @@ def test_secret_volume_is_accepted_with_any_readable_mode(
 
 
 @needs_root
-@pytest.mark.thorough
 def test_other_read_only_mounts_are_refused_with_advice_that_works_in_a_pod(secrets: Path) -> None:
     """A subPath mount looks like a public file under systemd's ProtectSystem."""
     secrets.chmod(0o755)

@@ -14,11 +14,12 @@ import dynamo
 import dynamo.admin
 from tests.support.pages import DOCS, programs
 
+pytestmark = pytest.mark.heavy
+
 PAGE = (DOCS / "operating/admin.md").read_text("utf-8")
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_rolling_restart_replaces_every_process_and_loses_no_write() -> None:
     (script,) = (x.text for x in programs(PAGE, slow=False) if "def rolling_restart" in x.text)
     namespace: dict[str, Any] = {}

@@ -29,6 +29,8 @@ from dynamo.server.network.connection_limit import CLIENTS_SHARE
 from tests.support.commands import Out, run_text
 from tests.support.pages import DOCS, ROOT, blocks
 
+pytestmark = pytest.mark.thorough
+
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 PROMTOOL = shutil.which("promtool")
 RULES = ROOT / "dynamo" / "deploy" / "alerts.yaml"
@@ -201,13 +203,12 @@ def test_healthy_ring_fires_no_alert(tmp_path: Path) -> None:
     assert fired(scraped_series({}), [], tmp_path) == ""
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", ILL)
 def test_each_fault_fires_only_its_own_alert(name: str, tmp_path: Path) -> None:
     assert fired(scraped_series(ILL[name]), [name], tmp_path) == ""
 
 
-@pytest.mark.thorough
 def test_a_ring_that_never_had_a_backup_fires_no_alert(tmp_path: Path) -> None:
     series = {name: x for name, x in scraped_series({}).items() if "last_backup" not in name}
     assert fired(series, [], tmp_path) == ""
@@ -247,7 +248,6 @@ SITUATIONS = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("situation", SITUATIONS)
 def test_alerts_fire_in_the_other_situations_that_they_cover(
     situation: str, tmp_path: Path
@@ -360,14 +360,12 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_stopped_nodes_are_distinguished_from_network_partitions(name: str, tmp_path: Path) -> None:
     phases, expected = SCENARIOS[name]
     assert fired(ring_series(*phases), expected, tmp_path) == ""
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("states", "labels", "summary"),
     [

@@ -53,7 +53,7 @@ dynamo put jam 5 --bucket prices
 dynamo backup saved --fetch
 """
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60), pytest.mark.heavy]
 
 
 def shell(text: str) -> Block:

@@ -11,6 +11,8 @@ import dynamo.sim
 from dynamo.testing import FakeClient
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.thorough
+
 REQUESTS = 4
 REMEDY = "get(key, merge=dynamo.merge.newest)"
 
@@ -79,7 +81,6 @@ async def http_get(app, path):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_simultaneous_fastapi_requests(recipe):
     api, cached = recipe["api"], recipe["cached"]
     all_missed = threading.Barrier(REQUESTS, timeout=60)

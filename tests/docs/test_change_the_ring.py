@@ -15,7 +15,7 @@ from tests.support.pages import DOCS, blocks, commands, shell_environment, three
 from tests.support.procedures import Terminal, section
 from tests.support.stand_in_hosts import STATE, on_loopback
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
 PAGE = DOCS / "operating/change-the-ring.md"
 ADD, LEAVE, REPLACE = "Add a node", "Decommission a node", "Replace a running node"
@@ -116,7 +116,7 @@ def test_every_procedure_is_tested_and_linked_from_the_table() -> None:
         assert f"| [{heading}](#" in text.partition("\n## ")[0]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_node_joins_and_leaves_and_the_settings_of_the_ring_change(workstation) -> None:
     for heading in (ADD, WIDTH, WEIGHT, FACTOR):
         workstation.do(heading)

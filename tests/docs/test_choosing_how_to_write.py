@@ -16,6 +16,8 @@ from dynamo.merge import greatest, union
 from dynamo.testing import FakeClient, check_merge
 from tests.support.pages import DOCS, blocks
 
+pytestmark = pytest.mark.thorough
+
 SEEDS = range(8)
 LOW, HIGH = 3, 9  # the numbers that the two clients write
 
@@ -146,7 +148,6 @@ def test_every_row_of_the_table_is_tested() -> None:
     assert [*TABLE] == [*METHODS]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("column", COLUMNS, ids=lambda column: COLUMNS[column].__name__)
 @pytest.mark.parametrize("use", METHODS, ids=lambda use: type(METHODS[use]).__name__)
 def test_a_cell_of_the_table_names_the_outcomes(use: str, column: str) -> None:
@@ -154,7 +155,6 @@ def test_a_cell_of_the_table_names_the_outcomes(use: str, column: str) -> None:
     assert outcomes(METHODS[use], COLUMNS[column]) == OUTCOMES[cell]
 
 
-@pytest.mark.thorough
 def test_a_merge_function_does_not_combine_simultaneous_puts() -> None:
     assert outcomes(PutWithMax(), write_simultaneously) == OUTCOMES["either one wins"]
 
@@ -181,7 +181,6 @@ def test_the_recipe_accepts_a_boot_time_and_counter_as_the_number() -> None:
     assert devices["lamp"] == {"sequence": [200, 1]}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(5))
 def test_the_recipe_keeps_the_latest_of_shuffled_and_repeated_reports(seed: int) -> None:
     """Each seed isolates another of five nodes, so that the small side sometimes has no replica."""

@@ -5,7 +5,11 @@ from __future__ import annotations
 import re
 from collections import Counter
 
+import pytest
+
 from tests.support.pages import DOCS, ROOT
+
+pytestmark = pytest.mark.thorough
 
 
 def test_invariant_ids_are_unique() -> None:

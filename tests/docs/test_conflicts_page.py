@@ -16,6 +16,8 @@ import dynamo.sim
 from dynamo.testing import FakeClient
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.thorough
+
 OVERWRITTEN, BOTH_KEPT = ["mine"], ["mine", "theirs"]
 
 
@@ -233,7 +235,6 @@ def test_a_put_without_a_context_replaces_nothing(ring: Any, kv: Any) -> None:
     assert stored(ring) == ["first", "mine"]
 
 
-@pytest.mark.thorough
 def test_reusing_a_context_adds_siblings_beyond_the_limit(ring: Any, kv: Any) -> None:
     context = kv.read("k").context
     for number in range(110):

@@ -42,7 +42,7 @@ US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
 START = "3. Start the nodes under systemd"
 WAIT_S = 120
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.heavy]
 
 
 def address(name: str) -> str:

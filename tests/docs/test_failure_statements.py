@@ -10,6 +10,8 @@ import pytest
 import dynamo
 import dynamo.sim
 
+pytestmark = pytest.mark.thorough
+
 NO_QUORUM = (dynamo.QuorumUnavailable, dynamo.QuorumTimeout)
 
 

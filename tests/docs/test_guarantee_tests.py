@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import ast
 import re
 import tomllib
 
+import pytest
+
 from tests.support.pages import DOCS, ROOT
+from tests.support.tiers import FILE_MARKERS
+
+pytestmark = pytest.mark.thorough
 
 
 def sections(page: str) -> dict[str, str]:
@@ -30,6 +36,21 @@ ROWS = [
 def exists(cited: str) -> bool:
     path, _, name = cited.strip("`").partition("::")
     return (ROOT / path).is_file() and f"\ndef {name}(" in (ROOT / path).read_text("utf-8")
+
+
+def runs_in_ci(cited: str) -> bool:
+    """Whether neither the test nor its file is marked as heavy or slow."""
+    path, _, name = cited.strip("`").partition("::")
+    source = (ROOT / path).read_text("utf-8")
+    (test,) = (node for node in ast.parse(source).body if getattr(node, "name", "") == name)
+    decorators = {ast.unparse(decorator) for decorator in test.decorator_list}
+    file_markers = "".join(FILE_MARKERS.findall(source))
+    markers = "pytest.mark.heavy", "pytest.mark.slow"
+    return not any(marker in decorators or marker in file_markers for marker in markers)
+
+
+def test_each_promise_has_a_quick_or_thorough_test() -> None:
+    assert [promise for _, promise, tests in ROWS if not any(map(runs_in_ci, tests))] == []
 
 
 def test_every_section_of_the_guarantees_has_tests() -> None:

@@ -26,6 +26,8 @@ from tests.support.commands import Out
 from tests.support.pages import DOCS
 from tests.support.ports import port_ranges
 
+pytestmark = pytest.mark.thorough
+
 # Objects and fields that `test_real_output_matches_the_reference` does not see, with the reason.
 NOT_SEEN = {
     r"Demo\w*\..*": "tests/demo/test_demo.py checks them",
@@ -274,7 +276,7 @@ def use_without_a_ring(run: Any) -> None:
         run(f"sim {line}", exits.FAILED)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(not find_spec("uvicorn"), reason="needs the web extra")

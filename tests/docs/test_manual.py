@@ -18,6 +18,8 @@ from dynamo.cli import manual
 from tests.support.links import anchors, broken_links, links, tokens
 from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, Block, blocks
 
+pytestmark = pytest.mark.thorough
+
 INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
@@ -51,7 +53,6 @@ def test_the_index_lists_every_page_under_its_part() -> None:
     assert [str(page) for page in pages if f"]({page})" not in parts[page.parent.name]] == []
 
 
-@pytest.mark.thorough
 def test_no_link_is_broken_or_leaves_the_manual() -> None:
     assert "dynamo/docs/index.md" in links(README)
     broken = [link for page in PAGES[1:] for link in broken_links(page, DOCS)]
@@ -68,7 +69,6 @@ def test_broken_links_are_found(tmp_path: Path) -> None:
     assert broken_links(page, page.parent) == [f"page.md: {x}" for x in [*bad, "missing.png"]]
 
 
-@pytest.mark.thorough
 def test_the_docs_command_knows_the_same_sections_as_a_browser() -> None:
     for page in PAGES[1:]:
         assert {section.anchor for section in manual.sections(page)} == anchors(page), page
@@ -133,7 +133,6 @@ def test_every_example_is_tested_or_says_why_not() -> None:
     assert [f"{page.name}:{block.line}" for page, block in shown if escapes_the_tests(block)] == []
 
 
-@pytest.mark.thorough
 def test_the_runner_sees_every_code_block() -> None:
     """It would miss one that is only indented, and has no fence."""
     for page in {*PAGES} - {*GENERATED}:
@@ -141,7 +140,6 @@ def test_the_runner_sees_every_code_block() -> None:
         assert code == [block.line for block in blocks(page.read_text("utf-8"))], page
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("node"), reason="needs Node.js")
 def test_javascript_examples_are_valid() -> None:
     shown = [x for page in PAGES for x in blocks(page.read_text("utf-8")) if x.language == "js"]

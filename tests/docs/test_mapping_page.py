@@ -12,6 +12,8 @@ import dynamo.sim
 from dynamo.cli.group import cli
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.thorough
+
 PAGE = (DOCS / "getting-started/redis-and-dynamodb.md").read_text("utf-8")
 ROWS = re.findall(r"^\| `?([\w ]+).*? \| `(.+?)` \|", PAGE, re.MULTILINE)
 # What must hold after each row, by its first name. The rows run in order.

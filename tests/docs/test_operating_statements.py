@@ -14,10 +14,11 @@ from dynamo.server.lifecycle import DRAIN_MS_MIN, Lifecycle
 from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 DRAIN_MS = 8_000
 
 
-@pytest.mark.thorough
 def test_calls_succeed_while_a_dead_node_is_replaced() -> None:
     written: dict[str, int] = {}
     replaced: list[int] = []

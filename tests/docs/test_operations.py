@@ -28,6 +28,8 @@ from dynamo.storage import MemoryStore
 from tests.support.pages import DOCS, ROOT
 from tests.support.stub_node import write_settings
 
+pytestmark = pytest.mark.thorough
+
 yaml = pytest.importorskip("yaml", reason="needs the test extra")
 pytest.importorskip("prometheus_client", reason="needs the metrics extra")
 

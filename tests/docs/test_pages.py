@@ -34,6 +34,8 @@ from tests.support.pages import (
     type_in,
 )
 
+pytestmark = pytest.mark.thorough
+
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
 UPGRADE = DOCS / "operating/upgrade.md"  # its own test starts from the previous release
@@ -102,7 +104,7 @@ def test_the_examples_of_a_page_run(
             assert f"{shown}\n" in [block.text for block in blocks(text)]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 @pytest.mark.parametrize(
@@ -136,7 +138,7 @@ def test_the_index_links_to_a_task_whose_examples_all_run(task: str) -> None:
     assert [block.mark for block in examples if block.mark] == []
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 @pytest.mark.parametrize("task", TASKS)
@@ -155,7 +157,7 @@ def test_a_task_works_alone_from_the_wheel(task: str, tmp_path: Path, site: Path
     assert f"\n{re.findall('(?m)^#+ .*', section)[0]}\n" in printed
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net  # so that it runs with the tests that have already installed the wheel
 @pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None:
@@ -168,7 +170,7 @@ def test_the_manual_is_complete_in_the_wheel(tmp_path: Path, site: Path) -> None
     assert f'"file": "{docs}/index.md"' in printed
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.timeout(600)
 def test_the_examples_pass_mypy(tmp_path: Path) -> None:
     """A reported line number is that of the page.

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
+import pytest
+
 import dynamo
 import dynamo.admin
 import dynamo.sim
@@ -21,6 +23,8 @@ from dynamo.client.api.unsupported import Unsupported
 from dynamo.testing import plugin
 from tests.support import public_api, reference
 from tests.support.pages import PAGES
+
+pytestmark = pytest.mark.thorough
 
 PAGE = reference.PAGE.read_text("utf-8")
 ENTRIES = dict(re.findall(r"^### (\S+)\n(.*?)(?=^##+ (?<!#### )|\Z)", PAGE, re.M | re.S))

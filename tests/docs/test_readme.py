@@ -36,6 +36,7 @@ def test_the_examples_run(readme: str, tmp_path: Path, monkeypatch: pytest.Monke
     run(readme, slow=False)
 
 
+@pytest.mark.thorough
 @pytest.mark.net
 @pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)
 def test_remaining_commands_run_in_sequence(readme: str, tmp_path: Path) -> None:

@@ -16,6 +16,8 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.server import config
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.thorough
+
 UNITS = {"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 

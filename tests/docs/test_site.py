@@ -22,7 +22,7 @@ from tests.support.pages import DOCS, ROOT
 from tests.support.shared_builds import shared_build
 
 pytest.importorskip("zensical", reason="needs the test-thorough extra")
-pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.timeout(600), pytest.mark.heavy]
 
 # Elements that one renderer adds for layout, highlighting or permanent links.
 DECORATION = {"p", "div", "span"}

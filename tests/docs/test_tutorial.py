@@ -5,8 +5,12 @@ from __future__ import annotations
 import re
 from typing import Any
 
+import pytest
+
 import dynamo.merge
 from tests.support.pages import DOCS, run
+
+pytestmark = pytest.mark.thorough
 
 
 def test_step_2_names_the_item_that_last_write_wins_would_lose() -> None:

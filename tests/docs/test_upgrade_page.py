@@ -28,6 +28,8 @@ from tests.support.upgrade_runbook import (
     numbered_steps,
 )
 
+pytestmark = pytest.mark.thorough
+
 WHEEL = command_of("Prepare", 5)
 UPGRADE = "\n".join([WHEEL, *(command_of(EACH_NODE, step) for step in numbered_steps(EACH_NODE))])
 TRIAL = ("dynamo-trial/bin/pip", "dynamo-trial/bin/dynamo")
@@ -108,7 +110,7 @@ def workstation(tmp_path: Path) -> Iterator[Workstation]:
     terminal.close()
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(900)
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(workstation: Workstation) -> None:

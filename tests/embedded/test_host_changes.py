@@ -14,6 +14,8 @@ from dynamo.embedded import access_keys
 from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.net.key_files import SecretFileError, read_secret, write_secret
 
+pytestmark = pytest.mark.thorough
+
 
 def mount_with_fs_group(volume: Path) -> None:
     for path in (volume, *volume.rglob("*")):
@@ -21,7 +23,6 @@ def mount_with_fs_group(volume: Path) -> None:
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_ring_starts_again_after_a_mount_with_fs_group(tmp_path: Path) -> None:
     for starts in (1, 2):
         ring = dynamo.local(nodes=1, path=tmp_path, auth=True, partitions=8)
@@ -109,7 +110,6 @@ with dynamo.local(nodes=1, path=f"{top}/ring", partitions=8) as ring:
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_daemon_uses_and_closes_the_ring_without_losing_its_files(tmp_path: Path) -> None:
     command = [sys.executable, "-W", "ignore:This process", "-c", DAEMON, str(tmp_path)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

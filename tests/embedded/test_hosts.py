@@ -120,6 +120,7 @@ def test_a_frozen_application_is_told_to_start_the_nodes_separately(bundler, tmp
     dynamo.local(nodes=1, path=tmp_path / "data").open().close()
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(UWSGI is None, reason="needs `pip install uwsgi`")
 @pytest.mark.parametrize("flags", [[], ["--lazy-apps"]])
 def test_a_ring_starts_restarts_and_stops_under_uwsgi(tmp_path, flags):

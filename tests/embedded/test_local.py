@@ -165,7 +165,7 @@ def test_reopening_with_a_different_node_count_is_rejected(tmp_path: Path) -> No
         pass
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
     tmp_path: Path,
 ) -> None:
@@ -201,7 +201,7 @@ def ring_port(url: str) -> int:
 # --- Adding nodes -----------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None:
     with local(nodes=2, path=tmp_path) as ring, ring.client(timeout=10) as kv:
         kv["a"] = 1
@@ -361,7 +361,7 @@ def test_both_sides_of_a_network_partition_accept_writes_and_then_merge(five: Ri
         assert sorted(kv.read("cart", r="all").siblings) == ["jam", "tea"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_network_partition_applies_to_restarted_and_resumed_nodes(five: Ring) -> None:
     five.pause("n1")
     five.kill("n2")
@@ -469,6 +469,7 @@ def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
     assert not responses
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("options", "expected"),
     [

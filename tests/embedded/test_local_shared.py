@@ -157,6 +157,7 @@ def test_client_keeps_its_ring_alive_and_concurrent_threads_open_it_once(path: P
     ring.close()
 
 
+@pytest.mark.heavy
 def test_ring_without_a_path_is_private_and_cleaned_up_silently_at_exit(
     tmp_path: Path,
 ) -> None:
@@ -191,6 +192,7 @@ def test_tilde_expands_to_home_unless_a_ring_exists_at_the_literal_path(
 # --- Several processes ------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_concurrent_openers_share_one_ring_and_the_last_one_stops_it(path: Path) -> None:
     users = [User(path) for _ in range(3)]
     for number, user in enumerate(users):
@@ -231,6 +233,7 @@ def test_killing_all_users_stops_the_nodes_and_loses_no_data(path: Path) -> None
     assert soon(lambda: not node(path).runs)
 
 
+@pytest.mark.heavy
 def test_any_user_can_control_nodes_started_by_another(path: Path) -> None:
     user = User(path)
     user.await_ready()
@@ -333,6 +336,7 @@ os.waitpid(child, 0)
 """
 
 
+@pytest.mark.heavy
 def test_forked_child_never_stops_the_parents_nodes_and_can_outlive_it(path: Path) -> None:
     # Python 3.12 and later warn about every fork() in a process with threads.
     command = [sys.executable, "-W", "ignore:This process", "-c", FORKS, str(path)]

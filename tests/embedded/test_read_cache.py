@@ -31,8 +31,7 @@ from tests.support import releases
 from tests.support.commands import run_text
 from tests.support.message_fields import changed, names_of
 
-pytestmark = pytest.mark.net
-thorough = pytest.mark.thorough
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 def hits(kv):
@@ -189,7 +188,6 @@ def test_siblings_and_bucket_properties(kv, other):
     assert kv.get("a") == cached(kv, "a") == other["a"]
 
 
-@thorough
 def test_values_expire_when_the_node_expires_them(kv, other):
     other.put("siblings", "permanent", context=None)
     other.put("siblings", "expiring", context=None, ttl=1)
@@ -235,7 +233,7 @@ def test_a_cached_key_raises_the_errors_of_a_real_read(kv):
             read("a")
 
 
-@thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("size", [0, 5_000])
 def test_memory_is_bounded(ring, other, size):
     limit, keys = 200_000, [f"{number:0100}" for number in range(1_000)]
@@ -281,7 +279,6 @@ def test_asyncio_hits_let_other_tasks_run(ring, other):
     asyncio.run(main())
 
 
-@thorough
 def test_200_threads_and_a_forked_child_share_a_client(kv, other):
     def increment(_):
         count = kv.modify("a", lambda value: value + 1, 0)
@@ -314,7 +311,6 @@ def test_invalid_options(ring):
 # --- operations -----------------------------------------------------------------------------------
 
 
-@thorough
 def test_import_rollback_and_restore(tmp_path, capsys):
     saved, file = str(tmp_path / "saved"), tmp_path / "rows.jsonl"
     with one_node(tmp_path / "ring") as (ring, kv, other):
@@ -334,7 +330,6 @@ def test_import_rollback_and_restore(tmp_path, capsys):
         assert kv["a"] == cached(kv, "a") == "saved"
 
 
-@thorough
 def test_a_directory_that_is_replaced_while_the_ring_is_closed(tmp_path):
     path, saved = tmp_path / "ring", tmp_path / "saved"
     with one_node(path) as (ring, kv, _):
@@ -358,7 +353,6 @@ def test_a_directory_that_is_replaced_while_the_ring_is_closed(tmp_path):
         assert hits(kv) == before
 
 
-@thorough
 def test_a_ring_with_one_site_of_one_node():
     ring = dynamo.local(sites={"eu": 1}, n=1)
     with ring, ring.client(cache=True, site="eu", sites="all", timeout=30) as kv:
@@ -367,7 +361,6 @@ def test_a_ring_with_one_site_of_one_node():
             assert kv["a"] == cached(kv, "a") == value
 
 
-@thorough
 def test_a_node_that_is_down_gives_no_hits_and_a_restart_drops_lost_writes():
     with one_node(durability="memory") as (ring, kv, _):
         for end in ring.kill, ring.stop:
@@ -381,7 +374,7 @@ def test_a_node_that_is_down_gives_no_hits_and_a_restart_drops_lost_writes():
             assert kv.get("a") is cached(kv, "a") is None
 
 
-@thorough
+@pytest.mark.heavy
 def test_adding_a_node_turns_the_cache_off_until_it_has_left():
     with one_node() as (ring, kv, other):
         other["a"] = 1
@@ -399,7 +392,6 @@ def test_adding_a_node_turns_the_cache_off_until_it_has_left():
         assert cached(kv, "a") == 2
 
 
-@thorough
 def test_a_node_that_the_ring_object_does_not_know_turns_the_cache_off():
     with one_node() as (ring, kv, _):
         assert is_hit(kv, "a")
@@ -417,7 +409,6 @@ def test_a_node_that_the_ring_object_does_not_know_turns_the_cache_off():
             node.kill()
 
 
-@thorough
 @pytest.mark.parametrize("release", ["0.4.0", "started by hand"])
 def test_a_node_without_support_gives_no_hits(tmp_path, monkeypatch, release):
     with one_node(tmp_path / "ring") as (ring, kv, other):
@@ -439,7 +430,6 @@ def test_a_node_without_support_gives_no_hits(tmp_path, monkeypatch, release):
                 assert (kv["a"], is_hit(kv, "a")) == (value, False)
 
 
-@thorough
 def test_a_truncated_or_missing_table_gives_no_stale_hit():
     with one_node() as (ring, kv, other):
         table = ring._cache_table
@@ -452,7 +442,6 @@ def test_a_truncated_or_missing_table_gives_no_stale_hit():
             assert kv["a"] == value
 
 
-@thorough
 def test_the_table_of_a_ring_that_has_replaced_the_directory_is_not_used(tmp_path):
     # Without `via`, a client could discover the new ring through the directory.
     with one_node(tmp_path / "ring", via="n1") as (_, kv, other):

@@ -78,10 +78,12 @@ def stale_reads(folder: Path, kills: int) -> list[tuple[int, int]]:
     return stale
 
 
+@pytest.mark.heavy
 def test_no_read_is_stale(tmp_path: Path) -> None:
     assert stale_reads(tmp_path, KILLS) == []
 
 
+@pytest.mark.heavy
 def test_the_check_fails_without_invalidation(tmp_path: Path, monkeypatch) -> None:
     command = "-c", NODE_WITHOUT_INVALIDATION, "node", "start", "--exit-with-stdin"
     monkeypatch.setattr(processes, "_COMMAND", command)

@@ -9,6 +9,8 @@ import pytest
 from dynamo.embedded import lifecycle
 from dynamo.embedded.processes import NodeFailed
 
+pytestmark = pytest.mark.thorough
+
 
 def await_ready(monkeypatch: pytest.MonkeyPatch, trees_left: list[int]) -> None:
     """Wait for a node that reports these numbers of unknown trees, 0.6 time limits apart."""

@@ -14,7 +14,7 @@ from dynamo.admin.ring_change import ChangeFailed
 from dynamo.embedded.ring import Ring
 from tests.support.commands import Out, run_json
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.thorough]
 
 DATA = {f"key{number}": number for number in range(40)}
 
@@ -46,7 +46,7 @@ def test_invalid_sites_are_rejected_before_a_node_starts(options: dict[str, Any]
         dynamo.local(**options)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_sites_serve_while_cut_off_and_reopen_from_their_directory(tmp_path: Path) -> None:
     sizes, names = {"eu": 2, "us": 2}, {"eu": ["n1", "n2"], "us": ["n3", "n4"]}
     with dynamo.local(sites=sizes, path=tmp_path / "ring", n=2, partitions=8) as ring:
@@ -74,7 +74,7 @@ def test_sites_serve_while_cut_off_and_reopen_from_their_directory(tmp_path: Pat
             assert (replicas(ring, "eu"), replicas(ring, "us")) == (2, 2)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_ring_outlives_its_first_site(tmp_path: Path) -> None:
     with dynamo.local(sites={"eu": 1}, path=tmp_path, partitions=8) as ring:
         with ring.client(timeout=10) as kv:
@@ -93,7 +93,6 @@ def test_a_ring_outlives_its_first_site(tmp_path: Path) -> None:
         assert replicas(ring) == 3
 
 
-@pytest.mark.thorough
 def test_three_sites_are_cut_off_separately_and_age_in_the_given_order() -> None:
     sites = {"eu": 1, "us": 1, "ap": 1}
     with dynamo.local(sites=sites, durability="memory", partitions=4) as ring:
@@ -111,7 +110,6 @@ def test_three_sites_are_cut_off_separately_and_age_in_the_given_order() -> None
             assert kv.put("key", 1, explain=True).trace.coordinator == "n2"
 
 
-@pytest.mark.thorough
 def test_an_interrupted_creation_is_completed_on_the_next_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,7 +126,7 @@ def test_an_interrupted_creation_is_completed_on_the_next_open(
         assert replicas(ring, "eu") == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_directory_and_its_copy_reopen_after_the_replication_factor_changed(
     tmp_path: Path,
 ) -> None:
@@ -144,7 +142,6 @@ def test_a_directory_and_its_copy_reopen_after_the_replication_factor_changed(
             assert replicas(ring) == 2
 
 
-@pytest.mark.thorough
 def test_a_node_that_has_left_but_still_runs_is_not_waited_for(
     tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,6 +12,8 @@ import dynamo
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.supervisor import Backoff
 
+pytestmark = pytest.mark.thorough
+
 
 def crash(ring, name):
     os.kill(ring._process(name).pid, signal.SIGKILL)
@@ -28,7 +30,6 @@ def test_the_backoff_doubles_up_to_a_limit_and_resets_after_a_stable_run():
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_only_crashed_nodes_restart_even_after_the_first_user_has_left(tmp_path, caplog):
     first = dynamo.local(nodes=4, path=tmp_path).open()
     with dynamo.local(path=tmp_path) as ring:
@@ -45,7 +46,6 @@ def test_only_crashed_nodes_restart_even_after_the_first_user_has_left(tmp_path,
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_a_failed_restart_is_logged_and_retried(tmp_path, caplog):
     with dynamo.local(nodes=1, path=tmp_path) as ring, ring.client(timeout=30) as kv:
         kv["a"] = 1
@@ -58,8 +58,8 @@ def test_a_failed_restart_is_logged_and_retried(tmp_path, caplog):
         assert kv["a"] == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_an_idle_client_finds_nodes_that_another_user_added(tmp_path):
     with dynamo.local(nodes=1, path=tmp_path) as ring, ring.client(timeout=10) as kv:
         kv["a"] = 1

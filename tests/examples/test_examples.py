@@ -87,6 +87,7 @@ def test_devices_are_listed_and_followed_through_a_kill_a_partition_and_a_join(c
     assert capsys.readouterr().out == DEVICES
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("name", STORIES)
 def test_example_prints_its_expected_output(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     main = import_module(f"dynamo.examples.{name}").main
@@ -105,6 +106,7 @@ def test_every_example_has_expected_output_and_is_documented() -> None:
     assert all(f"dynamo.examples.{name}" in str(page) for name in modules for page in pages)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(3))
 def test_cart_keeps_acknowledged_additions_under_faults(seed: int) -> None:
     sure: Counter[str] = Counter()

@@ -20,7 +20,7 @@ import dynamo
 from dynamo.embedded.processes import free_ports
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net]
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 CLICKS = 160
 

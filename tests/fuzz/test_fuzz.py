@@ -10,6 +10,8 @@ import pytest
 from tests.fuzz import feeding
 from tests.fuzz.targets import TARGETS
 
+pytestmark = pytest.mark.thorough
+
 INPUTS = 6_000
 
 

@@ -20,6 +20,8 @@ from dynamo.gateway.values import JSON, STORED
 from tests.support.gateway import Api
 from tests.support.serving import serving
 
+pytestmark = pytest.mark.thorough
+
 MIB = 1 << 20
 # What precedes the nested value in each container extension.
 PREFIXES = {6: b"\x91", 8: b"\x91", 9: b"\x91\x92\x01", 13: b"\x91\x92\x01"}
@@ -92,7 +94,6 @@ def test_brackets_in_strings_do_not_count_as_nesting():
     assert not succeeds(json_text.check, b"[" * 64 + text + b"]" * 64)
 
 
-@pytest.mark.thorough
 @given(any_value, st.integers(0), st.binary(max_size=2))
 def test_messagepack_is_accepted_if_python_wrote_it_and_only_if_it_decodes(value, at, noise):
     data = auto.encode(value)
@@ -109,7 +110,6 @@ def test_an_unhashable_member_or_key_is_rejected(member):
     assert not succeeds(messagepack.check, extension(9, b"\x91\x92" + data + b"\x01"))
 
 
-@pytest.mark.thorough
 @given(json_value | any_value)
 def test_conversion_in_pieces_gives_the_same_json(value):
     data = auto.encode(value)
@@ -147,8 +147,8 @@ def capped(ring, kv):
         yield api
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="needs prlimit")
 class TestUnderAMemoryCap:
     FITS, EXCEEDS = 4 * MIB - 100, 8 * MIB - 100

@@ -8,7 +8,7 @@ from dynamo.gateway import limits
 from dynamo.gateway.values import JSON, STORED
 from tests.support.gateway import cause
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 NOON = datetime(2026, 12, 1, 12, tzinfo=UTC)
 

@@ -23,6 +23,8 @@ from tests.support.gateway import Api, cause, until
 from tests.support.http_client import fetch
 from tests.support.serving import served, serving
 
+pytestmark = pytest.mark.thorough
+
 TOKENS = [letter * 32 for letter in "abc"]
 
 
@@ -98,7 +100,6 @@ def secure(tmp_path):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
     env, run = secure
     run("keys new writer --allow write:carts")
@@ -132,8 +133,8 @@ def test_nodes_enforce_the_rights_of_each_tokens_access_key(secure, tmp_path):
         until(lambda: carts.get("/keys/k", **reader).status == 403)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_rights_are_checked_before_a_body_is_read(secure, tmp_path):
     env, run = secure
     run("keys new app --allow write:carts:a --allow read:prices")
@@ -169,8 +170,8 @@ def test_rights_are_checked_before_a_body_is_read(secure, tmp_path):
         )
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not on PATH")
 def test_workers_serve_tls(ring, kv, tmp_path):
     request = (
@@ -188,7 +189,6 @@ def test_workers_serve_tls(ring, kv, tmp_path):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_an_idle_connection_is_closed_after_the_keep_alive_time(ring):
     arguments = ["--url", ring.url, "--port", "0", "--keep-alive", "7s"]
     with (
@@ -216,8 +216,8 @@ def is_closed(url):
         return probe.connect_ex(("127.0.0.1", int(url.rpartition(":")[2]))) != 0
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_workers_are_restarted_and_exit_with_their_parent(ring, kv):
     arguments = ["--url", ring.url, "--port", "0", "--timeout", "10", "--workers", "2"]
     with serving("gateway", *arguments) as (process, url):
@@ -235,7 +235,6 @@ def test_workers_are_restarted_and_exit_with_their_parent(ring, kv):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_the_gateway_starts_before_its_ring(tmp_path):
     with socket.socket() as unused, open(tmp_path / "log", "w") as log:
         unused.bind(("127.0.0.1", 0))

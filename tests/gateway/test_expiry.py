@@ -2,7 +2,7 @@
 
 import pytest
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 DEFAULT_S = 86_400
 
 

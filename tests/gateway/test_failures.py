@@ -14,7 +14,7 @@ from dynamo.testing import FakeAsyncClient
 from tests.support.gateway import Api, cause, running, until
 from tests.support.http_client import Reply, fetch
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture

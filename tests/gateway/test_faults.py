@@ -20,7 +20,7 @@ from tests.support import stored_puts
 from tests.support.gateway import Api, until
 from tests.support.serving import served
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 
 KEYS, CALLERS, WRITES_PER_PHASE = 12, 6, 120
 STATES = {204: ACKED, 429: FAILED, 503: FAILED, 504: UNKNOWN}

@@ -15,7 +15,7 @@ from dynamo.gateway.values import BYTES, JSON, STORED
 from tests.support.gateway import Api, base64url, cause, key_path, until
 from tests.support.http_client import fetch
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 KEYS = [
     *("a/b", "/", "//a/", "..", ".", "../../x", "a b+c", "%2F", "%", "?#&=", "ü😀", "line\nbreak"),
@@ -219,7 +219,6 @@ def test_a_write_returns_the_etag_of_the_next_read(api, kv, conflicts, below):
     assert api.put(path, 3, if_match=etag).status == 412
 
 
-@pytest.mark.thorough
 def test_of_200_racing_puts_only_the_etag_of_the_stored_one_matches(api, kv):
     puts = [{"op": "put", "key": "k", "value": number} for number in range(200)]
     with ThreadPoolExecutor(50) as pool:

@@ -19,6 +19,9 @@ from tests.support.http_client import fetch
 from tests.support.pages import DOCS
 from tests.support.redis_client import RedisClient, redis_listener
 
+pytestmark = pytest.mark.thorough
+
+
 pytest.importorskip("prometheus_client", reason="needs the metrics extra")
 
 REDIS_OK = 'requests_total{outcome="ok",protocol="redis"}'

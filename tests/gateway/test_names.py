@@ -10,7 +10,7 @@ from dynamo.gateway import names
 from tests.support.gateway import cause, gateway_for, running
 from tests.support.http_client import fetch
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 def pages(url, path, field):
@@ -66,7 +66,6 @@ def test_a_key_that_only_a_stale_replica_lists_does_not_count(direct_url, kv, mo
     assert pages(direct_url, path, "groups") == [["live"]]
 
 
-@pytest.mark.thorough
 def test_no_name_is_missed_when_requests_run_out_of_time(monkeypatch):
     """Requests stop after 2, 3 or 4 steps, so a segment is not always scanned as far again."""
     run, steps = names._NameScan.run, count()

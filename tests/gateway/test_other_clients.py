@@ -96,6 +96,7 @@ SCHEMATHESIS = """
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not find_spec("schemathesis"), reason="requires the test-thorough extra")
 @pytest.mark.parametrize("count", slow_after(1, [10, 100]))
 def test_schemathesis(installed_url, tmp_path, count):

@@ -14,7 +14,7 @@ from tests.support import nginx
 from tests.support.gateway import Api, base64url, cause, gateway_for, running, until
 from tests.support.http_client import fetch
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.mark.parametrize("path", ["/livez", "/readyz"])
@@ -25,7 +25,7 @@ def test_health_checks_accept_any_host_and_only_reads(url, path):
     assert fetch(url, "/openapi.json").json()["paths"][path]["get"]["security"] == []
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_a_gateway_is_ready_while_it_can_reach_a_quorum():
     with dynamo.local(nodes=3, partitions=4, durability="memory") as ring:
         via = ring.url_of("n1").removeprefix("dynamo://").partition("?")[0]
@@ -75,7 +75,6 @@ def test_the_shipped_settings_cover_the_limits_of_the_gateway():
     assert setting("keepalive_timeout") < KEEP_ALIVE_S
 
 
-@pytest.mark.thorough
 def test_the_shipped_settings_keep_paths_etags_and_origins_despite_global_gzip(direct_url, kv):
     settings = nginx.SHIPPED.replace("http {", "http { gzip on; gzip_types *;")
     with nginx.proxy(direct_url, settings) as url:
@@ -90,7 +89,6 @@ def test_the_shipped_settings_keep_paths_etags_and_origins_despite_global_gzip(d
         assert too_large.headers["Content-Type"] == "application/json"
 
 
-@pytest.mark.thorough
 def test_behind_default_settings_both_safe_url_forms_work_and_a_weak_etag_is_explained(
     direct_url, kv
 ):

@@ -11,7 +11,7 @@ from dynamo.client.watching.watcher import Watcher
 from dynamo.gateway import limits, pages
 from tests.support.gateway import Api, cause, gateway_for, running, until
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture

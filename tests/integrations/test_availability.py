@@ -19,6 +19,8 @@ from tests.integrations.test_caches import flask_cache
 from tests.integrations.test_sessions import ADA, Request
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 DETECTED_S = 10
 
 
@@ -46,7 +48,6 @@ def test_a_fixed_width_integer_is_an_ordinary_pickle(number):
     assert pickle.loads(pickled_integer(number)) == number
 
 
-@pytest.mark.thorough
 def test_concurrent_increments_return_every_number_once_and_keep_the_expiry(ring):
     cache_of(ring.client()).set("hits", 0, 60)
 
@@ -125,7 +126,6 @@ def test_a_deleted_or_expired_key_is_not_incremented(ring):
             cache.incr(key)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("call", ["set", "delete", "touch"])
 def test_other_writes_are_not_starved_by_increments(ring, call):
     cache_of(ring.client()).set("hits", 1000)
@@ -202,7 +202,6 @@ def loaded(kv, key, **options):
     return lambda **fields: request.stored.run(request.stored.save(request | fields))
 
 
-@pytest.mark.thorough
 def test_concurrent_saves_keep_every_field_one_value_and_a_small_context(ring):
     large = {"draft": "x" * 50_000}
     key = Request(ring.client()).save(**large)

@@ -24,6 +24,8 @@ from tests.integrations.test_caches import flask_cache
 from tests.integrations.test_ring_down import failure
 from tests.support.web_apps import flask_app
 
+pytestmark = pytest.mark.thorough
+
 A, B = "dynamo://127.0.0.1:1", "dynamo://127.0.0.1:2"
 BOTH = f"{A},127.0.0.1:2"
 IGNORE = {"IGNORE_EXCEPTIONS": True}
@@ -63,7 +65,6 @@ def test_options_override_the_url_and_share_connections_if_they_can() -> None:
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_a_directory_takes_options(tmp_path: Path) -> None:
     DynamoCache(tmp_path, {"OPTIONS": {"max_in_flight": 5}}).set("a", 1)
     assert DynamoCache([tmp_path], {}).get("a") == 1

@@ -8,6 +8,8 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeClient, fakestore
 from tests.integrations.test_caches import flask_cache
 
+pytestmark = pytest.mark.thorough
+
 DEFAULT_S = 60
 
 

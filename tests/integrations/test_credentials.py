@@ -11,6 +11,8 @@ import dynamo
 from dynamo.integrations.sessions import WebSession, new_id
 from dynamo.sim import Ring
 
+pytestmark = pytest.mark.thorough
+
 PRIVATE_KEY = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6"
 
 

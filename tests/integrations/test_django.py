@@ -16,6 +16,8 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support import ROOT
 
+pytestmark = pytest.mark.thorough
+
 
 def test_django_sessions() -> None:
     subprocess.run([sys.executable, "-W", "error", "-m", __name__], cwd=ROOT, check=True)

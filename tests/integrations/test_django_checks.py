@@ -98,6 +98,7 @@ def test_without_the_app_the_warning_is_logged_at_startup(tmp_path):
     assert "dynamo.W001" in run(tmp_path, "INSTALLED_APPS = []", "-c", program, url=STAGING)
 
 
+@pytest.mark.heavy
 def test_every_form_of_location_works_under_sentry(tmp_path):
     if (sentry := find_spec("sentry_sdk")) is None:
         pytest.skip("needs the test-thorough extra")

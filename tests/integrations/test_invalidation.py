@@ -19,6 +19,8 @@ from dynamo.integrations.flask_caching import DynamoCache as FlaskCache
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import Network
 
+pytestmark = pytest.mark.thorough
+
 OLD = 1_000
 CHANGES_MAX = 2_000  # ends a test whose invalidation does not return
 CHANGES = {

@@ -20,6 +20,8 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.support.web_apps import serve
 
+pytestmark = pytest.mark.thorough
+
 FIVE = limits.parse("5/minute")
 LIMIT = 150
 
@@ -72,7 +74,6 @@ def test_unreachable_ring_fails_the_check_and_raises_a_storage_error():
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.filterwarnings("ignore::DeprecationWarning")
 def test_slowapi_needs_only_the_url():
     slowapi = pytest.importorskip("slowapi")
@@ -96,8 +97,8 @@ def limited_app() -> flask.Flask:
     return app
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
 def test_flask_limiter_under_gunicorn_keeps_its_limit_while_a_node_is_killed(strategy, monkeypatch):
     monkeypatch.setenv("STRATEGY", strategy)

@@ -11,6 +11,8 @@ from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize(
     ("pattern", "prefix", "matching", "others"),

@@ -10,6 +10,8 @@ from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from tests.support.web_apps import flask_app
 
+pytestmark = pytest.mark.thorough
+
 
 def failure(ring: Ring, call: Callable[..., Any], *args: Any) -> tuple[Any, float]:
     """Return the error that a call raises, and its duration."""

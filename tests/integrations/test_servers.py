@@ -11,7 +11,7 @@ import pytest
 import dynamo
 from tests.support.web_apps import FRAMEWORKS, UWSGI, get, serve
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 USERS = 24
 ADA = {"user": "ada"}
 

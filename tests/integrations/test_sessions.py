@@ -18,6 +18,8 @@ from dynamo.integrations.sessions import UNVERIFIED_MAX, Cookie, SessionDict, We
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, check_merge
 
+pytestmark = pytest.mark.thorough
+
 ADA = {"user": "ada"}
 
 
@@ -60,7 +62,6 @@ def heal(ring: Ring) -> None:
     ring.wait_converged()
 
 
-@pytest.mark.thorough
 def test_the_merge_converges() -> None:
     check_merge(
         merge,
@@ -94,7 +95,6 @@ def test_a_partition_loses_no_field_and_undoes_no_logout(ring: Ring, legacy: boo
         assert "user" not in repr(kv.bucket("sessions")[key])
 
 
-@pytest.mark.thorough
 def test_logouts_and_removals_outlive_a_later_concurrent_write(ring: Ring) -> None:
     kv = ring.client()
     revoked, popped = Request(kv).save(**ADA), Request(kv).save(**ADA)
@@ -124,7 +124,6 @@ def test_racing_requests_keep_every_field(ring: Ring) -> None:
     assert Request(ring.client(), key) == ADA | dict.fromkeys("abcdefgh", 1)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("attempts", [2, 10])
 def test_racing_saves_of_a_large_session_add_siblings_only_as_a_last_resort(
     ring: Ring, attempts: int, monkeypatch: pytest.MonkeyPatch

@@ -34,6 +34,7 @@ def logged_in(ring, kv):
     return key
 
 
+@pytest.mark.heavy
 def test_a_logout_wins_over_a_rotation_in_a_site_that_is_cut_off(ring, clients):
     eu, us = clients
     for wait_s, logout_first in product([0, DETECTED_S], [False, True]):
@@ -94,6 +95,7 @@ def test_a_logout_on_a_fallback_node_of_another_site_keeps_a_rotation_unverified
         assert Request(us, new) == {}
 
 
+@pytest.mark.heavy
 def test_loads_and_saves_do_not_wait_for_the_other_site(ring, clients):
     _, us = clients
     verified = Request(us, logged_in(ring, us)).rotate()
@@ -125,6 +127,7 @@ def test_a_cache_that_waits_for_two_sites_can_be_cleared(ring):
         cache.set("k", 2)
 
 
+@pytest.mark.heavy
 def test_logins_work_while_a_site_is_retired_and_filled_again(ring):
     eu = ring.client(site="eu")
     key = logged_in(ring, eu)

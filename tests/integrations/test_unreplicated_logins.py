@@ -17,6 +17,8 @@ from dynamo.testing import FakeClient
 from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT, web_apps
 
+pytestmark = pytest.mark.thorough
+
 LOGIN, UNKNOWN = "set:user:ada", "x" * 40
 
 
@@ -102,7 +104,6 @@ def check_sites(send, wait_s):
         assert stranger.cookie != UNKNOWN
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("send", "wait_s"), [(send_flask, 0), (send_fastapi, 10)])
 def test_a_login_survives_requests_to_a_site_that_lacks_it(send, wait_s):
     check_sites(send, wait_s)
@@ -167,7 +168,6 @@ def test_a_login_that_only_fallback_nodes_have_stays_in_the_cookie():
         assert Request(near, request.stored.cookie) == ADA | {"a": 1}
 
 
-@pytest.mark.thorough
 def test_emptying_a_stale_session_keeps_the_cookie():
     with Ring(sites={"eu": 3, "us": 3}, partitions=4) as ring:
         eu, us = ring.client(site="eu"), ring.client(site="us")

@@ -201,6 +201,7 @@ def run(minutes: float, mix: str, code: int = 0, sync_ms: int = 0, read_ms: int 
     return done.stdout
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_kills_and_partitions_lose_no_write_in_a_ring_of_mixed_engines() -> None:
     said = run(0.1, "kill,partition")

@@ -2,7 +2,11 @@
 
 import resource
 
+import pytest
+
 from dynamo.net.descriptors import MACOS_MAX, raise_descriptor_limit
+
+pytestmark = pytest.mark.thorough
 
 
 def test_the_descriptor_limit_is_raised_to_what_macos_accepts(monkeypatch):

@@ -6,12 +6,15 @@ import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
+import pytest
 import zmq
 
 from dynamo.admin.transport import AdminTransport
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, probe_ports
+
+pytestmark = pytest.mark.thorough
 
 
 @contextmanager

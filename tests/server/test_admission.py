@@ -10,6 +10,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator.admission import Admission
 from dynamo.server import admission
 
+pytestmark = pytest.mark.thorough
+
 COST_US = 50.0  # the cost per message that a new `Admission` assumes
 ROOM = int(admission.TURN_MS_MAX * 1_000 / COST_US)
 
@@ -72,7 +74,6 @@ def test_admission_rate_is_stable_when_each_request_causes_three_messages() -> N
     assert set(rooms[-20:]) <= {ROOM // 4, ROOM // 4 + 1}
 
 
-@pytest.mark.thorough
 def test_overload_is_rejected_immediately_and_the_queue_stays_short() -> None:
     """At five times the capacity, the queue still holds only `WAIT_MS` of work."""
     control = Admission()

@@ -94,6 +94,7 @@ def test_restored_node_catches_up_with_later_writes(
     assert values == ["new", None, 3, "newer"]
 
 
+@pytest.mark.heavy
 def test_backup_and_restore_report_success_and_errors(
     ring: Ring, tmp_path: Path, capsys: Out
 ) -> None:

@@ -17,6 +17,8 @@ from dynamo.server.backups.destination import BACKUP_DIRECTORY, check_destinatio
 from dynamo.server.backups.manifest import BackupError
 from tests.support.pods import DEPLOY
 
+pytestmark = pytest.mark.thorough
+
 # Each mount is "device root point options [tags] - type".
 HOST = ["8:1 / / rw shared:1 - ext4", "0:30 / /tmp rw shared:2 - tmpfs"]
 UNIT = [
@@ -116,7 +118,6 @@ def test_a_directory_that_the_node_deletes_is_refused(tmp_path: Path, name: str)
         check_destination(tmp_path / name, settings)
 
 
-@pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="needs mount namespaces")
 def test_a_real_tmpfs_that_only_the_node_has_is_refused(tmp_path: Path) -> None:
     (hidden := tmp_path / "with space").mkdir()

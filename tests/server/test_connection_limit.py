@@ -24,6 +24,7 @@ from dynamo.server.network.connection_limit import (
 pytestmark = [
     pytest.mark.net,
     pytest.mark.skipif(sys.platform != "linux", reason="other kernels have no such filter"),
+    pytest.mark.thorough,
 ]
 
 
@@ -99,7 +100,6 @@ def test_connections_share_the_descriptors_that_tables_do_not_need(
     assert stats["ports_shut"] == is_shut
 
 
-@pytest.mark.thorough
 def test_idle_connections_cannot_exhaust_file_descriptors() -> None:
     limit = 400
     with dynamo.local(nodes=1) as ring, ring.client(timeout=10) as kv:

@@ -23,6 +23,8 @@ from dynamo.storage import MemoryStore, open_store
 from tests.support.cluster_state import cluster_state
 from tests.support.commands import Out, run_json
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def environ(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:

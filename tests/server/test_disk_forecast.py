@@ -14,6 +14,8 @@ from dynamo.server.disk import monitor as disk_monitor
 from dynamo.server.disk.forecast import DiskHistory, Forecast, Sample
 from dynamo.server.disk.monitor import DiskMonitor
 
+pytestmark = pytest.mark.thorough
+
 MB, GB = 10**6, 10**9
 HOUR_S, DAY_S = 3_600, 86_400
 STEPS = 300

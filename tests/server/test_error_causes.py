@@ -14,6 +14,8 @@ from dynamo.server.backups import writing as backup
 from dynamo.server.config import ConfigError
 from dynamo.storage import StoreError, StoreMismatch, open_store
 
+pytestmark = pytest.mark.thorough
+
 
 def disk_full(*args, **options):
     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -324,6 +324,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     ring.close()
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(180)
 def test_rejected_node_does_not_serve_while_its_peers_are_reachable(nodes: Nodes) -> None:
     nodes.run("put", "greeting", "hello")

@@ -8,6 +8,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.server.monitoring.hot_keys import KEYS_MAX, WINDOW_MS, HotKeys
 
+pytestmark = pytest.mark.thorough
+
 HOT = full_key(b"shop", b"hot")
 
 

@@ -8,6 +8,8 @@ import pytest
 
 from dynamo.server.startup import huge_pages
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize(
     ("enabled", "size", "expected"),

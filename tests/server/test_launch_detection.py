@@ -12,6 +12,8 @@ from dynamo.net.launch import CONTAINER, KUBERNETES, MANUAL, SYSTEMD, Launch
 from dynamo.server.startup import launch_detection
 from tests.support import ROOT
 
+pytestmark = pytest.mark.thorough
+
 NODE = "python dynamo node start"
 UNIT = "0::/system.slice/system-dynamo.slice/dynamo@n2.service\n"
 

@@ -17,6 +17,8 @@ from dynamo.server.startup.memory_limit import CONTROL_GROUP, HOST, lowest_limit
 from tests.support import ROOT
 from tests.support.commands import run_json
 
+pytestmark = pytest.mark.thorough
+
 MIB, GIB = 1 << 20, 1 << 30
 UNLIMITED_V1 = 9223372036854771712
 V1 = "40 36 0:36 {} /cg rw,relatime shared:9 - cgroup cgroup rw,memory\n"

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from unittest.mock import Mock, call
 
+import pytest
+
 from dynamo.server.network.peers import IDLE_MS, Peers
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_monitor_is_stopped_before_its_socket_is_closed() -> None:

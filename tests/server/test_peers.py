@@ -19,7 +19,7 @@ from dynamo.core.base.frames import IDENT_BITS
 from dynamo.core.cluster.ring import Member
 from dynamo.server.network.peers import RECONNECT_MS, Peers
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01NULL" + bytes(48)
 GARBLED = b"\x04\x07\x05REAXY\x00"  # in place of READY

@@ -10,6 +10,8 @@ import zmq
 
 from dynamo.server.network.polling import Poller
 
+pytestmark = pytest.mark.thorough
+
 Link = tuple[Poller, zmq.Socket, zmq.Socket]
 
 

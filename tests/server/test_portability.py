@@ -20,6 +20,8 @@ from dynamo.embedded.processes import free_ports
 from tests.support import ROOT, releases
 from tests.support.engines import ENGINES
 
+pytestmark = pytest.mark.thorough
+
 HIDDEN = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/without_linux"), str(ROOT)])}
 SYSTEMS = {"Linux": {}, "hidden": HIDDEN, "hidden, no ps": HIDDEN | {"PATH": ""}}
 
@@ -85,7 +87,6 @@ def running(command: list[str], env: dict[str, str]) -> Iterator[subprocess.Pope
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 class TestProcesses:
     @pytest.mark.parametrize("store", [*ENGINES, "memory"])
     def test_a_node_serves_data_and_metrics_and_stops(self, store, tmp_path):
@@ -131,6 +132,7 @@ class TestProcesses:
             assert node.stop(SYSTEMS[system], "--force") == expected
             assert unrelated.poll() is None
 
+    @pytest.mark.heavy
     @pytest.mark.rocksdb
     @pytest.mark.parametrize("release", releases.RELEASES)
     def test_stop_ends_a_node_of_an_earlier_release(self, release, tmp_path):
@@ -141,6 +143,7 @@ class TestProcesses:
                 assert node.stop(env, "--force") == (exits.OK, process.pid)
                 assert process.poll() == 0
 
+    @pytest.mark.heavy
     @pytest.mark.parametrize("engine", ENGINES)
     def test_an_embedded_ring_survives_faults_and_uses_full_syncs(self, engine, tmp_path):
         env = os.environ | HIDDEN | {"SYNC_LOG": str(tmp_path / "syncs")}

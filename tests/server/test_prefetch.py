@@ -25,6 +25,8 @@ from tests.support.engines import ENGINES
 from tests.support.slow_reads import FakeDisk, ManualReaders
 from tests.support.stub_node import write_settings
 
+pytestmark = pytest.mark.thorough
+
 CLIENT, OTHER_CLIENT, PEER = b"client", b"other", "n2"
 PARTITIONS, TIMEOUT_MS = 8, 5_000
 
@@ -286,7 +288,6 @@ def test_messages_keep_their_order_and_see_the_latest_rows(rig, seed):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("kind", ENGINES)
 def test_real_node_reads_in_threads_and_reports_it(kind, tmp_path):
     values = {f"k{number}": number for number in range(100)}

@@ -20,6 +20,8 @@ from dynamo.storage.obsolete import OBSOLETE_FILE, ObsoleteBytes
 from tests.support.commands import run_json, run_text
 from tests.support.engines import on_each_engine
 
+pytestmark = pytest.mark.thorough
+
 MIB = 1 << 20
 
 
@@ -291,8 +293,8 @@ def size_of(path):
     return int(subprocess.run(command, capture_output=True).stdout.split()[0])
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @on_each_engine
 def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
     with dynamo.local(3, tmp_path, partitions=8) as ring, ring.client(timeout=10) as kv:
@@ -311,7 +313,6 @@ def test_space_returns_with_a_member_down_and_on_request(tmp_path, capsys):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @on_each_engine
 def test_space_returns_after_expiry(tmp_path):
     with dynamo.local(1, tmp_path, timeout_ms_max=2000) as ring, ring.client(timeout=10) as kv:
@@ -338,8 +339,8 @@ def small_disk(tmp_path, request):
     subprocess.run(["umount", "-l", tmp_path], check=True)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @on_each_engine
 def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
     def writable():
@@ -364,8 +365,8 @@ def test_a_full_disk_accepts_writes_again_after_deletes(small_disk):
         assert (ring.path / "n1/node.pid").read_text() == pid
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.timeout(400)
 @on_each_engine
 def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_disk):
@@ -395,7 +396,6 @@ def test_a_store_that_fills_its_own_disk_keeps_running_and_can_restart(small_dis
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.rocksdb
 def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
     from dynamo.storage.database import log_bytes
@@ -413,7 +413,6 @@ def test_a_full_node_can_restart_after_a_crash_during_a_flush(small_disk):
         assert number > 15
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("small_disk", [64], indirect=True)
 @on_each_engine
 def test_a_full_store_recovers_although_its_live_data_exceeds_the_free_space(small_disk):

@@ -13,6 +13,8 @@ pytest.importorskip("rocksdict")
 
 from dynamo.storage.directory import opening_error
 
+pytestmark = pytest.mark.thorough
+
 DATA = Path("/data/n1")
 
 

@@ -40,6 +40,8 @@ from tests.support.releases import RELEASES, code_of, environment
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
+pytestmark = pytest.mark.thorough
+
 OLD = RingSecret("ab" * 8, "cd" * 32)
 INSTALLED = OLD._replace(next="01" * 32, tag=identity_of("ring", OLD).tag.hex())
 IN_USE = INSTALLED.with_next_in_use()

@@ -29,8 +29,10 @@ from tests.support.commands import Out, run_json, run_text
 from tests.support.secure_ring import SecureRing, strict_load
 from tests.support.secure_ring import ring as ring
 
+pytestmark = pytest.mark.thorough
+
 SECRET, NAMES = "ring/cluster.secret", ("n1", "n2", "n3")
-ON_PROCESSES = pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(180)
+ON_PROCESSES = pytest.mark.net, pytest.mark.timeout(180)
 
 
 def on_processes(test):
@@ -103,6 +105,7 @@ def test_contexts_are_sealed_with_the_secret_while_an_older_node_is_a_member() -
     node.visibility.use_secrets.assert_called_with(b"kept", b"secret")
 
 
+@pytest.mark.heavy
 @on_processes
 def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
     ring: SecureRing, capsys: Out
@@ -154,6 +157,7 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
         kv.put("tagged", 2, if_match=etag)
 
 
+@pytest.mark.heavy
 @on_processes
 def test_a_node_that_was_down_throughout_is_told_how_to_return(
     ring: SecureRing, capsys: Out
@@ -175,6 +179,7 @@ def test_a_node_that_was_down_throughout_is_told_how_to_return(
         ring.await_health()
 
 
+@pytest.mark.heavy
 @on_processes
 def test_a_site_of_one_node_keeps_serving(ring: SecureRing, capsys: Out) -> None:
     ring.start(*NAMES)
@@ -193,6 +198,7 @@ def test_a_site_of_one_node_keeps_serving(ring: SecureRing, capsys: Out) -> None
     ring.await_health()
 
 
+@pytest.mark.heavy
 @on_processes
 def test_an_interrupted_phase_survives_restarts_and_resumes(
     ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
@@ -229,6 +235,7 @@ def test_an_interrupted_phase_survives_restarts_and_resumes(
     assert phases(capsys, "retire") == ["current"] * 3
 
 
+@pytest.mark.heavy
 @on_processes
 def test_a_phase_is_confirmed_although_its_response_is_lost(
     ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
@@ -257,6 +264,7 @@ def test_a_node_that_cannot_drain_responds_before_it_binds_its_ports_again() -> 
     server.use_secrets.assert_called_once_with([b"new", b"old"], rebind=True)
 
 
+@pytest.mark.heavy
 @on_processes
 def test_a_missing_or_unwritable_secret_file_is_reported(ring: SecureRing, capsys: Out) -> None:
     ring.start(*NAMES)

@@ -38,7 +38,7 @@ from dynamo.server.network.sockets import CLIENT_FRAME_SPARE_BYTES, StartError
 from dynamo.server.security.keyring import make_ring_secret
 from tests.support.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 PING = m.Ping(1)
 PATIENCE_S = 30.0
@@ -225,7 +225,6 @@ def test_oversized_frame_affects_only_its_own_connection(tmp_path: Path) -> None
         rig.close()
 
 
-@pytest.mark.thorough
 def test_node_survives_a_client_reset_with_frames_still_queued(
     tmp_path: Path,
 ) -> None:

@@ -63,6 +63,7 @@ def test_the_files_pass_the_check_and_configure_a_joining_node(
     assert not [step for step in report["next"] if "cluster replicas" in step]
 
 
+@pytest.mark.heavy
 def test_a_node_is_restored_into_its_site(ring: Ring, capsys: Out) -> None:
     ring.stop("n3")
     file = ring.path / "n3" / "node.toml"
@@ -72,6 +73,7 @@ def test_a_node_is_restored_into_its_site(ring: Ring, capsys: Out) -> None:
     check_sites(ring.url)
 
 
+@pytest.mark.heavy
 def test_a_separate_ring_keeps_the_sites(ring: Ring, tmp_path: Path, capsys: Out) -> None:
     client, peer = port_ranges(len(NAMES))
     options = "--name", "staging", "--client-port", str(client), "--peer-port", str(peer)
@@ -89,6 +91,7 @@ def test_a_separate_ring_keeps_the_sites(ring: Ring, tmp_path: Path, capsys: Out
     assert run_json(capsys, "config", "check", *report["files"])["differences"] == []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("site", SITES)
 def test_a_rollback_reaches_every_site(ring: Ring, site: str, capsys: Out) -> None:
     with ring.client(site="us", timeout=10) as kv:
@@ -110,6 +113,7 @@ def test_a_backup_is_incomplete_without_a_write_quorum_of_any_site(
     assert f"lacks {absent}" in run_text(capsys, *command, "--url", ring.url, code=code)[1]
 
 
+@pytest.mark.heavy
 def test_salvage_reads_the_data_and_keeps_the_sites(
     ring: Ring, tmp_path: Path, capsys: Out
 ) -> None:

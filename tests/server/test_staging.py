@@ -120,6 +120,7 @@ def production(
         site.stop()
 
 
+@pytest.mark.heavy
 def test_staging_ring_restored_from_a_backup_is_isolated_from_production(
     production: tuple[Site, Path], tmp_path: Path, capsys: Out
 ) -> None:

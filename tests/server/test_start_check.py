@@ -21,6 +21,8 @@ from dynamo.server.startup import start_check
 from dynamo.server.startup.start_check import StartCheck
 from tests.support.commands import Out, run_json
 
+pytestmark = pytest.mark.thorough
+
 FILE, SECRET = Path("ring/n1.toml"), Path("ring/cluster.secret")
 Problem = Callable[[], str]
 

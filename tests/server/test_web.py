@@ -37,6 +37,8 @@ from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestSta
 from dynamo.server.network.sockets import StartError
 from tests.support.stub_node import StubNode, write_settings
 
+pytestmark = pytest.mark.thorough
+
 parser = pytest.importorskip("prometheus_client.parser", reason="needs the metrics extra")
 
 HOST = "127.0.0.1"
@@ -142,7 +144,6 @@ def exchange(port: int, sent: bytes) -> bytes:
         return made.recv(1_000)
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 def test_idle_and_non_reading_connections_do_not_block_others(lone: SingleNode) -> None:
     began = time.monotonic()
@@ -165,7 +166,6 @@ def test_idle_and_non_reading_connections_do_not_block_others(lone: SingleNode) 
             each.close()
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 def test_paused_node_is_unhealthy_until_resumed(lone: SingleNode) -> None:
     lone.await_health(200)
@@ -180,7 +180,6 @@ def test_paused_node_is_unhealthy_until_resumed(lone: SingleNode) -> None:
     lone.await_health(200)
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: SingleNode) -> None:
     lone.await_health(200)
@@ -211,7 +210,6 @@ def children(pid: int) -> list[int]:
     return pids
 
 
-@pytest.mark.thorough
 @pytest.mark.net
 def test_stalled_event_loop_is_reported_during_the_stall(tmp_path: Path) -> None:
     """Runs the real loop around a stub core that blocks."""

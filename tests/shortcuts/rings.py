@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from typing import Any
 
 from dynamo.core.base.spaces import OBJECTS
-from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.sim import Ring
 from dynamo.sim.hardware.network import NetworkConditions
 
@@ -29,7 +28,7 @@ def steady_ring(**options: Any) -> Iterator[Ring]:
         for host in world.hosts.values():
             host.wall_ms = origin_ms
         ring.correct_ms = lambda: world.now_ms + origin_ms
-        ring.advance(FAILBACK_MS / 1000)
+        ring.advance(1)
         yield ring
 
 

@@ -32,8 +32,6 @@ def restart_without_anti_entropy(ring, name, loss, backup, monkeypatch):
     """Restart a node that has lost its writes since the backup, and keep it from syncing."""
     monkeypatch.setattr("dynamo.core.antientropy.exchange.Exchange.on_roots_are", lambda *_: None)
     world = ring.world
-    for other in set(ring.nodes) - {name}:
-        world.hosts[other].node.exchange.run = lambda *_: None
     if loss == "empty disk":
         world.wipe(name)
     else:
@@ -78,7 +76,7 @@ def test_unsynced_primary_does_not_reuse_the_dot_of_a_lost_value(path, loss, mon
 @on_each_write_path
 @pytest.mark.parametrize("role", [0, 1], ids=["primary", "replica"])
 def test_silent_rollback_to_before_a_write_is_detected(path, role):
-    with steady_ring() as ring:
+    with steady_ring(gossip_ms=100) as ring:
         kv, name = connect(ring), replicas(ring)[role]
         host = ring.world.hosts[name]
         assert not path.put(kv, "old", w="all")
@@ -89,7 +87,7 @@ def test_silent_rollback_to_before_a_write_is_detected(path, role):
             assert not path.put(kv.bucket("later"), "v", w="all")
         while host.node.trust.has_new_data:
             ring.advance(1)
-        ring.advance(2)
+        ring.advance(0.5)
         ring.world.take_back(name, backup, told=False)
         ring.start(name)
         assert host.node.trust.disk is Disk.ROLLED_BACK

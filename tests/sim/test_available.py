@@ -7,7 +7,7 @@ import pytest
 from dynamo.sim import run
 from dynamo.sim.runs.profiles import PROFILES
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import replace
 
+import pytest
+
 from dynamo.core.cluster.items import OUT, REMOVED, DesiredStatus
 from dynamo.sim.admin.operators import StepRunner
 from dynamo.sim.checkers.oracle import Oracle
@@ -12,6 +14,8 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.sim_config import CONFIG
+
+pytestmark = pytest.mark.thorough
 
 SLOW_TIMERS = {"probe_ms": 200, "suspicion_ms": 400, "exchange_ms": 2_000}
 

@@ -38,7 +38,7 @@ pytestmark = [pytest.mark.thorough, pytest.mark.timeout(900)]
 
 TRIED_MAX = 100  # seeds; one in ten would do
 MARGIN_MS = 100
-# Bugs that are too expensive for the thorough tests.
+# Bugs that are too expensive for CI.
 RARE = (
     # These need many seeds.
     *("no-fence", "no-joint-quorum", "old-disk-believed", "each-round-another-put"),
@@ -167,6 +167,7 @@ def test_violation_that_also_occurs_without_the_bug_is_not_clean() -> None:
         assert not clean(bug.trigger, 0, caught_ms)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "name", [*USUAL, *(pytest.param(name, marks=pytest.mark.slow) for name in RARE)]
 )
@@ -174,6 +175,7 @@ def test_injected_bug_is_caught_by_a_seed_that_otherwise_passes(name: str) -> No
     assert seen(name), f"not caught as expected in {TRIED_MAX} seeds"
 
 
+@pytest.mark.heavy
 def test_partition_moves_complete_in_the_contested_scenario() -> None:
     report = run(triggers.CONTESTED(short(2)))
     assert not report.violations, report.story()
@@ -189,6 +191,7 @@ def test_zoo_has_enough_bugs_each_with_a_description_and_source() -> None:
         assert bug.invariants, bug.name
 
 
+@pytest.mark.heavy
 def test_every_judged_invariant_is_the_first_to_catch_some_bug() -> None:
     """A bug that lists only one invariant already shows this, in the first test of this file."""
     listed = {name: bugs.BUGS[name].invariants for name in USUAL}
@@ -228,6 +231,7 @@ def changed(before: dict[Any, dict[str, Any]]) -> list[Any]:
     return [owner for owner, attributes in before.items() if vars(owner) != attributes]
 
 
+@pytest.mark.heavy
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
     for bug in bugs.BUGS.values():
@@ -284,6 +288,7 @@ def test_patching_a_missing_attribute_raises() -> None:
 # --- Searching ------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_hunt_reports_the_seed_count_and_first_violation() -> None:
     detection = bugs.search(bugs.BUGS["nothing-superseded"], 5, 2, "short")
     assert detection is not None
@@ -291,6 +296,7 @@ def test_hunt_reports_the_seed_count_and_first_violation() -> None:
     assert detection.text.startswith("I4 ")
 
 
+@pytest.mark.heavy
 def test_hunt_without_a_violation_returns_none() -> None:
     harmless = bugs.InjectedBug(
         "none", "Nothing is wrong.", "nowhere", ("I1",), lambda patcher: None

@@ -21,6 +21,8 @@ from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.workload import KnownState, PutResult, SimClient
 from tests.sim.test_checkers import KEY, Asker, Bench
 
+pytestmark = pytest.mark.thorough
+
 PLAIN = m.SLOPPY | m.RESERVE | m.PLAIN
 
 

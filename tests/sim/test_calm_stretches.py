@@ -13,6 +13,8 @@ from dynamo.sim.failures.faults import Stretch
 from dynamo.sim.runs.profiles import short
 from dynamo.sim.runs.timeline import tell
 
+pytestmark = pytest.mark.thorough
+
 
 def test_most_puts_of_a_calm_stretch_are_replicated_in_batches_that_a_timeline_shows() -> None:
     report = run(CALM(short(0)), logging=True)

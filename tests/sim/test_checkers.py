@@ -30,6 +30,8 @@ from dynamo.sim.hardware.network import Network, NetworkConditions, across
 from dynamo.sim.runs import final_checks
 from tests.support.sim_config import CONFIG
 
+pytestmark = pytest.mark.thorough
+
 KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 A, B = b"A" * 12, b"B" * 12
@@ -397,7 +399,6 @@ def test_leaked_request_memory_at_rest_is_reported(bench: Bench) -> None:
     assert bench.numbers() == ["I15"]
 
 
-@pytest.mark.thorough
 def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from dynamo.sim.campaigns.worker_pool import read_sources
 from dynamo.sim.clients.workload import SimClient
 from dynamo.sim.runs.swarm import generate
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 CALLERS = ("plain puts", "batches", "requests", "sessions", "small context caches", "idle threads")
 # With these features, clients also delete and modify values, and some calls fail.

@@ -12,6 +12,8 @@ from dynamo.sim.hardware.machine import Disk
 from dynamo.sim.runs.profiles import short
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("space", spaces.ALL)
 def test_disk_is_full_while_its_keys_and_values_reach_its_size(space: int) -> None:
@@ -49,7 +51,7 @@ def test_only_profiles_with_finite_disks_report_their_rare_states() -> None:
     assert set(FINITE_DISKS).isdisjoint(states_of("default"))
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", slow_after(1, [1, 0, *range(2, 20)]))
 def test_seed_with_finite_disks_violates_no_invariant(seed: int) -> None:
     report = run(draw(seed, "space"), tracing=False)

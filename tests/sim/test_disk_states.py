@@ -14,6 +14,8 @@ from dynamo.sim import Ring
 from tests.support.pages import DOCS
 from tests.support.removed_node import BRIEF
 
+pytestmark = pytest.mark.thorough
+
 SCENARIOS: list[tuple[Callable[[Ring], None], set[str], dict]] = []
 
 
@@ -140,7 +142,6 @@ def restore_of_all_replicas_with_purges_between_their_backups(ring: Ring) -> Non
     start(ring, replicas[2])
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("scenario", "events", "options"), SCENARIOS, ids=[x[0].__name__ for x in SCENARIOS]
 )

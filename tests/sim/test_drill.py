@@ -8,6 +8,8 @@ from dynamo.sim import Ring
 from dynamo.sim.hardware.network import NetworkConditions
 from dynamo.sim.runs.drill import PUT, Call, Drill
 
+pytestmark = pytest.mark.thorough
+
 LIMIT_MS = 5_000
 
 

@@ -12,6 +12,8 @@ from dynamo.sim.runs.drill import Drill
 from tests.docs.test_guarantee_tests import unwrapped
 from tests.support.pages import DOCS, ROOT
 
+pytestmark = pytest.mark.thorough
+
 PAGES = [(DOCS / "reference" / name).read_text("utf-8") for name in ("guarantees.md", "limits.md")]
 MANUAL = unwrapped(" ".join(PAGES).replace("*", ""))
 

@@ -16,6 +16,8 @@ from dynamo.sim.checkers.lww import LAST_WRITE_WINS
 from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.hardware.machine import Host
 
+pytestmark = pytest.mark.thorough
+
 BUCKET = b"\x03sim"
 KEY = BUCKET + b"k"
 HOUR_MS = 3_600_000

@@ -23,6 +23,8 @@ from dynamo.sim.runs.drill import CALL_MS, Drill
 from tests.sim.test_checkers import KEY, SKEY, A, Bench, put_id, value
 from tests.support.sim_config import CONFIG
 
+pytestmark = pytest.mark.thorough
+
 PARTITION = ring.partition_of(KEY, CONFIG.partitions)
 
 

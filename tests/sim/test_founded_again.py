@@ -16,6 +16,8 @@ from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.sim import Ring
 from tests.support.simulated_health import health_of
 
+pytestmark = pytest.mark.thorough
+
 FOUNDERS, LATER = ["n1", "n2", "n3"], ["n4", "n5", "n6"]
 KEYS = 24
 

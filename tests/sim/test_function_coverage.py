@@ -24,6 +24,8 @@ from dynamo.sim.campaigns.worker_pool import perform
 from dynamo.sim.runs.profiles import short
 from tests.support import ROOT
 
+pytestmark = pytest.mark.thorough
+
 MODULE = """
 import abc, functools, typing
 
@@ -118,7 +120,6 @@ def test_functions_that_the_swarm_does_not_reach_and_their_tests_exist() -> None
         assert f"\ndef {name}(" in (ROOT / file).read_text("utf-8"), f"{test} does not exist"
 
 
-@pytest.mark.thorough
 def test_recording_does_not_change_the_digest() -> None:
     job = Job(1, draw=replace(short(1), load_ms=200, kinds=()))
     plain, recorded = perform(job), perform(replace(job, coverage=True))
@@ -128,7 +129,7 @@ def test_recording_does_not_change_the_digest() -> None:
     assert "node.py:Node.__init__" in recorded.functions
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.net
 def test_campaign_reports_the_functions_that_its_workers_ran(
     capsys: pytest.CaptureFixture[str],

@@ -10,6 +10,8 @@ from dynamo.sim.runs.simulation import draw, run
 from tests.sim.test_partial_failures import server_ring, total
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 VALUE = random.Random(1).randbytes(3_000_000)
 
 
@@ -99,7 +101,7 @@ def test_a_page_that_outlasts_its_timeout_is_not_requested_again():
         assert total(ring, "large_messages") == 2 + 1
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", slow_after(1, range(130_001, 130_007)))
 def test_the_large_profile_keeps_the_invariants(seed):
     report = run(draw(seed, "large"), tracing=False)

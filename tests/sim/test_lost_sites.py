@@ -15,6 +15,8 @@ from dynamo.sim.checkers.disks import DotChecker
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
 
+pytestmark = pytest.mark.thorough
+
 KEY, PUT_ID = full_key(b"sim", b"k"), bytes(16)
 TIMERS = {"probe_ms": 100, "probe_timeout_ms": 40, "suspicion_ms": 200, "gossip_ms": 100}
 

@@ -17,6 +17,8 @@ from dynamo.core.hints.hint_index import QUEUE_MAX
 from dynamo.sim.runs.partial import BAD_NODES
 from dynamo.sim.runs.simulation import draw, run
 
+pytestmark = pytest.mark.thorough
+
 SERVER = {
     "probe_ms": 1_000,
     "probe_timeout_ms": 300,
@@ -25,7 +27,6 @@ SERVER = {
     "background_timeout_ms": 10_000,
     "partitions": 8,
 }
-thorough = pytest.mark.thorough
 
 
 def server_ring(*args, **options):
@@ -62,7 +63,7 @@ def work(ring, kv, seconds):
 # --- one bad node ---------------------------------------------------------------------------------
 
 
-@thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(len(BAD_NODES)), ids=list(BAD_NODES))
 def test_one_bad_node_is_not_noticed(seed):
     report = run(draw(seed, "bad-node"), tracing=False)
@@ -70,7 +71,6 @@ def test_one_bad_node_is_not_noticed(seed):
     assert report.marks["latency checked with one bad node"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("fault", "why"),
     [
@@ -146,7 +146,6 @@ def test_a_ring_that_is_slow_as_a_whole_causes_few_extra_attempts(fault):
         assert kv.metrics()["retries"] + kv.metrics()["hedges"] <= 10
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("delay", [0.03, 0.08])
 def test_probe_rounds_end_in_a_ring_that_stays_slow_as_a_whole(delay):
     with server_ring() as ring:
@@ -222,7 +221,7 @@ def test_a_client_with_a_slow_link_of_its_own_does_not_become_a_second_coordinat
 # --- overload -------------------------------------------------------------------------------------
 
 
-@thorough
+@pytest.mark.heavy
 def test_an_overloaded_ring_serves_every_call_and_avoids_no_node():
     async def callers(kv):
         async def caller(number):
@@ -262,7 +261,7 @@ def seconds_to_receive(ring, names, rows):
     return ring.now - began
 
 
-@thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [0, 1], ids=["slow link", "long link"])
 def test_a_backlog_drains_at_the_speed_of_the_link(seed):
     report = run(draw(seed, "thin-link"), tracing=False)
@@ -270,7 +269,7 @@ def test_a_backlog_drains_at_the_speed_of_the_link(seed):
     assert report.marks["backlog drained over a thin link"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("how", ["hints", "anti-entropy", "refill"])
 @pytest.mark.parametrize(("mbit", "rtt"), [(10, 0.002), (20, 0.2)])
 def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt):
@@ -319,7 +318,6 @@ def test_the_window_doubles_in_each_round_trip_after_an_outage():
         assert seconds_to_receive(ring, ["n2"], 400) <= 15 * 0.2
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("is_busy", [False, True], ids=["idle", "with clients"])
 def test_a_step_sends_a_bounded_number_of_hinted_bytes(monkeypatch, is_busy):
     sizes, run_step = [], HintDelivery.run
@@ -367,7 +365,6 @@ def test_pauses_for_clients_take_at_most_a_fifth_of_the_time(every_ms, paused_ms
     assert paused_ms <= paused <= paused_ms + 6
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("change", ["join", "leave"])
 def test_a_ring_change_keeps_to_a_low_transfer_limit(change):
     limit, received = 100_000, []
@@ -389,7 +386,7 @@ def test_a_ring_change_keeps_to_a_low_transfer_limit(change):
         assert limit < most <= 2.6 * limit
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_hints_beyond_the_queue_are_found_on_disk_among_those_of_other_targets():
     with server_ring(sites={"eu": 1, "us": 2}, n=1, exchange_ms=10**7) as ring:
         ring.cut_off("us")
@@ -406,7 +403,7 @@ def test_hints_beyond_the_queue_are_found_on_disk_among_those_of_other_targets()
         hints.check()
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_writes_that_outrun_the_link_are_reported_and_do_not_flood_it():
     with server_ring(sites={"eu": 1, "us": 1}, n=1) as ring:
         kv, n1, network = ring.client(site="eu"), node(ring, "n1"), ring.world.network

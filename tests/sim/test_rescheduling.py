@@ -14,6 +14,8 @@ from dynamo.core.cluster.items import IN, LEFT
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
 
+pytestmark = pytest.mark.thorough
+
 FOUNDERS = ["a", "b", "c"]
 
 
@@ -80,7 +82,7 @@ def test_founders_form_one_ring_in_any_order(order: tuple[str, ...]) -> None:
     "seeds",
     [
         pytest.param(range(4), id="few"),
-        pytest.param(range(4, 10), id="more", marks=pytest.mark.thorough),
+        pytest.param(range(4, 10), id="more", marks=pytest.mark.heavy),
         pytest.param(range(10, 60), id="many", marks=pytest.mark.slow),
     ],
 )
@@ -88,7 +90,6 @@ def test_generated_faults_leave_one_ring(seeds: range) -> None:
     assert {seed: violations for seed in seeds if (violations := run(seed))} == {}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     "bug",
     [
@@ -196,7 +197,6 @@ def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
         assert all(has(world, "d", f"k{i}") for i in range(8))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("successor_runs", [True, False])
 @pytest.mark.parametrize("discard", [True, False])
 def test_the_old_disk_of_a_reused_name_is_refused(successor_runs: bool, discard: bool) -> None:

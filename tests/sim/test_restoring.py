@@ -15,6 +15,8 @@ from dynamo.sim.checkers.oracle import OK
 from dynamo.sim.runs import restoring
 from tests.sim.test_checkers import KEY, SKEY, A, B, Bench, put_id, value
 
+pytestmark = pytest.mark.thorough
+
 OLD = (A, 1, [value("a1")])
 DELETE = (A, 2, [value("d", tombstone=True)])
 OTHER = (B, 1, [value("b1")])

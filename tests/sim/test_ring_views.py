@@ -20,6 +20,8 @@ from dynamo.sim.cluster.world import World
 from dynamo.sim.hardware.network import Network, NetworkConditions
 from tests.support.sim_config import CONFIG
 
+pytestmark = pytest.mark.thorough
+
 KEY = ring.full_key(b"sim", b"k")
 
 

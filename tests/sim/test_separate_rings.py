@@ -14,6 +14,8 @@ from tests.sim.test_rescheduling import FOUNDERS, commit, has, put, settle, star
 from tests.support.repetitions import slow_after
 from tests.support.simulated_health import health_of
 
+pytestmark = pytest.mark.thorough
+
 OLD, NEW = ([f"{prefix}{number}" for number in range(8)] for prefix in ("old", "new"))
 
 

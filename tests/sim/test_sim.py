@@ -80,7 +80,7 @@ def seeds_of(config: pytest.Config) -> list[Any]:
     if one is not None:
         return [one]
     if many is None:
-        return [0, 1, 2, *(pytest.param(x, marks=pytest.mark.thorough) for x in range(3, QUICK))]
+        return [0, *(pytest.param(x, marks=pytest.mark.thorough) for x in range(1, QUICK))]
     first, dots, last = many.partition("..")
     return list(range(int(first), int(last) + 1)) if dots else list(range(int(first)))
 
@@ -101,13 +101,13 @@ def test_seed_violates_no_invariant(seed: int) -> None:
     clean_run(seed)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("index", range(FRESH))
 def test_fresh_seed_violates_no_invariant(index: int) -> None:
     clean_run(fresh_seed(index))
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "seeds_min", [len(VARIED), pytest.param(SEEDS_MAX, marks=pytest.mark.slow)]
@@ -145,7 +145,7 @@ def test_simulation_covers_ninety_percent_of_the_core() -> None:
     assert done >= 0.9 * there, f"{done} of {there}: {lines.missed()}"
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("number", slow_after(2, range(6)))
 def test_every_operation_succeeds_without_faults(number: int) -> None:
     """Without faults, message loss or tight limits, nothing times out or is rejected."""
@@ -198,7 +198,7 @@ def test_seed_gives_the_same_run_under_any_hash_seed(number: int) -> None:
     assert digests[0] == digests[1] == run(number).digest
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_different_seeds_give_different_runs() -> None:
     assert run(4).digest != run(5).digest
 
@@ -447,6 +447,7 @@ def test_fault_schedule_is_deterministic_and_has_every_kind() -> None:
     assert {fault.kind for fault in one()} == set(KINDS)
 
 
+@pytest.mark.thorough
 def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
     with bugs.BUGS["nothing-superseded"].injected():
         seed, report = next((x, each) for x in range(20) if (each := run(x)).violations)
@@ -456,7 +457,7 @@ def test_failure_report_has_the_scenario_timeline_and_replay_command() -> None:
     assert story.endswith(f"replay: dynamo sim replay {seed} --profile short")
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("number", slow_after(2, range(6)))
 def test_range_reads_and_watches_hold_under_faults(number: int) -> None:
     report = run(PROFILES["groups"](number))

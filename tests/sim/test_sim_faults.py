@@ -133,6 +133,7 @@ def of_one_kind(kind: str, seed: int) -> Report:
     )
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", KINDS)
 def test_each_fault_kind_is_injected_and_violates_no_invariant(kind: str) -> None:
     for seed in range(4):
@@ -148,6 +149,7 @@ def test_schedule_contains_exactly_the_known_fault_kinds() -> None:
     assert {fault.kind for fault in faults} == set(KINDS)
 
 
+@pytest.mark.heavy
 def test_scenario_can_list_its_faults_explicitly() -> None:
     given = (Fault(50, "kill", "n1", 100), Fault(70, "split", "n2", 100, (("n1",), ("n2", "n3"))))
     scenario = replace(short(2), faults=given, singly=False, broken=(), core_ms=0)
@@ -635,6 +637,7 @@ def run_forcing(name: str, seed: int) -> dict[str, int]:
     return report.marks
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("runs_min", slow_after(1, [1, 3]))
 @pytest.mark.parametrize("name", [name for name in force.POINTS if name != "purge beside hints"])
 def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: int) -> None:
@@ -646,6 +649,7 @@ def test_forced_branch_is_taken_and_violates_no_invariant(name: str, runs_min: i
     assert taken > 0
 
 
+@pytest.mark.heavy
 def test_forcing_purges_beside_hints_violates_no_invariant() -> None:
     """This point needs deadlines that are short enough for a purge."""
     for seed in range(1, 20):
@@ -715,6 +719,7 @@ def test_healthy_nodes_converge_and_serve_with_a_permanently_broken_host(how: st
     assert report.marks["the core came to rest without the others"] == 1
 
 
+@pytest.mark.heavy
 def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(HintDelivery, "run", lambda self, now_ms, slowed=1.0: None)
     scenario = replace(

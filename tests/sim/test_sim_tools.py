@@ -58,6 +58,7 @@ def a_regression(**changes: Any) -> Regression:
     return replace(first, **changes)
 
 
+@pytest.mark.heavy
 def test_regression_file_round_trip_gives_the_same_run() -> None:
     written = a_regression()
     read = regressions.read(regressions.write(written))
@@ -138,6 +139,7 @@ def a_large_draw() -> Draw:
     )
 
 
+@pytest.mark.heavy
 def test_shrinking_removes_everything_the_failure_does_not_need() -> None:
     scenario = a_large_draw()
     guilty = faults_of(scenario)[4]
@@ -184,6 +186,7 @@ def test_shrinking_stopped_early_keeps_its_progress() -> None:
     assert 0 < shrinker.share < 0.9
 
 
+@pytest.mark.heavy
 def test_real_failure_shrinks_to_a_tenth_of_its_events_with_a_short_timeline() -> None:
     def run_trial(candidate: Draw) -> Trial:
         outcome = performed(Job(1, bug=BUG, draw=candidate, story=False))
@@ -302,6 +305,7 @@ def quick(seed: int, **how: Any) -> Job:
     return Job(seed, draw=replace(scenario, load_ms=300, kinds=()), **how)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_seed_gives_the_same_run_in_workers_with_different_hash_seeds() -> None:
     with a_pool() as pool:
@@ -311,6 +315,7 @@ def test_seed_gives_the_same_run_in_workers_with_different_hash_seeds() -> None:
     assert [by_seed[seed].twice for seed in range(4)] == [True, True, False, False]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_dependence_on_hash_order_is_detected() -> None:
     with a_pool(HASH_ORDER, jobs=1) as pool:
@@ -321,6 +326,7 @@ def test_dependence_on_hash_order_is_detected() -> None:
     assert "PYTHONHASHSEED=3" in outcome.story
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_hanging_seed_fails_and_the_others_continue() -> None:
     with a_pool(HANGS, limit_s=2.0) as pool:
@@ -330,6 +336,7 @@ def test_hanging_seed_fails_and_the_others_continue() -> None:
     assert by_seed[3].draw.startswith("seed 3")
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_crashed_worker_fails_its_seed_with_its_last_output() -> None:
     with a_pool(DIES) as pool:
@@ -338,6 +345,7 @@ def test_crashed_worker_fails_its_seed_with_its_last_output() -> None:
     assert "signal 6\nlast words" in by_seed[3].story
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_simulator_exception_fails_the_seed_with_the_traceback() -> None:
     with a_pool(RAISES) as pool:
@@ -384,6 +392,7 @@ def campaign() -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="looks processes up in /proc")
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGKILL])
@@ -408,6 +417,7 @@ def called(capsys: pytest.CaptureFixture[str], *args: str) -> tuple[int, str, st
     return code, out, err
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]) -> None:
     args = ("run", "--seeds", "0..1", "--profile", "short", "--json")
@@ -423,6 +433,7 @@ def test_clean_campaign_prints_a_json_summary(capsys: pytest.CaptureFixture[str]
     assert summary["ops_checked"] > 100
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_failed_seed_is_printed_with_its_settings_timeline_and_shrink_command(
     capsys: pytest.CaptureFixture[str],
@@ -457,6 +468,7 @@ def test_invalid_arguments_are_rejected_with_a_suggestion(
     assert complaint in err
 
 
+@pytest.mark.heavy
 def test_replay_of_a_clean_seed_shows_the_history_of_a_key(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -477,6 +489,7 @@ def test_file_of_an_earlier_release_is_replayed(capsys: pytest.CaptureFixture[st
     assert (replayed["draw"]["broken"], replayed["draw"]["buries"]) == (saved["broken"], True)
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_shrunk_file_reproduces_the_failure(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -522,6 +535,7 @@ def test_shrunk_file_reproduces_the_failure(
     assert regression.violated in [violation["number"] for violation in again["violations"]]
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_shrink_writes_to_the_current_directory_by_default(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -535,6 +549,7 @@ def test_shrink_writes_to_the_current_directory_by_default(
     assert regressions.read((tmp_path / summary["file"]).read_text("utf-8")).plant == BUG
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> None:
     code, out, _ = called(capsys, "shrink", "5", "--profile", "short")
@@ -542,6 +557,7 @@ def test_shrinking_a_clean_seed_fails(capsys: pytest.CaptureFixture[str]) -> Non
     assert "violates no invariant" in out
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 def test_zoo_reports_how_many_seeds_each_bug_took(capsys: pytest.CaptureFixture[str]) -> None:
     names = (BUG, "only-the-new-value-replicated")

@@ -14,8 +14,10 @@ from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.failures.faults import Fault
 from dynamo.sim.runs.profiles import PROFILES, short
 
+pytestmark = pytest.mark.thorough
 
-@pytest.mark.thorough
+
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("profile", "states"),
     [
@@ -71,7 +73,7 @@ def test_read_in_one_of_three_sites_is_stale_only_if_it_overlaps_the_write(
     assert [violation.number for violation in oracle.violations] == ["I6"] * is_stale
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_failed_put_in_a_site_that_is_cut_off_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SPANNING(short(0))
     clients = tuple(x and replace(x, spanning=0.0, timeout_ms=900) for x in scenario.habits)
@@ -83,7 +85,7 @@ def test_failed_put_in_a_site_that_is_cut_off_is_reported(monkeypatch: pytest.Mo
     assert [x.number for x in run(scenario, tracing=False, brief=True).violations] == ["I13"]
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_lag_that_stays_unknown_at_rest_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Verification, "unverified_sites", lambda self: ["us"])
     report = run(SPANNING(short(0)), tracing=False, brief=True)

@@ -11,6 +11,8 @@ from dynamo.admin.ring_change import ChangeFailed
 from dynamo.sim import Ring
 from tests.support.repetitions import each_value_once
 
+pytestmark = pytest.mark.thorough
+
 RTT = 0.2
 TWO = {"eu": 3, "us": 3}
 DATA = {f"k{number}": number for number in range(30)}
@@ -114,7 +116,6 @@ CALLS = {
 }
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("cut", [False, True], ids=["connected", "cut off"])
 @pytest.mark.parametrize("sites", [TWO, {"eu": 1, "us": 2, "ap": 5}], ids=["3+3", "1+2+5"])
 def test_no_call_waits_for_another_site(sites, cut):
@@ -134,7 +135,6 @@ def test_no_call_waits_for_another_site(sites, cut):
         assert others == [first] * len(others)
 
 
-@pytest.mark.thorough
 def test_fallback_nodes_are_in_the_local_site():
     with ring_of({"eu": 4, "us": 4}) as ring:
         us = ring.client(site="us")
@@ -146,7 +146,6 @@ def test_fallback_nodes_are_in_the_local_site():
                 us.put(key, 1, w=3)
 
 
-@pytest.mark.thorough
 def test_scans_ranges_and_watches_show_only_the_local_site_until_it_heals(ring):
     eu, us = clients(ring)
     key, group = us.watch("k", from_now=True), us.group("g").watch(from_now=True)
@@ -164,7 +163,6 @@ def test_scans_ranges_and_watches_show_only_the_local_site_until_it_heals(ring):
     assert [entry.key for entry in eu.group("g").range(reverse=True)] == ["c", "b", "a"]
 
 
-@pytest.mark.thorough
 def test_writes_in_both_sites_merge_after_a_network_partition(ring):
     eu, us = clients(ring)
     eu.bucket("newest").set_properties(conflicts="newest")
@@ -187,7 +185,6 @@ def test_writes_in_both_sites_merge_after_a_network_partition(ring):
         assert (kv["visits"], kv["tags"]) == (4, {"eu", "us"})
 
 
-@pytest.mark.thorough
 def test_always_available_stays_in_its_site_and_sites_never_degrades(ring):
     eu, us = clients(ring, always_available=True)
     us.put("k", 1, sites=2)
@@ -209,7 +206,7 @@ def test_always_available_stays_in_its_site_and_sites_never_degrades(ring):
         ring.advance(1)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_200_callers_on_one_key_in_each_site(ring):
     async def caller(site):
         kv = ring.async_client(site=site)
@@ -258,7 +255,7 @@ def test_sites_applies_to_every_kind_of_read_and_write(ring):
         assert sees_the_write(key)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_two_of_three_sites_overlap_while_any_one_is_cut_off():
     with ring_of({"eu": 3, "us": 3, "ap": 3}) as ring:
         eu, us, ap = clients(ring)
@@ -280,7 +277,6 @@ def test_two_of_three_sites_overlap_while_any_one_is_cut_off():
 # --- Expiry and purging ---------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 def test_keys_expire_in_a_cut_off_site_and_are_purged_everywhere_after_it_heals():
     with ring_of(**QUICK_PURGE) as ring:
         eu, us = clients(ring)
@@ -301,7 +297,6 @@ def test_keys_expire_in_a_cut_off_site_and_are_purged_everywhere_after_it_heals(
         assert sorted(eu.read("deleted").siblings) == ["new", "old context"]
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("how", ["retired", "removed"])
 def test_keys_are_purged_after_a_site_is_gone(how):
     with ring_of(**QUICK_PURGE) as ring:
@@ -323,7 +318,6 @@ def test_keys_are_purged_after_a_site_is_gone(how):
 # --- Failures in a site that is cut off -----------------------------------------------------------
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("fault", ["kill", "stop", "wipe"])
 def test_each_node_of_a_cut_off_site_recovers_from_its_neighbours(ring, fault):
     us = ring.client(site="us")
@@ -341,7 +335,6 @@ def test_each_node_of_a_cut_off_site_recovers_from_its_neighbours(ring, fault):
     assert scanned(ring.client(site="eu")) == DATA | {name: name for name in ring.sites["us"]}
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("isolated", ["before the restart", "after the restart"])
 def test_a_wiped_and_isolated_site_raises_errors_instead_of_reporting_missing_keys(nodes, isolated):
@@ -375,7 +368,7 @@ def test_a_wiped_and_isolated_site_raises_errors_instead_of_reporting_missing_ke
 # --- Changes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_calls_stay_correct_while_the_replication_factor_changes():
     def change():
         for count in 5, 2, 1, 4:
@@ -386,7 +379,7 @@ def test_calls_stay_correct_while_the_replication_factor_changes():
         await_rows(ring, default=4 * len(expected))
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("client", [{"site": "eu"}, {"via": "n2"}], ids=str)
 def test_calls_stay_correct_while_a_site_is_added_resized_and_retired(client):
     def change():
@@ -401,7 +394,7 @@ def test_calls_stay_correct_while_a_site_is_added_resized_and_retired(client):
             ring.client(site="us").get("k1")
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("sites", "client"), each_value_once([TWO, {"eu": 3}], [{"via": "n2"}, {}]), ids=str
 )
@@ -421,7 +414,6 @@ def test_a_client_without_a_site_follows_the_data_when_the_first_site_retires(si
         assert watch.poll(5).value == 1
 
 
-@pytest.mark.thorough
 def test_a_retired_site_hands_over_its_last_writes_and_can_be_filled_again():
     acknowledged = {}
 
@@ -448,7 +440,6 @@ def test_a_retired_site_hands_over_its_last_writes_and_can_be_filled_again():
         assert scanned(ring.client(site="us")) == {"new": 1}
 
 
-@pytest.mark.thorough
 def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
     with ring_of(**QUICK_PURGE) as ring:
         eu, us = clients(ring)
@@ -470,7 +461,7 @@ def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
             us.put("late", 1)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize(("change", "after"), each_value_once(["add", "retire"], [2.5, 0.3]))
 def test_an_aborted_change_of_sites_restores_the_replicas(change, after):
     def start_and_abort():
@@ -489,7 +480,7 @@ def test_an_aborted_change_of_sites_restores_the_replicas(change, after):
         assert eu["k"] == 1
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("lost", ["eu", "us"])
 def test_a_destroyed_site_is_removed_by_force_and_can_be_built_again(ring, lost):
     (kept,) = set(TWO) - {lost}

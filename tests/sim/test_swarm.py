@@ -19,6 +19,8 @@ from dynamo.sim.runs.profiles import PROFILES
 from dynamo.sim.runs.swarm import choose
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 
 def test_five_hundred_seeds_draw_every_legal_pair() -> None:
     drawn = {pair for seed in range(500) for pair in combinations(choose(seed), 2)}
@@ -74,7 +76,6 @@ def test_preset_has_its_own_features_and_no_others(preset: Preset) -> None:
         assert set(preset.always) <= set(preset(seed).features) <= listed
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(2, range(12)))
 def test_swarm_seed_violates_no_invariant(seed: int) -> None:
     report = run(draw(seed, "swarm"), tracing=False)

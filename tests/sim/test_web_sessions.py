@@ -38,7 +38,7 @@ from dynamo.sim.runs import simulation
 from dynamo.sim.runs.presets import available
 from tests.support.repetitions import slow_after
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 SEEDS = int(os.environ.get("WEB_SESSION_SEEDS", "6"))
 NEVER_MS = 1 << 60

@@ -426,6 +426,7 @@ def disguise(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(database, "BLOCK_CACHE_BYTES", CACHE_BYTES)
 
 
+@pytest.mark.heavy
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from killed stores
 @pytest.mark.timeout(300)
 def test_corrupt_data_is_never_returned_or_replicated(
@@ -640,6 +641,7 @@ class Clients:
                     return
 
 
+@pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(300)
 def test_five_nodes_keep_serving_with_three_corrupt_disks(tmp_path: Path) -> None:

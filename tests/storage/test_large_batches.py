@@ -5,9 +5,13 @@ from __future__ import annotations
 import shutil
 from contextlib import closing
 
+import pytest
+
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.storage import open_store
 from tests.support.engines import on_each_engine
+
+pytestmark = pytest.mark.thorough
 
 RESERVE, ROOM, VALUE_BYTES = 8 << 20, 4 << 20, 100_000
 

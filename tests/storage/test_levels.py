@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-pytestmark = pytest.mark.rocksdb
+pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
 
 
 class Tables:

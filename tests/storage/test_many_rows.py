@@ -11,6 +11,8 @@ from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.storage import Store, StoreError, open_store
 from tests.support.engines import ENGINES
 
+pytestmark = pytest.mark.thorough
+
 ROWS = {b"a": b"1", b"b": b"", b"c": b"3" * 1_000}
 
 

@@ -19,6 +19,8 @@ from dynamo.storage.sqlite import store as sqlite_store
 from tests.storage.test_sqlite import create, open_n1
 from tests.support.pages import DOCS
 
+pytestmark = pytest.mark.thorough
+
 
 def connect(path):
     return closing(sqlite3.connect(path / SQLITE_FILE, check_same_thread=False))

@@ -11,6 +11,8 @@ from dynamo.storage import contract, open_store
 from tests.support.corrupt_store import Rows, check_rows, open_with_losses, overwrite, tables
 from tests.support.engines import ENGINES
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.mark.parametrize("engine", ["auto", *ENGINES])
 def test_reverse_and_key_scans_agree_with_the_forward_scan(engine, tmp_path, monkeypatch):

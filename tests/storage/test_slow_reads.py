@@ -20,6 +20,8 @@ from dynamo.storage.thread_pool import THREADS_MAX, ThreadPool
 from tests.support import corrupt_store
 from tests.support.slow_reads import FakeDisk
 
+pytestmark = pytest.mark.thorough
+
 CACHE_BYTES, PATIENCE_S = 64 << 10, 60
 KEYS = [b"%03d" % number for number in range(100)]
 

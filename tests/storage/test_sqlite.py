@@ -34,6 +34,8 @@ from dynamo.storage.sqlite import offline as sqlite_offline
 from tests.storage.test_storage_crash import check_rows, kill, read_until, start
 from tests.support.engines import ENGINES, hide_rocksdict
 
+pytestmark = pytest.mark.thorough
+
 PAGE = database.PAGE_BYTES
 
 
@@ -470,7 +472,6 @@ def test_corrupt_key_in_the_index_does_not_hide_any_row(tmp_path, first_letter, 
             assert result == {keys[0]: rows[keys[0]]}
 
 
-@pytest.mark.thorough
 def test_random_corruption_is_detected_or_harmless_and_salvage_invents_nothing(tmp_path):
     rows, rng, detected = create(tmp_path / "n1", 300), random.Random(2), 0
     size = (tmp_path / "n1" / SQLITE_FILE).stat().st_size
@@ -545,7 +546,6 @@ def test_quarantine_keeps_every_database_up_to_a_limit(tmp_path):
 # --- Salvage --------------------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_salvage_recovers_what_is_readable_and_reports_the_rest(tmp_path, damage):
     rows = create(tmp_path / "n1")

@@ -19,7 +19,10 @@ IO_COUNTERS = Path("/proc/thread-self/io")
 ROWS, READS_MAX = 500, 200  # the store has more than 1,000 pages
 MARKED = b"a value that the test corrupts"
 
-pytestmark = pytest.mark.skipif(not os.access(IO_COUNTERS, os.R_OK), reason="needs Linux's /proc")
+pytestmark = [
+    pytest.mark.skipif(not os.access(IO_COUNTERS, os.R_OK), reason="needs Linux's /proc"),
+    pytest.mark.thorough,
+]
 
 
 def open_n1(path: Path):

@@ -12,6 +12,8 @@ from dynamo.storage import open_store
 from dynamo.storage.offline import read_space
 from tests.support.engines import on_each_engine
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture(autouse=True)
 def missing_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from tests.support.commands import Out
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 TOKEN, WRONG_TOKEN = "70c3a1b5" * 8, "9e4d26f8" * 8
 # Private keys with the characters that URLs and paths treat specially.

@@ -61,6 +61,7 @@ def await_recorded(*directories, replicated=True):
     assert until(lambda: all(map(is_recorded, directories)), 30)
 
 
+@pytest.mark.heavy
 def test_replacing_one_node_at_a_time_moves_a_ring_to_sqlite(tmp_path, monkeypatch):
     pytest.importorskip("rocksdict")
     with dynamo.local(3, tmp_path) as ring:
@@ -144,6 +145,7 @@ def test_corrupt_store_is_kept_and_rebuilt_from_the_other_replicas(tmp_path):
     assert len(run("salvage", data / "damaged/sqlite-1").stdout.splitlines()) == len(KEYS)
 
 
+@pytest.mark.heavy
 def test_corruption_found_while_serving_is_rebuilt_by_the_same_process(tmp_path):
     with dynamo.local(3, tmp_path, engine="sqlite") as ring, ring.client(timeout=30) as kv:
         fill(ring.url)

@@ -33,7 +33,7 @@ from dynamo.embedded.ring import Ring, local
 from dynamo.storage import disk_store, runs
 from tests.support.engines import on_each_engine, raw_rows
 
-pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 KINDS = ("wiped", "an older copy", "an older copy, untold")
 WORKERS, KEYS = 4, 12

@@ -15,7 +15,7 @@ from dynamo.server.disk import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from tests.support.commands import run_json, run_text
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough]
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
 KEYS = {f"key{number}": os.urandom(200) for number in range(600)}
 

@@ -171,6 +171,7 @@ def killed_now_and_then(
     assert errors == []
 
 
+@pytest.mark.heavy
 def test_two_nodes_join_and_two_leave_and_no_write_is_lost() -> None:
     with local(nodes=5) as ring:
         print(two_join_two_leave(ring, 1, random.Random(1754), clients=10))
@@ -186,6 +187,7 @@ def test_twenty_rounds_of_two_joins_and_two_leaves_lose_no_write(kill: bool) -> 
             print(number, two_join_two_leave(ring, number, rng, kill), flush=True)
 
 
+@pytest.mark.heavy
 def test_join_completes_while_the_joining_nodes_are_repeatedly_killed() -> None:
     with local(nodes=5, partitions=64, transfer_arcs=1) as ring:
         print(two_join_two_leave(ring, 1, random.Random(5), kill=True, clients=5))
@@ -290,6 +292,7 @@ def check_results(
     return size
 
 
+@pytest.mark.heavy
 def test_a_ring_of_cities_grows_from_five_to_eight_and_shrinks_to_four() -> None:
     five_to_eight_to_four(records.load(1_000).cities, 64, clients=2)
 
@@ -303,6 +306,7 @@ def test_a_ring_of_all_cities_grows_from_five_to_eight_and_shrinks_to_four() -> 
 # --- A node that was removed while unreachable ------------------------------------------------
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("disk", ["with its disk", "without its disk"])
 def test_removed_node_learns_of_its_removal_and_owns_nothing(disk: str) -> None:
     keys = [f"k{at}" for at in range(40)]
@@ -365,6 +369,7 @@ def closed(ring: Ring, name: str) -> str:
 # --- Clients -----------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> None:
     """The client is given one address, and the whole ring is replaced node by node."""
     with (
@@ -390,6 +395,7 @@ def test_client_keeps_working_after_every_node_is_replaced(tmp_path: Path) -> No
         assert len(kv.get_many([f"k{at}" for at in range(100)]).found) == 100
 
 
+@pytest.mark.heavy
 def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
     """Regression: the next new node was given the name of the node that had left."""
     with local(nodes=3, path=tmp_path, durability="interval", partitions=8) as ring:
@@ -409,6 +415,7 @@ def test_persistent_local_ring_can_grow_after_shrinking(tmp_path: Path) -> None:
         assert ring.nodes == ["n2", "n4", "n5"]
 
 
+@pytest.mark.heavy
 def test_scans_during_partition_moves_return_every_key_once() -> None:
     keys = {f"k{at}" for at in range(1_500)}
     over = threading.Event()

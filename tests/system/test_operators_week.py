@@ -14,7 +14,7 @@ from tests.support.releases import code_of
 from tests.support.repetitions import slow_after
 from tests.support.secure_ring import strict_load
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(600), pytest.mark.heavy]
 
 
 def exported(machines: Machines, file: str, **options: object) -> dict[tuple[str, str], object]:

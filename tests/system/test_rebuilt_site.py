@@ -21,6 +21,8 @@ from dynamo.server.startup import site_seeds
 from tests.support.gateway import until
 from tests.support.ports import port_ranges
 
+pytestmark = pytest.mark.thorough
+
 DYNAMO = [sys.executable, "-m", "dynamo"]
 EU, US = ("n1", "n2"), ("n3",)
 
@@ -116,8 +118,8 @@ def ring(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Deployment]
     deployment.kill()
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("ring", [(), ("--secure",)], indirect=True, ids=["open", "secure"])
 def test_rebuilt_first_site_waits_for_the_other_site(ring: Deployment):
     ring.add_site()
@@ -127,8 +129,8 @@ def test_rebuilt_first_site_waits_for_the_other_site(ring: Deployment):
     ring.check_waits_then_recovers()
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_doctor_gives_the_configuration_for_nodes_that_cannot_record_seeds(ring: Deployment):
     for name in EU:
         (ring.folder / f"{name}.seeds.part").mkdir()  # makes the write fail, even for root
@@ -182,7 +184,6 @@ def test_seeds_next_to_the_data_directory_apply_too(tmp_path: Path):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_local_ring_that_has_grown_waits_for_later_members_until_it_is_reset(tmp_path: Path):
     with dynamo.local(nodes=1, path=tmp_path, partitions=4) as local:
         local.change([{"verb": "join", "node": local.add_node()}])

@@ -11,7 +11,7 @@ import pytest
 
 import dynamo
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
 BATCH = 1000
 KILLS = {11_000: "n2", 22_000: "n4"}  # keyed by the batch that they interrupt
@@ -45,7 +45,6 @@ def test_all_cities_load_through_two_kills_with_application_retries() -> None:
         print(f"{len(cities):,} cities; {unknown:,} puts had an unknown outcome")
 
 
-@pytest.mark.thorough
 def test_export_and_import_keep_identical_puts_apart_from_conflicts(tmp_path: Path) -> None:
     def run(verb: str) -> None:
         command = [verb, str(tmp_path / "keys.jsonl"), "--url", f"{ring.url}?timeout=20s"]

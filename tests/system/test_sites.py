@@ -25,7 +25,7 @@ from dynamo.bench.target import PRODUCTION
 from dynamo.embedded.pidfile import until
 from tests.support.ringload import Load
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(1_800), pytest.mark.heavy]
 
 RTT_S = 0.08
 WAIT_S = 600
@@ -141,7 +141,7 @@ def destroy_during_writes(ring: DistantSites, local: Writer, both: Writer) -> La
 @pytest.mark.parametrize(
     ("size", "settings", "cut_s"),
     [
-        pytest.param(500, {"partitions": 16}, 3, marks=pytest.mark.thorough, id="small"),
+        pytest.param(500, {"partitions": 16}, 3, id="small"),
         pytest.param(None, PRODUCTION, 15, marks=pytest.mark.slow, id="full"),
     ],
 )

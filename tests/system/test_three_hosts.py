@@ -14,7 +14,7 @@ from tests.support.machines import NET, Machines
 from tests.support.machines import machines as machines
 from tests.support.pages import COMMANDS, DOCS, blocks, check_output, script, shell_environment
 
-pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 
 def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from dynamo.testing import FakeAsyncClient
 from tests.support.pages import DOCS, programs
 from tests.testing.test_testing_kit import of_a_user
 
+pytestmark = pytest.mark.thorough
+
 TESTS = """
 import asyncio, dynamo, gc, pytest
 
@@ -75,8 +77,8 @@ RUNNERS = {
 }
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.parametrize("runner", RUNNERS)
 def test_fixtures_and_the_guides_tests_pass_under_a_plugin(runner: str, tmp_path: Path) -> None:
     plugin, mark, fixture, options = RUNNERS[runner]

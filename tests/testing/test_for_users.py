@@ -21,6 +21,8 @@ from dynamo.sim.harness import scheduler
 from dynamo.sim.runs.application_ring import PLANS
 from tests.support.pages import DOCS, ROOT, blocks
 
+pytestmark = pytest.mark.thorough
+
 # The manual's example, verbatim; `test_the_manual_shows_this_example` checks that.
 EXAMPLE = """\
 import dynamo
@@ -69,7 +71,7 @@ USER: dict[str, Any] = {}
 exec(compile(EXAMPLE, "the example of the manual", "exec"), USER)
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_example_passes_with_the_correct_merge_function(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -165,7 +167,7 @@ def test_seeds_can_be_narrowed_to_the_one_that_failed(monkeypatch: pytest.Monkey
 # --- Virtual time -----------------------------------------------------------------------------
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 def test_virtual_time_passes_faster_than_real_time() -> None:
     began = time.monotonic()
     with dynamo.sim.Ring(seed=1) as ring, ring.client() as kv:
@@ -299,7 +301,6 @@ def test_a_partition_keeps_both_sides_writable_until_it_heals() -> None:
         assert sorted(kv.read("cart", r="all").siblings) == ["jam", "tea"]
 
 
-@pytest.mark.thorough
 def test_random_faults_do_not_undo_explicit_kills_and_partitions() -> None:
     with dynamo.sim.Ring(nodes=5, seed=2, faults="storm") as ring:
         ring.kill("n1")
@@ -315,7 +316,6 @@ def test_random_faults_do_not_undo_explicit_kills_and_partitions() -> None:
         ring.wait_converged()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("faults", [*PLANS, ["split", "pause"]])
 def test_after_any_faults_a_healed_ring_converges(faults: Any) -> None:
     with dynamo.sim.Ring(nodes=3, seed=6, faults=faults) as ring, ring.client(timeout=5) as kv:
@@ -327,7 +327,6 @@ def test_after_any_faults_a_healed_ring_converges(faults: Any) -> None:
         ring.wait_converged()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", range(6))
 def test_nothing_acknowledged_in_a_storm_is_missing_after_it(seed: int) -> None:
     acknowledged: list[str] = []

@@ -9,6 +9,8 @@ import pytest
 import dynamo
 from dynamo.testing import check_merge
 
+pytestmark = pytest.mark.thorough
+
 CARTS = ({"tea": True}, {"milk": True, "soap": False}, {"tea": False})
 
 
@@ -45,7 +47,6 @@ def caught(*args: Any) -> list[str]:
     return str(failure.value).splitlines()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(
     ("merge", "examples"),
     [

@@ -11,6 +11,8 @@ from dynamo.admin.ring_change import ChangeFailed
 from dynamo.sim import Ring
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 TWO = {"eu": 3, "us": 3}
 DATA = {f"k{number}": number for number in range(20)}
 
@@ -130,7 +132,6 @@ def test_a_change_that_cannot_finish_raises_at_its_timeout():
         assert 8 <= ring.now - began < 8.2
 
 
-@pytest.mark.thorough
 def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
     async def read(kv):
         return await kv.get("where")
@@ -154,7 +155,7 @@ def test_clients_are_located_in_their_site_and_are_cut_off_with_it():
         assert 0.2 < ring.now - began < 0.25
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("faults", slow_after(2, ["storm", ["site", "wipe"], "mild"]), ids=str)
 @pytest.mark.parametrize("seed", slow_after(1, range(2)))
 def test_sites_and_changes_lose_no_acknowledged_write_under_generated_faults(faults, seed):

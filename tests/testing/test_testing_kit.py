@@ -591,8 +591,8 @@ def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
     assert "dynamo: dynamo.sim.Ring(nodes=3, seed=77, faults='mild')" in pytest_run
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 def test_each_test_on_real_nodes_gets_its_own_bucket_and_a_healthy_ring(tmp_path: Path) -> None:
     pytest_run = of_a_user(tmp_path, OF_A_USER_WITH_NODES)
     assert "2 passed" in pytest_run, pytest_run

@@ -48,6 +48,8 @@ from tests.support.manual_ring import ManualRing
 from tests.support.repetitions import slow_after
 from tests.support.ring_changes import change, commit, done, stage
 
+pytestmark = pytest.mark.thorough
+
 JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
 
 
@@ -710,7 +712,6 @@ def advance(side: Side, rng: random.Random) -> None:
         cluster.adopt(partition, move)
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(15, range(40)))
 def test_concurrent_changes_are_replanned_once_and_identically_on_every_node(seed: int) -> None:
     """K1, K2: after a merge in any order, one replan reaches a fixpoint."""
@@ -855,7 +856,6 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
     check_wanted(left.cluster, config)
 
 
-@pytest.mark.thorough
 def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
     hand = ManualRing(6, partitions=16, gossip_ms=20)
     hand.isolate("n1", "n2", "n3")
@@ -881,7 +881,6 @@ def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> No
 # --- long histories of changes with the real planner ----------------------------------------------
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(10, range(30)))
 def test_random_commit_histories_are_valid_and_move_minimal_data(seed: int) -> None:
     rng = random.Random(1_000 + seed)

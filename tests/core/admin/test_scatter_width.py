@@ -30,6 +30,7 @@ def widths(hand):
     return {node.cluster.factor("eu").scatter_width for node in hand.nodes.values()}
 
 
+@pytest.mark.heavy
 def test_the_width_is_planned_survives_a_restart_and_is_kept_by_later_changes():
     hand = SiteRing(6, partitions=32)
     keys = [f"k{number}" for number in range(12)]
@@ -58,6 +59,7 @@ def test_the_width_is_planned_survives_a_restart_and_is_kept_by_later_changes():
     assert all(hand.read("n3", key) == [key] for key in keys)
 
 
+@pytest.mark.heavy
 def test_the_plan_reports_a_width_that_another_n_exceeds():
     hand = SiteRing(6, partitions=16)
     stage_width(hand, 2)
@@ -71,6 +73,7 @@ def test_the_plan_reports_a_width_that_another_n_exceeds():
     assert most_peers(hand) <= 2
 
 
+@pytest.mark.heavy
 def test_removing_the_limit_spreads_the_replicas_and_primaries_again():
     hand = SiteRing(6, partitions=32)
     stage_width(hand, 2)
@@ -147,6 +150,7 @@ def test_a_join_that_is_concurrent_with_a_new_width_is_replanned_within_it():
     assert most_peers(hand) <= 4
 
 
+@pytest.mark.heavy
 def test_a_new_site_can_start_with_a_width_of_its_own():
     hand = SiteRing(6, partitions=16)
     hand.stage_site("us", nodes=6)

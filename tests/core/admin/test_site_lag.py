@@ -6,7 +6,7 @@ from dynamo.core.base import messages as m
 from tests.support.ring_changes import commit, stage
 from tests.support.site_ring import SiteRing
 
-thorough = pytest.mark.thorough
+pytestmark = pytest.mark.thorough
 
 ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
 
@@ -62,14 +62,12 @@ def test_a_read_between_steps_ages_the_bound():
     assert node.site_lag.report()["own"]["us"] == lag_ms + 5
 
 
-@thorough
 def test_a_ring_with_one_site_sends_no_polls():
     hand = SiteRing()
     assert hand.nodes["n1"].site_lag.report()["sites"] == {}
     assert not any(isinstance(message, m.AskLag) for *_, message in hand.sent)
 
 
-@thorough
 def test_there_is_no_bound_for_a_site_that_lacks_partitions():
     hand = SiteRing()
     hand.stage_site("us")
@@ -79,7 +77,6 @@ def test_there_is_no_bound_for_a_site_that_lacks_partitions():
     assert hand.lag() is None
 
 
-@thorough
 def test_an_open_put_and_then_its_hint_hold_the_bound_back():
     hand = two_sites()
     stop_rows(hand)
@@ -88,7 +85,6 @@ def test_an_open_put_and_then_its_hint_hold_the_bound_back():
     assert_covers_until_healed(hand, written_ms)
 
 
-@thorough
 @pytest.mark.parametrize("fault", ["restart", "wipe", "remove"])
 def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     hand = two_sites(4)
@@ -108,7 +104,6 @@ def test_the_bound_covers_a_put_whose_coordinator_failed(fault):
     assert_covers_until_healed(hand, written_ms)
 
 
-@thorough
 def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     hand = two_sites(4)
     removed, via = hand.owners()[:2]
@@ -130,7 +125,6 @@ def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     assert_covers_until_healed(hand, hand.now + 100)
 
 
-@thorough
 def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
     hand = two_sites()
     hints = hand.nodes["n1"].hints
@@ -140,7 +134,6 @@ def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
     assert hand.lag() >= 300
 
 
-@thorough
 def test_the_bound_covers_a_refused_hint():
     hand = two_sites(hint_bytes_max=1)
     stop_rows(hand)
@@ -154,7 +147,6 @@ def test_the_bound_covers_a_refused_hint():
     assert_covers_until_healed(hand, written_ms)
 
 
-@thorough
 def test_a_fallback_node_sends_its_hint_to_the_other_site_if_the_coordinator_is_lost():
     hand = two_sites(4, exchange_ms=600_000)
     coordinator, *others = hand.owners()[:3]
@@ -173,7 +165,6 @@ def test_a_fallback_node_sends_its_hint_to_the_other_site_if_the_coordinator_is_
     assert [name for name in hand.holders("v") if name[0] == "u"] == ["u1", "u2", "u3"]
 
 
-@thorough
 def test_the_bound_recovers_after_a_restart_although_a_hot_key_never_matches():
     hand = two_sites()
     hand.hold = lambda source, target, x: source[0] != target[0] and isinstance(x, m.Replicate)
@@ -187,7 +178,6 @@ def test_the_bound_recovers_after_a_restart_although_a_hot_key_never_matches():
     assert hand.lag() < 50
 
 
-@thorough
 def test_the_surviving_site_keeps_ageing_the_last_bound():
     hand = two_sites()
     hand.run(300)
@@ -200,7 +190,6 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
     assert between_steps["sites"]["eu"]["us"] >= hand.lag() + 700
 
 
-@thorough
 def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
     hand = SiteRing(exchange_ms=600_000)
     hand.add_site("us", replicas=1)

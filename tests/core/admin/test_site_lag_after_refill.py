@@ -1,6 +1,10 @@
 """A node that has lost its disk verifies the other sites again after it has refilled (Z4)."""
 
+import pytest
+
 from tests.core.admin.test_site_lag import ROW_MESSAGES, put, small_sites, stop_rows
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_refilled_node_reports_no_bound_until_the_other_site_has_its_rows() -> None:

@@ -14,6 +14,8 @@ from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import commit, done, stage
 from tests.support.site_ring import SiteRing
 
+pytestmark = pytest.mark.thorough
+
 RESTORE = "dynamo quarantine --restore"
 
 

@@ -14,6 +14,8 @@ from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import MovingRing
 from tests.support.site_ring import SiteRing
 
+pytestmark = pytest.mark.thorough
+
 KEYS = [f"key{number}" for number in range(30)]
 
 
@@ -107,7 +109,6 @@ def test_a_loss_without_a_count_is_estimated():
     )
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize(("n", "pause_s"), [(1, 0), (3, 0), (3, 0.7)])
 def test_partitions_whose_replicas_all_restart_empty_are_lost(n, pause_s):
     with Ring(nodes=5, n=n, partitions=16, seed=1) as ring:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from dynamo.core.antientropy.exchange_replies import read_page
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
@@ -10,6 +12,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import MovingRing
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_page_of_large_values_is_bounded_in_bytes():

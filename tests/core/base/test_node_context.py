@@ -15,6 +15,8 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.storage import MemoryStore
 
+pytestmark = pytest.mark.thorough
+
 
 @pytest.fixture
 def context() -> NodeContext:

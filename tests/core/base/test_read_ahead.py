@@ -31,6 +31,7 @@ GROUP = groups.prefix(b"default", b"group")
 pytestmark = [
     on_each_engine,
     pytest.mark.skipif(not os.access(IO_COUNTERS, os.R_OK), reason="needs Linux's I/O counters"),
+    pytest.mark.thorough,
 ]
 
 

@@ -21,6 +21,8 @@ from dynamo.testing import FakeClient
 from tests.support.cluster_state import cluster_state
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 DEFAULT = b"default".hex()
 ME = Member("n1", "10.0.0.1", 7001, 7101)
 

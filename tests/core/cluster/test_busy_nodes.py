@@ -8,6 +8,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.speed import LONG_STEPS_KEPT_MS, LONG_STEPS_MIN
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 
 def ring_with_long_steps(who: int, count: int = LONG_STEPS_MIN) -> tuple[ManualRing, str, str]:
     """Return a ring in which a replica had steps of 90 ms, its coordinator and the last replica."""

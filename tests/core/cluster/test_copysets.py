@@ -12,6 +12,8 @@ from dynamo.core.cluster.planner import Members, Owners
 from tests.core.cluster.test_planner import change, check, empty, flat, histories, moved, peers
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 
 def zoned(count: int, zones: int) -> dict[str, tuple[str, int]]:
     return {f"n{i + 1}": (f"z{i % zones}", 1) for i in range(count)}
@@ -75,7 +77,7 @@ def test_a_replacement_moves_only_the_replicas_of_the_old_node() -> None:
     assert copysets.plan(renamed, members, 3, 4) == renamed
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("n", [2, 3, 4, 5])
 def test_equal_nodes_meet_twice_the_least_width_at_any_ring_size(n: int) -> None:
     for count in range(1, 20):
@@ -85,7 +87,7 @@ def test_equal_nodes_meet_twice_the_least_width_at_any_ring_size(n: int) -> None
             assert len({owners[0] for owners in table}) == -(-count // n), count
 
 
-@pytest.mark.thorough
+@pytest.mark.heavy
 @pytest.mark.parametrize("zones", slow_after(1, [2, 4, 3, 5]))
 def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> None:
     table = empty(1024)
@@ -94,7 +96,6 @@ def test_a_ring_that_grows_evenly_in_zones_keeps_a_width_of_four(zones: int) -> 
         assert max(peers(table).values()) <= 4, count
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("count", slow_after(1, [12, 50, 120]))
 def test_a_join_or_leave_of_an_equal_node_moves_less_than_three_times_the_minimum(
     count: int,
@@ -109,7 +110,6 @@ def test_a_join_or_leave_of_an_equal_node_moves_less_than_three_times_the_minimu
         assert moved(before, table) <= 2.7 * moved(before, planner.plan(before, members, 3))
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("width", [4, 6])
 def test_a_node_of_twice_the_weight_keeps_the_width(width: int) -> None:
     members = flat(12) | {"n4": ("", 2)}
@@ -119,7 +119,6 @@ def test_a_node_of_twice_the_weight_keeps_the_width(width: int) -> None:
     assert moved(before, table) < (0.3 if width == 4 else 0.12) * 3 * 1024
 
 
-@pytest.mark.thorough
 def test_a_change_during_a_move_continues_towards_the_same_sets() -> None:
     start = planner.plan(empty(1024), flat(12), 3)
     target = planned(start, flat(12), 3, 4)
@@ -132,7 +131,7 @@ def test_a_change_during_a_move_continues_towards_the_same_sets() -> None:
     "seed",
     [
         0,
-        *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(1, 4)),
+        *(pytest.param(seed, marks=pytest.mark.heavy) for seed in range(1, 4)),
         *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(4, 9)),
     ],
 )

@@ -8,6 +8,8 @@ from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.ring import Member
 from tests.support.site_ring import SiteRing
 
+pytestmark = pytest.mark.thorough
+
 KEYS = [f"k{number}" for number in range(8)]
 
 

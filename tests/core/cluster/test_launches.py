@@ -1,7 +1,11 @@
 """Nodes remember how their peers were started."""
 
+import pytest
+
 from dynamo.core.cluster.launches import CHARS_MAX
 from tests.support.manual_ring import ManualRing
+
+pytestmark = pytest.mark.thorough
 
 
 def test_a_description_outlives_its_node_and_a_restart_of_the_peer() -> None:

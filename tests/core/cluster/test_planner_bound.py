@@ -18,7 +18,7 @@ from dynamo.core.cluster.planner import plan
 from tests.support.optimum import least_moves, moved
 from tests.support.repetitions import slow_after
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 Ring = dict[str, tuple[str, int]]
 

@@ -17,6 +17,8 @@ from tests.support.manual_ring import ManualRing
 from tests.support.moving_ring import MovingRing
 from tests.support.ring_changes import change, commit
 
+pytestmark = pytest.mark.thorough
+
 
 def weighted(*weights: int) -> Members:
     return {f"n{i}": ("", weight) for i, weight in enumerate(weights, 1)}

@@ -11,6 +11,8 @@ from dynamo.core.cluster import streams
 from dynamo.core.cluster.releases import CHUNKS
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 LARGE = "v" * (LARGE_BYTES + 1)
 
 

@@ -17,6 +17,8 @@ from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing, never
 
+pytestmark = pytest.mark.thorough
+
 HOUR_MS = 3_600_000
 TTL_S = 600
 KEYS = [f"key{number}" for number in range(8)]

@@ -22,6 +22,8 @@ from dynamo.core.values import crdt
 from tests.support.manual_ring import CLUSTER, checked
 from tests.support.paired_ring import PairedRing
 
+pytestmark = pytest.mark.thorough
+
 BUCKETS: dict[bytes, dict[str, Any]] = {
     b"cache": {"ttl_ms": 300, "conflicts": "newest"},
     b"latest": {"conflicts": "newest", "w": 1},
@@ -246,7 +248,6 @@ def compare(scenario: str, seed: int, frames: int) -> None:
     assert 0 < separated < batched or len(hand.nodes) == 1
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_batches_change_no_message_and_no_row(scenario: str) -> None:
     compare(scenario, 0, 120)

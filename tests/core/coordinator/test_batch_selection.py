@@ -17,8 +17,6 @@ from dynamo.core.values import crdt
 from tests.support.manual_ring import ManualRing
 from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
 
-pytestmark = pytest.mark.thorough
-
 # Everything else in `m.Put` must take the general path, including what is added later.
 SAFE_FLAGS = (m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
 SAFE_FIELDS = (

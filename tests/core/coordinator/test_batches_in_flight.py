@@ -20,8 +20,6 @@ from dynamo.core.values import dvv
 from tests.support.manual_ring import checked
 from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
 
-pytestmark = pytest.mark.thorough
-
 NAMES = "abc"
 
 

@@ -21,8 +21,6 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.routing import Routing
 from tests.support.manual_ring import ManualRing, value_id
 
-pytestmark = pytest.mark.thorough
-
 REQUESTS = (
     *(m.Replicate, m.ReplicateOk, m.Fetch, m.Fetched, m.AskId, m.IdIs),
     *(m.Refused, m.Forward, m.Forwarded, m.Ping, m.Pong),

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.pacing import HEAVY_BYTES, QUEUE_SHARE
 from dynamo.core.values import crdt as cv
 from tests.support.manual_ring import ManualRing
+
+pytestmark = pytest.mark.thorough
 
 COUNT = [[[cv.COUNTER, "n"]], cv.INCREMENT, 1]
 

@@ -14,6 +14,8 @@ from dynamo.core.base.request_budget import SERVER, RequestBudget
 from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 SIZE = 10_000
 READER = b"client"  # the token of `ManualRing`'s client
 

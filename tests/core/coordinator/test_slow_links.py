@@ -14,6 +14,8 @@ from dynamo.core.cluster.links import PACE_MS, SAMPLES, Links
 from dynamo.core.coordinator.ranges import Ranges
 from dynamo.testing import Ring
 
+pytestmark = pytest.mark.thorough
+
 ROUND_TRIPS_MS = [160, 300]
 KEYS = [f"k{number}" for number in range(8)]
 

@@ -8,6 +8,8 @@ from dynamo.core.base import groups
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator import waiters
 
+pytestmark = pytest.mark.thorough
+
 
 class Table(waiters.Waiters):
     """A waiter table that records its responses."""

@@ -196,7 +196,6 @@ def test_move_completes_after_the_incoming_replica_loses_its_disk(stage):
     hand.check_data()
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("role", ["loser", "owner"])
 def test_move_completes_with_one_replica_down(role, stage):

@@ -21,7 +21,7 @@ from dynamo.core.safety import paxos
 from tests.support.moving_ring import MovingRing
 from tests.support.repetitions import slow_after
 
-pytestmark = pytest.mark.thorough
+pytestmark = pytest.mark.heavy
 
 KEYS = ("k", "key1", "key2")
 

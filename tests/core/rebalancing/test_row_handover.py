@@ -169,7 +169,6 @@ def test_no_rows_are_offered_while_the_partition_is_moving(hand):
     assert hand.nodes["n2"].row_handover.view() == [], "a write replica's rows are not orphans"
 
 
-@pytest.mark.thorough
 def test_handover_tolerates_lost_and_duplicated_messages(monkeypatch):
     """A third of the messages are lost, and the rest arrive twice."""
     hand = small(monkeypatch)

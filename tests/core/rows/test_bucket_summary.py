@@ -22,6 +22,8 @@ from dynamo.core.values.records import HintRow, encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
 
+pytestmark = pytest.mark.thorough
+
 SMALL = ring.full_key(b"small", b"")
 
 

@@ -23,6 +23,8 @@ from dynamo.sim.runs.profiles import short
 from tests.support.manual_ring import ManualRing
 from tests.support.repetitions import slow_after
 
+pytestmark = pytest.mark.thorough
+
 PARTITIONS = 2
 SOON_MS = ManualRing.epoch_ms + 2_000
 COUNTER, SET = (crdt.encode(crdt.CrdtState(kind)) for kind in (crdt.COUNTER, crdt.SET))
@@ -154,7 +156,6 @@ def test_counting_reads_no_row(hand, monkeypatch):
     assert counted(hand.nodes["n1"]) == 1
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("seed", slow_after(2, range(100)))
 def test_the_counts_equal_those_of_the_rows_under_faults(seed, monkeypatch):
     def check_rows(node: Node) -> None:

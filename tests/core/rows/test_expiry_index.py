@@ -17,6 +17,8 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from tests.support.tombstones import collecting_ring, delete, rows
 
+pytestmark = pytest.mark.thorough
+
 QUIET_MS = 310
 HOUR_MS = 3_600_000
 

@@ -26,6 +26,8 @@ from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use
 from tests.support.removed_node import NEW, ring_with_removed
 from tests.support.tombstones import collecting_ring, delete
 
+pytestmark = pytest.mark.thorough
+
 PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
@@ -71,7 +73,6 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
     assert "2 keys." in err
 
 
-@pytest.mark.thorough
 @pytest.mark.parametrize("command", [("quarantine", "--restore"), ("aside", "--offer")])
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     hand: Named, capsys: Out, command: tuple[str, str]
@@ -87,7 +88,6 @@ def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     run_cli(capsys, "aside", code=exits.ABSENT)
 
 
-@pytest.mark.thorough
 def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
     for action in ("--purge", "--restore"):  # an unset variable does not select every node
         run_cli(capsys, "quarantine", action, "--node", "", code=exits.USAGE)
@@ -111,7 +111,6 @@ def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     assert output.count('"siblings":[7]') == 2
 
 
-@pytest.mark.thorough
 def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
@@ -224,7 +223,6 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     )
 
 
-@pytest.mark.thorough
 def test_listing_and_purging_are_paged_and_reject_a_bad_cursor(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -14,6 +14,8 @@ from tests.integrations.test_sessions import Request
 from tests.support.manual_ring import ManualRing
 from tests.support.tombstones import delete, rows
 
+pytestmark = pytest.mark.thorough
+
 QUIET_MS = 310
 HOUR_MS = 3_600_000
 LARGE = "x" * 2_000

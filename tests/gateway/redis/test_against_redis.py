@@ -331,6 +331,7 @@ BUGS = {
 }
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("bug", slow_after(3, BUGS))
 def test_the_comparison_finds_an_injected_bug(both, monkeypatch, bug):
     monkeypatch.setitem(*BUGS[bug])

@@ -15,6 +15,8 @@ from tests.support.gateway import until
 from tests.support.redis_client import RedisClient
 from tests.support.serving import serving
 
+pytestmark = pytest.mark.thorough
+
 
 @contextmanager
 def redis_url(*arguments, **options):
@@ -56,7 +58,6 @@ def test_a_port_in_use_names_its_option(capsys):
 
 
 @pytest.mark.net
-@pytest.mark.thorough
 def test_a_password_has_the_rights_of_its_access_key(secure, tmp_path):  # noqa: F811
     env, run = secure
     run("keys new admin-app --allow write:carts --allow delete:carts")
@@ -82,8 +83,8 @@ def test_a_password_has_the_rights_of_its_access_key(secure, tmp_path):  # noqa:
         until(lambda: getattr(redis("GET", "k"), "code", "") == "NOPERM")
 
 
+@pytest.mark.heavy
 @pytest.mark.net
-@pytest.mark.thorough
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not on PATH")
 def test_workers_serve_tls(ring, kv, tmp_path):
     request = (

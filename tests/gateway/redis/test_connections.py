@@ -16,7 +16,7 @@ from dynamo.gateway.redis.refusals import REASONS
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener, request
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 TOKEN = "t" * 32
 

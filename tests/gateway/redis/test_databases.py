@@ -10,7 +10,7 @@ from dynamo.gateway.redis import scanning
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 def test_python_and_redis_clients_share_keys(redis, kv):

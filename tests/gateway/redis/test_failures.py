@@ -8,10 +8,9 @@ from dynamo.testing import FakeAsyncClient
 from tests.support.lone_node import kill_all_but
 from tests.support.redis_client import RedisClient, redis_listener
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
-@pytest.mark.thorough
 def test_without_a_quorum_only_an_always_available_gateway_serves():
     with dynamo.local(nodes=3, partitions=4) as ring:
         with ring.client(timeout=10, w="all") as kv:

@@ -15,7 +15,7 @@ from dynamo.testing import FakeAsyncClient
 from tests.support.gateway import until
 from tests.support.redis_client import RedisClient, redis_listener, request
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture

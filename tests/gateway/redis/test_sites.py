@@ -17,6 +17,8 @@ from dynamo.gateway.redis.transactions import Transaction
 from dynamo.sim import Ring
 from tests.support.redis_client import RedisClient, redis_listener
 
+pytestmark = pytest.mark.thorough
+
 SMALL = {"n": 1, "partitions": 4}
 EXPIRY_CHANGES = ["EXPIRE k 9000", "PEXPIRE k 1", "GETEX k EX 9000", "PERSIST k"]
 EXPIRY_CHANGES += ["MULTI GET k, PERSIST k, EXPIRE k 9000"]
@@ -142,7 +144,6 @@ def test_a_running_gateway_refuses_nx_while_there_is_a_second_site():
             assert gateway("SET b v NX") == reply
 
 
-@pytest.mark.thorough
 def test_counters_and_logouts_are_correct_while_a_node_joins():
     with Ring(3, partitions=8) as ring:
         gateways = [SimulatedGateway(ring) for _ in range(2)]

@@ -11,7 +11,7 @@ from tests.gateway.redis.test_pipelines import fake as fake
 from tests.gateway.redis.test_pipelines import listening as listening
 from tests.support.redis_client import RedisClient, redis_listener
 
-pytestmark = pytest.mark.net
+pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 def codes(reply):
