@@ -28,15 +28,16 @@ from tests.support.manual_ring import ManualRing
 AFTER_EACH_LOSS = pytest.mark.parametrize("loss", ["empty disk", "power failure"])
 
 
-def restart_without_anti_entropy(ring, name, loss, backup, monkeypatch):
+def restart_without_anti_entropy(ring, name, loss, backup):
     """Restart a node that has lost its writes since the backup, and keep it from syncing."""
-    monkeypatch.setattr("dynamo.core.antientropy.exchange.Exchange.on_roots_are", lambda *_: None)
     world = ring.world
     if loss == "empty disk":
         world.wipe(name)
     else:
         world.take_back(name, backup, told=True)
     world.start(name)
+    for host in world.hosts.values():
+        del host.node._peer_handlers[m.RootsAre]
     ring.advance(1 + FAILBACK_MS / 1000)
     assert not world.hosts[name].node.trust.synced(0)
     assert not row_count(ring, name)
@@ -44,7 +45,7 @@ def restart_without_anti_entropy(ring, name, loss, backup, monkeypatch):
 
 @on_each_read_path
 @AFTER_EACH_LOSS
-def test_unsynced_replica_does_not_report_a_key_as_missing(path, loss, monkeypatch):
+def test_unsynced_replica_does_not_report_a_key_as_missing(path, loss):
     with steady_ring() as ring:
         kv = connect(ring)
         reader = first_reader(kv)
@@ -52,7 +53,7 @@ def test_unsynced_replica_does_not_report_a_key_as_missing(path, loss, monkeypat
         assert not path.put(connect(ring), "v", w="all")
         with path.taken(reader):
             assert path.get(kv) == {"v"}
-        restart_without_anti_entropy(ring, reader, loss, backup, monkeypatch)
+        restart_without_anti_entropy(ring, reader, loss, backup)
         kv = connect(ring)
         with path.declined(reader):
             assert path.get(kv) == {"v"}
@@ -60,13 +61,13 @@ def test_unsynced_replica_does_not_report_a_key_as_missing(path, loss, monkeypat
 
 @on_each_write_path
 @AFTER_EACH_LOSS
-def test_unsynced_primary_does_not_reuse_the_dot_of_a_lost_value(path, loss, monkeypatch):
+def test_unsynced_primary_does_not_reuse_the_dot_of_a_lost_value(path, loss):
     with steady_ring() as ring:
         kv, primary = connect(ring), replicas(ring)[0]
         backup = ring.world.hosts[primary].disk.snapshot()
         with path.taken(primary):
             assert not path.put(kv, "old", w="all")
-        restart_without_anti_entropy(ring, primary, loss, backup, monkeypatch)
+        restart_without_anti_entropy(ring, primary, loss, backup)
         kv = connect(ring)
         with path.declined_only_by(primary):
             assert not path.put(kv, "new", context=None)

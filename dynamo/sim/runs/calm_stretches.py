@@ -80,7 +80,7 @@ class CalmStretches:
         self._changes = changes
         self._rng = random.Random(f"{scenario.seed}/stretches")
         self._interval_ms = BURST_MS + 4 * world.trip_ms
-        groups_calls = any(client.groups_calls for client in scenario.habits)
+        groups_calls = any(client.groups_calls for client in scenario.habits if client)
         self.clients = [
             SimClient(
                 f"b{i}",

@@ -86,7 +86,7 @@ def callers(kind: str) -> Change:
 
 def grouped_calls(scenario: Draw, rng: random.Random) -> Draw:
     """Make every client start its simultaneous operations together, and give some batches."""
-    habits = tuple(replace(client, groups_calls=True) for client in scenario.habits)
+    habits = tuple(client and replace(client, groups_calls=True) for client in scenario.habits)
     return actions(bulk=3)(replace(scenario, habits=habits), rng)
 
 
