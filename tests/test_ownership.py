@@ -209,7 +209,7 @@ def test_a_node_that_cannot_use_the_files_names_the_remedy(home: Path) -> None:
         pass
 
 
-@pytest.mark.heavy
+@pytest.mark.thorough
 @pytest.mark.net
 def test_root_shares_an_embedded_ring_with_its_owner(home: Path) -> None:
     program = f"""

@@ -87,7 +87,6 @@ def test_refused_command_does_not_change_the_rate(ring: Ring, capsys: Out) -> No
     assert rates() == before
 
 
-@pytest.mark.heavy
 def test_key_with_no_intact_replica_is_reported_as_lost(
     ring: Ring, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:

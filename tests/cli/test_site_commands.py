@@ -12,7 +12,7 @@ from dynamo.console.keys import list_keys
 from tests.support.commands import run_json, run_text
 from tests.support.gateway import until
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.thorough]
 
 ITEMS = {f"k{number}": number for number in range(40)}
 
@@ -48,6 +48,7 @@ def test_lowering_the_replication_factor_needs_consent(run, capsys, monkeypatch)
         assert admin.status().n == 3
 
 
+@pytest.mark.heavy
 def test_a_scatter_width_is_set_shown_and_removed(run, capsys, monkeypatch) -> None:
     with dynamo.local(nodes=6, partitions=32) as ring, dynamo.admin.connect(ring.url) as admin:
         monkeypatch.setenv("DYNAMO_URL", ring.url)
@@ -85,6 +86,7 @@ def test_a_scatter_width_is_set_shown_and_removed(run, capsys, monkeypatch) -> N
             assert {key: kv[key] for key in ITEMS} == ITEMS
 
 
+@pytest.mark.heavy
 def test_a_site_is_added_cut_off_destroyed_and_removed(run, capsys, monkeypatch) -> None:
     with dynamo.local(sites={"eu": 3}, partitions=8) as ring, ring.client(timeout=20) as kv:
         kv.put_many(ITEMS).check()

@@ -76,7 +76,6 @@ class TestOnARing:
         with Shell(True, ring.url, 10.0) as shell:
             assert list(shell.connection.query(query)["n1"]) == ["error"]
 
-    @pytest.mark.heavy
     def test_every_live_key_is_counted_once_or_the_command_fails(self, ring, capsys):
         command = ("bucket", "list", "--all", "--url", ring.url, "--timeout", "1")
         buckets = run_json(capsys, *command, "--timeout", "10")["buckets"]

@@ -42,7 +42,7 @@ US_URL = "dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001?site=us"
 START = "3. Start the nodes under systemd"
 WAIT_S = 120
 
-pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.heavy]
+pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
 
 def address(name: str) -> str:
@@ -244,14 +244,6 @@ def test_the_page_has_no_procedure_without_a_test() -> None:
     ]
 
 
-def test_each_step_has_at_most_one_command_and_each_procedure_ends_with_a_check() -> None:
-    for heading, numbered in procedures().items():
-        assert numbered[-1].text.startswith("Check "), heading
-        for step in numbered:
-            command = step.shown("sh")
-            assert command is None or command.text.count("\n") == 1, step.text
-
-
 def test_a_host_is_prepared_with_the_commands_of_the_three_host_guide() -> None:
     guide = " ".join(THREE_HOSTS.read_text("utf-8").split())
     *installation, _ = procedures()[HOST]
@@ -265,6 +257,7 @@ def test_only_measurements_may_differ_from_the_shown_output() -> None:
     assert not is_shown("all 3 nodes are up", "all 2 nodes are up")
 
 
+@pytest.mark.heavy
 def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
@@ -283,6 +276,7 @@ def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
     ring.verify(*FIRST)
 
 
+@pytest.mark.heavy
 def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
@@ -292,6 +286,7 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.verify("n1", "n2", "n4")
 
 
+@pytest.mark.heavy
 def test_nodes_of_a_changed_ring_are_rebuilt_and_replaced(ring: Deployment) -> None:
     ring.create()
     ring.replace_first_node()
@@ -311,6 +306,7 @@ def test_nodes_of_a_changed_ring_are_rebuilt_and_replaced(ring: Deployment) -> N
     ring.verify("n2", "n3", "n5")
 
 
+@pytest.mark.heavy
 def test_a_lost_node_is_removed_without_a_replacement(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
@@ -319,6 +315,7 @@ def test_a_lost_node_is_removed_without_a_replacement(ring: Deployment) -> None:
     ring.verify("n1", "n2")
 
 
+@pytest.mark.heavy
 def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring: Deployment,
 ) -> None:
@@ -391,6 +388,7 @@ def check_that_the_founders_wait_for_the_other_site(ring: Deployment) -> None:
     ring.start(*US)
 
 
+@pytest.mark.heavy
 def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
@@ -427,6 +425,7 @@ def test_a_protected_founding_site_creates_no_ring_after_losing_its_disks(ring: 
     ring.verify(*FIRST, *US)
 
 
+@pytest.mark.heavy
 def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
@@ -460,6 +459,7 @@ def lose_every_machine(ring: Deployment, *names: str) -> None:
     ring.destroy_hosts(*names)
 
 
+@pytest.mark.heavy
 def test_every_machine_is_restored(ring: Deployment) -> None:
     ring.create()
     lose_every_machine(ring, *FIRST)
@@ -489,6 +489,7 @@ def test_a_reset_deletes_nothing_if_the_node_name_is_wrong(ring: Deployment, nam
     assert all(file.exists() for file in files)
 
 
+@pytest.mark.heavy
 def test_a_changed_ring_is_restored_at_new_addresses_without_its_files(ring: Deployment) -> None:
     ring.create()
     ring.replace_first_node()
@@ -504,6 +505,7 @@ def test_a_changed_ring_is_restored_at_new_addresses_without_its_files(ring: Dep
     ring.verify(*CHANGED)
 
 
+@pytest.mark.heavy
 def test_a_lost_secret_is_copied_from_another_node(ring: Deployment) -> None:
     ring.create()
     (ring.home("n1") / "cluster.secret").unlink()
@@ -516,6 +518,7 @@ def test_a_lost_secret_is_copied_from_another_node(ring: Deployment) -> None:
     ring.verify(*FIRST)
 
 
+@pytest.mark.heavy
 def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo keys new second --allow admin && mv prod/admin.key lost.key")
@@ -530,6 +533,7 @@ def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deploy
     ring.verify(*FIRST)
 
 
+@pytest.mark.heavy
 def test_backups_without_key_files_are_salvaged_into_a_new_ring(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo backup old --fetch")

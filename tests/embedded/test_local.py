@@ -165,7 +165,7 @@ def test_reopening_with_a_different_node_count_is_rejected(tmp_path: Path) -> No
         pass
 
 
-@pytest.mark.heavy
+@pytest.mark.thorough
 def test_reopened_ring_keeps_its_data_and_its_ports_if_free(
     tmp_path: Path,
 ) -> None:

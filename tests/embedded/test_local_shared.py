@@ -192,7 +192,6 @@ def test_tilde_expands_to_home_unless_a_ring_exists_at_the_literal_path(
 # --- Several processes ------------------------------------------------------------------------
 
 
-@pytest.mark.heavy
 def test_concurrent_openers_share_one_ring_and_the_last_one_stops_it(path: Path) -> None:
     users = [User(path) for _ in range(3)]
     for number, user in enumerate(users):

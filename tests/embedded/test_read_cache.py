@@ -374,7 +374,6 @@ def test_a_node_that_is_down_gives_no_hits_and_a_restart_drops_lost_writes():
             assert kv.get("a") is cached(kv, "a") is None
 
 
-@pytest.mark.heavy
 def test_adding_a_node_turns_the_cache_off_until_it_has_left():
     with one_node() as (ring, kv, other):
         other["a"] = 1

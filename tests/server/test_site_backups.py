@@ -73,7 +73,6 @@ def test_a_node_is_restored_into_its_site(ring: Ring, capsys: Out) -> None:
     check_sites(ring.url)
 
 
-@pytest.mark.heavy
 def test_a_separate_ring_keeps_the_sites(ring: Ring, tmp_path: Path, capsys: Out) -> None:
     client, peer = port_ranges(len(NAMES))
     options = "--name", "staging", "--client-port", str(client), "--peer-port", str(peer)

@@ -231,7 +231,6 @@ def changed(before: dict[Any, dict[str, Any]]) -> list[Any]:
     return [owner for owner, attributes in before.items() if vars(owner) != attributes]
 
 
-@pytest.mark.heavy
 def test_injection_changes_the_code_and_is_fully_undone() -> None:
     before = contents()
     for bug in bugs.BUGS.values():

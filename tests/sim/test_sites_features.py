@@ -368,7 +368,6 @@ def test_a_wiped_and_isolated_site_raises_errors_instead_of_reporting_missing_ke
 # --- Changes --------------------------------------------------------------------------------------
 
 
-@pytest.mark.heavy
 def test_calls_stay_correct_while_the_replication_factor_changes():
     def change():
         for count in 5, 2, 1, 4:

@@ -30,7 +30,6 @@ def widths(hand):
     return {node.cluster.factor("eu").scatter_width for node in hand.nodes.values()}
 
 
-@pytest.mark.heavy
 def test_the_width_is_planned_survives_a_restart_and_is_kept_by_later_changes():
     hand = SiteRing(6, partitions=32)
     keys = [f"k{number}" for number in range(12)]

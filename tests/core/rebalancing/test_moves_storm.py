@@ -21,7 +21,7 @@ from dynamo.core.safety import paxos
 from tests.support.moving_ring import MovingRing
 from tests.support.repetitions import slow_after
 
-pytestmark = pytest.mark.heavy
+pytestmark = pytest.mark.thorough
 
 KEYS = ("k", "key1", "key2")
 
@@ -202,6 +202,7 @@ def play(seed: int, ms: int = 4_000, **config) -> Storm:
 
 
 @pytest.mark.parametrize("seed", slow_after(2, [0, 3, 1, 2, *range(4, 12)]))
+@pytest.mark.heavy
 def test_acknowledged_writes_are_readable_while_partitions_move(seed):
     levels = ({}, {}, {"r": 1, "w": 3}, {"r": 3, "w": 1})[seed % 4]
     # Fewer reads succeed when they need every replica.
