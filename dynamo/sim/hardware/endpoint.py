@@ -13,7 +13,8 @@ class Endpoint(Protocol):
 
     name: str
 
-    def receive(self, now_ms: int, frame: Frame) -> None: ...
+    def receive(self, now_ms: int, frame: Frame) -> None:
+        """Handle a frame. Its body can be bytes if the client was added with `decodes_frames`."""
 
     def wake(self, now_ms: int) -> None: ...
 
