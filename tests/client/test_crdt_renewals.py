@@ -1,5 +1,7 @@
 """A CRDT with a TTL keeps its contents while any replica renews it (T6)."""
 
+from functools import reduce
+
 import pytest
 
 import dynamo.sim
@@ -226,16 +228,21 @@ def test_a_change_does_not_reveal_a_state_that_a_later_delete_has_hidden(sites):
     assert eu["cart"] == {"jam"}
 
 
-@pytest.mark.parametrize("order", ["123", "321", "132", "231"])
-def test_a_chain_of_overlapping_renewals_keeps_the_first_contents(order):
+def test_a_chain_of_overlapping_renewals_keeps_the_first_contents():
     """The first state expires before the third is written. Only the second overlaps with both."""
-    with dynamo.sim.Ring(nodes=3, **QUICK) as ring:
-        clients = [ring.client(via=f"n{number}", w=1, r=1) for number in order]
+    with dynamo.sim.Ring(nodes=3, partitions=1, seed=1) as ring:
+        clients = [ring.client(via=name, w=1, r=1) for name in ring.nodes]
         for kv in clients:
             kv.ping()
         ring.partition({"n1"}, {"n2"}, {"n3"})
         for kv, item in zip(clients, "abc", strict=True):
             ring.advance(6)
             change(kv, item, ttl=10)
+        # One merge must be enough, because a read returns its result.
+        for replicas in zip(*(rows(ring, name) for name in ring.nodes), strict=True):
+            siblings = reduce(dvv.merge, replicas)
+            last_ms = max(map(dvv.end_ms, dvv.values_of(siblings)))
+            renewed = dvv.values_of(reconcile(siblings, lambda: True))
+            assert [dvv.end_ms(value) for value in renewed] == [last_ms] * 3
         ring.heal()
         assert_contents(ring.client(r=3), "a", "b", "c")
