@@ -253,6 +253,7 @@ def test_a_host_is_prepared_with_the_commands_of_the_three_host_guide() -> None:
 
 def test_only_measurements_may_differ_from_the_shown_output() -> None:
     assert is_shown("n3  DOWN 11 s ...\nhas 60 keys.", "n3 DOWN 9.5 s - -\nIt has 1 key.")
+    assert is_shown("older than 12 s; ...", "older than 9,632 ms; writes may be waiting")
     assert not is_shown("n3  DOWN 11 s", "n2  DOWN 11 s")
     assert not is_shown("all 3 nodes are up", "all 2 nodes are up")
 

@@ -12,7 +12,9 @@ from tests.support.procedures import Terminal
 PAGE = DOCS / "operating/disaster-recovery.md"
 NODE_NUMBER = re.compile(r"(\bn|\b10\.0\.0\.)(\d)\b")
 # Durations, sizes and numbers of keys differ between runs. In a table, keys follow a duration.
-MEASUREMENT = re.compile(r"\b(?:\d+m \d+s|[\d.]+ m?s)(?: \d+)?\b|\b[\d.]+ (?:keys?|values?|KiB)\b")
+MEASUREMENT = re.compile(
+    r"\b(?:\d+m \d+s|\d[\d.,]* m?s)(?: \d+)?\b|\b[\d.]+ (?:keys?|values?|KiB)\b"
+)
 
 
 class NumberedStep(NamedTuple):
