@@ -50,6 +50,10 @@ def test_a_page_selects_its_runbook_and_its_own_examples():
     assert (option, expression) == ("-k", "not (test_pages.py and .md) or disaster-recovery.md")
 
 
+def test_the_readme_selects_no_runbook():
+    assert heavy_arguments(["README.md"])[:-2] == ["tests/docs/test_pages.py"]
+
+
 def test_a_page_does_not_narrow_what_a_package_selects():
     assert "-k" not in heavy_arguments(["dynamo/docs/operating/sites.md", "dynamo/cli/main.py"])
 

@@ -107,6 +107,8 @@ def cheap_arguments(files: list[str]) -> list[str]:
 
 
 def heavy_tests(file: str) -> set[str]:
+    if file == "README.md":
+        return set()  # its own tests are cheap, and every helper for pages mentions it
     if is_page(file) or file.startswith(".ci/site"):
         return {SITE} | tests_that_mention(Path(file).name) - {EXAMPLES}
     paths = own_tests(file) | tests_that_use([file])
