@@ -16,7 +16,8 @@ wait, and its synced peers leave the walk to it for as long as it makes progress
 
 `schedule` orders the tree walks. A difference must persist before it is repaired, unless the sync
 was triggered by a returning peer, an unsynced partition, `wait_converged` or an operator. A
-partition whose leaves keep changing is walked anyway in the eighth round.
+partition whose leaves keep changing is walked anyway in the eighth round, or in the second while
+this replica may be behind (see `catch_up`).
 
 Sources: Dynamo §4.7; riak_kv's active anti-entropy.
 """
@@ -68,6 +69,7 @@ class Exchange:
         self._replica = context.component(Replica)
         self._ledger = self._replica.ledger
         self._detector = context.component(FailureDetector)
+        self._catch_up = self._detector.catch_up
         self.throttle = context.component(RepairThrottle)
         self._reqs = count((context.request_id_base | RequestIds.ANTI_ENTROPY) + 1)
         self.sync_status = context.add(SyncStatus(context))
@@ -350,6 +352,8 @@ class Exchange:
             peer.partition_ids[partition] = sent_at_ms
             peer.skipped_rounds.pop(partition, None)
             peer.keys.pop(partition, None)
+            is_synced = partition not in peer.unsynced
+            self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
 
     def on_roots_are(self, sender: str, message: m.RootsAre, sent_at_ms: int) -> None:
         differ = {partition: None for partition in message.differing if type(partition) is int}
@@ -388,6 +392,7 @@ class Exchange:
                 peer.found_equal(partition, sent_at_ms)
                 self.verification.on_equal(partition, sender, message.req)
                 is_synced = partition not in peer.unsynced
+                self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
                 if freshness != IS_OUTDATED:  # else its rows are not in its tree
                     self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
                 self.sync_status.record_sync(partition, sender, is_synced, freshness)
@@ -412,7 +417,9 @@ class Exchange:
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)
-            often = peer.skipped_rounds.get(partition, 0) >= ROUNDS_MAX
+            replicas = self._table.local(partition).readers
+            is_awaited = name in replicas and self._catch_up.needs_comparison(partition, replicas)
+            often = peer.skipped_rounds.get(partition, 0) >= (1 if is_awaited else ROUNDS_MAX)
             peer.differing[partition] = (
                 peer.differing.get(partition, False) or immediate or lacks or often
             )

@@ -54,6 +54,7 @@ class TreeWalk:
 
     __slots__ = (
         "at",
+        "began_ms",
         "bytes",
         "copying",
         "counts",
@@ -83,7 +84,7 @@ class TreeWalk:
         self.immediate = immediate
         self.copying = copying  # part of a transfer (see `copying`), not of ordinary repair
         self.at, self.end = ring.partition_range(partition)
-        self.due_ms = self.first_req = 0
+        self.due_ms = self.began_ms = self.first_req = 0
         self.counts = True  # every response so far said that the peer counts as synced
         self.coverage = Coverage()  # what the peer lacked at any of its responses
         self.freshness = CURRENT  # the worst that the peer reported
@@ -153,7 +154,8 @@ class MerkleDiff:
         tree = self._replica.trees.tree(walk.partition)
         if walk.spans is None and not tree.rows:
             walk.spans = [list(ring.partition_range(walk.partition))]
-        walk.first_req = walk.first_req or req
+        if not walk.first_req:
+            walk.first_req, walk.began_ms = req, now_ms
         timeout_ms = self._sender.timeout_ms(walk.peer)
         walk.due_ms = now_ms + timeout_ms
         if walk.spans is not None:

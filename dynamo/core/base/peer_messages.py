@@ -165,6 +165,7 @@ class Pong(Message, tag=42):
     speed: tuple[int, int, int] = (0, 0, 0)  # see `speed`
     has_hints: bool = False  # for any node (see `put_ids`); False before 0.8.0
     median_ms: int = 0  # see `RingTime.median`; 0 before 0.8.0
+    only_for_others: bool = False  # none of its hints is for the receiver; False before 0.9.0
 
 
 class Busy(Message, tag=94):

@@ -25,8 +25,9 @@ looks like a jump of the wall clock. A TTL starts later by that jump until the n
 peer seems to have made the same jump, all readings are advanced by it.
 
 A member's reading is kept while it is down; otherwise, the last running node would revert to its
-own clock. That of a node that is not a member is dropped, because it may never return. For the time
-before the first reading, see `startup_clock`.
+own clock. That of a node that is not a member is dropped, because it may never return. If it was
+the only reading, it remains as a second clock until another member responds. For the time before
+the first reading, see `startup_clock`.
 
 Stored timestamps are in ring time. They are equal on all replicas and are never adjusted.
 """
@@ -62,14 +63,17 @@ class RingTime:
 
     def set_peers(self, peers: Collection[str]) -> None:
         """Use only the clocks of these peers."""
-        self._offsets = {name: at for name, at in self._offsets.items() if name in peers}
+        for peer in [name for name in self._offsets if name not in peers]:
+            self.forget(peer, may_assume=True)
         if not peers:
             self._assumed, self._restored = [], []
         self._update_bounds()
 
-    def forget(self, peer: str) -> None:
-        """Drop a peer's reading until it reports another."""
-        self._offsets.pop(peer, None)
+    def forget(self, peer: str, may_assume: bool = False) -> None:
+        """Drop a peer's reading. If `may_assume`, the last one remains as a second clock."""
+        offset_ms = self._offsets.pop(peer, None)
+        if may_assume and offset_ms is not None and not self._offsets:
+            self._assumed = [offset_ms]
         self._update_bounds()
 
     def assume(self, wall_ms: int, now_ms: int) -> None:

@@ -3,6 +3,14 @@
 A retry must not get a second dot if an earlier attempt was stored and superseded (D5). The returned
 rows also bring a coordinator up to date. A node that does not respond delays the put, but does not
 fail it.
+
+A CRDT update or an edit builds its value on the coordinator's row. If that row lacked a delete, the
+new value would bring the deleted contents back. A coordinator that may be behind (see `catch_up`)
+therefore makes a *row lookup*, which waits for a read quorum of synced replicas. It gives up only
+if the put can succeed without them: at W=1, degraded, or with fallback nodes that have responded.
+
+Invariant
+  T8  A coordinator that may be behind builds on its own row only if no read quorum responds.
 """
 
 from __future__ import annotations
@@ -18,7 +26,7 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import LOOKUP, PREPARE, PutOperation
+from dynamo.core.coordinator.put_state import LOOKUP, PREPARE, PutOperation, RowLookup
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations
 from dynamo.core.coordinator.routing import Routing
@@ -26,6 +34,9 @@ from dynamo.core.quorum import levels
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
+
+# A row lookup may give up after this fraction of the put's time. Its client retries after a third.
+ROW_LOOKUP_SHARE = 4
 
 
 class IdLookup:
@@ -45,12 +56,48 @@ class IdLookup:
         self._copy = context.component(LocalCopy)
         self._failback = context.component(Failback)
         self._proceed = proceed
+        self._updates: dict[bytes, PutOperation] = {}  # waiting non-idempotent updates, by put id
 
     def is_synced_reader(self, op: PutOperation) -> bool:
         """Whether the put's absence on this node counts as evidence, as in a read (R4, X1)."""
         if op.ownership.next and self._me not in op.ownership.readers:
             return False
         return self._replica.trust.serves_reads(op.partition)
+
+    def may_be_behind(self, op: PutOperation) -> bool:
+        """Whether this replica may lack an acknowledged write of the put's key."""
+        if not self.is_synced_reader(op) or self._detector.has_stalled():
+            return True
+        return self._detector.catch_up.may_be_behind(op.partition, op.local.readers)
+
+    def ask_for_row(self, op: PutOperation) -> bool:
+        """Begin a row lookup. Return False if no replica is worth waiting for."""
+        others = self._detector.in_order([name for name in op.local.readers if name != self._me])
+        if not others or (op.quorum.w == 1 and not self._detector.any_up(others)):
+            return False
+        now_ms, wait_ms = self._turn.now_ms, self._operations.remaining_ms(op) // ROW_LOOKUP_SHARE
+        interval_ms = max(1, min(self._config.replica_timeout_ms, wait_ms // 2))
+        op.row_lookup = RowLookup(interval_ms, now_ms + wait_ms - wait_ms % interval_ms)
+        if op.open:
+            self._operations.schedule(op, now_ms + interval_ms)
+        else:
+            self._operations.add(op, now_ms + interval_ms)
+        self._stats["row_lookups"] += 1
+        return self.ask_quorum(op, others, self.is_synced_reader(op))
+
+    def joins_earlier_attempt(self, op: PutOperation) -> bool:
+        """Leave a non-idempotent update to an attempt that is waiting here, if there is one.
+
+        Two attempts that waited separately could both be applied, if the row moved in between (T4).
+        """
+        earlier = self._updates.get(op.value[dvv.PUT_ID])
+        if earlier is None or earlier.key != op.key:
+            return False
+        if op.request.attempt > earlier.request.attempt:
+            earlier.client, earlier.client_req = op.client, op.client_req
+            for name in list(earlier.waiting):
+                self._send(earlier, name)
+        return True
 
     def ask_quorum(self, op: PutOperation, nodes: list[str], self_counts: bool) -> bool:
         """Ask these nodes, and wait for a quorum. Return False if no response is needed."""
@@ -64,6 +111,8 @@ class IdLookup:
         """Ask these nodes, and wait for `needed` responses."""
         op.enter(LOOKUP, self)
         op.lookups_needed = needed
+        if op.at_most_once:
+            self._updates[op.value[dvv.PUT_ID]] = op
         for name in nodes:
             self._send(op, name)
 
@@ -81,7 +130,8 @@ class IdLookup:
             put_id=op.value[dvv.PUT_ID],
             failback_ms=self._failback.remaining_ms(),
         )
-        if op.size > LARGE_BYTES and op.is_owner and self._routing.streams.supports(name):
+        may_be_large = op.size > LARGE_BYTES or op.row_lookup is not None
+        if may_be_large and op.is_owner and self._routing.streams.supports(name):
             check = self._replica.record(op.storage_key)[:CHECKSUM_BYTES]
             lookup = m.AskIdUnlessSame(**asdict(lookup), check=check)
         self.replies.ahead.append((name, lookup))
@@ -92,7 +142,7 @@ class IdLookup:
             return
         del op.waiting[sender]
         self._failback.on_id_is(op, sender, message)
-        if message.counts and sender in op.local.readers:
+        if is_synced := message.counts and sender in op.local.readers:
             op.has_synced_row = True
         if message.obj:
             self._copy.merge_remote(op, message.obj)
@@ -103,14 +153,22 @@ class IdLookup:
         if message.known:
             self._stats["ids_found"] += 1
             op.purged_actors = []
-        op.lookups_needed -= 1
-        if message.known or not op.lookups_needed:
+        if op.row_lookup is not None:
+            op.row_lookup.responders.add(sender)
+        if is_synced or op.row_lookup is None:
+            op.lookups_needed -= 1
+        if message.known or not op.lookups_needed or not op.waiting:
             self._finish(op)
 
     def _finish(self, op: PutOperation) -> None:
+        self._forget(op)
         op.phase = PREPARE
         op.waiting.clear()
         self._proceed(op)
+
+    def _forget(self, op: PutOperation) -> None:
+        if op.at_most_once:
+            self._updates.pop(op.value[dvv.PUT_ID], None)
 
     def on_timeout(self, op: PutOperation, now_ms: int) -> int:
         """Stop waiting for responses, and continue the put."""
@@ -119,16 +177,39 @@ class IdLookup:
         due_ms = max(due_ms, min(self._routing.transfer_due_ms(op), halfway_ms))
         if now_ms < due_ms and not (op.may_degrade and now_ms >= op.degrade_ms):
             return due_ms
+        row_lookup = op.row_lookup
+        if row_lookup is not None and not self._may_give_up(op, row_lookup):
+            self._ask_fallbacks(op, row_lookup)
+            return now_ms + row_lookup.interval_ms
         self._stats["questions_unanswered"] += 1
         op.purged_actors = []
         self._finish(op)
+        if row_lookup is not None:
+            return now_ms  # the put does not wait for the same replicas again
         timeout_ms = self._config.replica_timeout_ms
         if op.may_degrade:
             timeout_ms = self._operations.wait_per_node_ms(op, timeout_ms, 0)
         return now_ms + timeout_ms
 
+    def _may_give_up(self, op: PutOperation, row_lookup: RowLookup) -> bool:
+        """Whether a put can succeed without the silent replicas, and has waited long enough."""
+        silent = [name for name in op.waiting if name in op.local.readers]
+        if self._turn.now_ms < row_lookup.until_ms and self._detector.any_up(silent):
+            return False
+        return op.may_degrade or 1 + len(row_lookup.responders) >= op.quorum.w
+
+    def _ask_fallbacks(self, op: PutOperation, row_lookup: RowLookup) -> None:
+        """Ask further fallback nodes, and the silent replicas again, which may be reachable too."""
+        fallbacks = self._routing.fallbacks(op.partition) if op.options.flags & m.SLOPPY else []
+        unasked = [x for x in fallbacks if x not in row_lookup.fallbacks][: len(op.local.readers)]
+        if unasked and 1 + len(row_lookup.responders) < op.quorum.w:
+            row_lookup.fallbacks += unasked
+            for name in [*(x for x in op.waiting if x in op.local.readers), *unasked]:
+                self._send(op, name)
+
     def on_deadline(self, op: PutOperation) -> None:
-        """Do nothing, because only the operation table refers to the put."""
+        """Forget a put that has timed out."""
+        self._forget(op)
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Repeat the lookup after an epoch rejection, using the current replicas.

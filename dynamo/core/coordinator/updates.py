@@ -29,7 +29,7 @@ Invariants
   T4  A non-idempotent update is applied exactly once, or at most once if its client was told that
       the outcome is unknown.
   T6  An update removes only what its operations name, and what a delete in its row has removed.
-  T7  A remove or delete that has read the retry of an addition also removes its first attempt.
+  T7  A remove or delete that has read the retry of an update also removes its first attempt.
 """
 
 from __future__ import annotations
@@ -54,11 +54,12 @@ from dynamo.core.values.crdt import NAMES, OutOfBounds, TypeMismatch, UnseenAdd
 from dynamo.core.values.crdt_siblings import deleted_state, is_state
 
 _unpack = msgspec.msgpack.Decoder().decode
-# Any update may add its actor to the version vector, a gap before it, and the start of a lifetime.
-_ACTOR_ENTRY_BYTES = 96
+# Any update may add its actor to the version vector, a gap before it, the start of a lifetime, and
+# its tag if it was resent.
+_ACTOR_ENTRY_BYTES = 128
 EXPIRED_STATES_MAX = 3  # that an update leaves in its row
 # A tag adds 8 bytes to each element. So that bulk loads keep the capacity of a set, an update with
-# more changes has none if the value exceeds this share of the size limit.
+# more additions has none if the value exceeds this share of the size limit.
 TAGGED_CHANGES_MAX, TAGGED_SHARE = 10, 16
 
 
@@ -200,11 +201,12 @@ class CrdtUpdate:
         return *value[: dvv.PAYLOAD], payload
 
     def _tag(self, put_id: bytes) -> int:
-        """The tag for the dots of this update, or 0 if it needs none or has no room for one."""
-        if not self.repeatable or all(op[1] == crdt.REMOVE for op in self._ops):
+        """The tag of this update and its dots, or 0 if it needs none or has no room for one."""
+        if not self.repeatable:
             return 0
+        additions = sum(op[1] != crdt.REMOVE for op in self._ops)
         size = self._ops_bytes + sum(map(len, self._inputs))
-        if len(self._ops) > TAGGED_CHANGES_MAX and size > self.size_max // TAGGED_SHARE:
+        if additions > TAGGED_CHANGES_MAX and size > self.size_max // TAGGED_SHARE:
             return 0
         return tag_of_put(put_id)
 

@@ -99,7 +99,7 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from dynamo.core.values.crdt_siblings import tombstone_payload
+from dynamo.core.values.crdt_siblings import as_resent, tombstone_payload
 from dynamo.core.values.expiry import as_expiry_change, with_expiry
 from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -154,6 +154,8 @@ class Writes:
         checked = self._as_retry_if_late(request, deadline_ms)
         op = self._create_operation(client, checked, deadline_ms, storage_key, ownership)
         flags = request.flags
+        if op.at_most_once and self.lookup.joins_earlier_attempt(op):
+            return
         if self._detector.one_way and (op.is_owner or op.at_most_once) and not checked.attempt:
             self._check_reachable(op)  # this node cannot send, but another one may coordinate
         if flags & RESERVE and not request.attempt:
@@ -324,15 +326,18 @@ class Writes:
         a missing row would be taken for "no value" and an overwrite would become a sibling, and an
         update whose result would be wrong if its row were out of date.
         """
-        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if op.owners[0] != self._me:
             self._failback.has_substituted = True
         if op.last_write_wins:
             self._use_last_write_wins(op, attempt)
         must_ask = attempt > 0 and not op.at_most_once
+        if attempt:
+            self._note_retry(op)
         if op.options.flags & UPDATE:
-            self._note_retry(op, attempt)
+            if self._needs_row(op) and self.lookup.ask_for_row(op):
+                return
             must_ask = must_ask or self._may_be_stale(op)
+        self._operations.add(op, self._turn.now_ms + self._config.replica_timeout_ms)
         if must_ask or op.options.mode == AUTO:
             is_synced = self.lookup.is_synced_reader(op)
             if must_ask or not is_synced:
@@ -342,6 +347,12 @@ class Writes:
             elif self._turn.now_ms < self._failback.until_ms and self._ask_substitute(op):
                 return
         self._store_and_replicate(op)
+
+    def _needs_row(self, op: PutOperation) -> bool:
+        """Whether an update has yet to be applied, to a row that may be out of date (T8)."""
+        if not self.lookup.may_be_behind(op):
+            return False
+        return not self._is_applied(op, dvv.decode(self._replica.obj(op.storage_key)))
 
     def _may_be_stale(self, op: PutOperation) -> bool:
         """Whether an update depends on writes that other nodes may have coordinated.
@@ -362,10 +373,12 @@ class Writes:
         since_ms = self._turn.latest_ms - self._config.replica_timeout_ms
         return not any(value[dvv.STAMP_MS] > since_ms for value in values)
 
-    @staticmethod
-    def _note_retry(op: PutOperation, attempt: int) -> None:
+    def _note_retry(self, op: PutOperation) -> None:
+        """Tag a CRDT, so that a later delete also removes the first attempt of this put (T7)."""
         if isinstance(op.update, CrdtUpdate):
-            op.update.is_retry = attempt > 0
+            op.update.is_retry = True
+        elif op.update is None and op.value[dvv.FLAGS] & dvv.CRDT:
+            op.value = as_resent(op.value, self._config.value_bytes_max)
 
     @staticmethod
     def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
@@ -505,13 +518,15 @@ class Writes:
         return put_id in self._replica.superseded_ids or dvv.has_id(clock, put_id)
 
     def _resolve_context(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
-        """Return the context to supersede, or None after responding with CONFLICT."""
+        """Return the context to supersede, or None after CONFLICT or the start of a lookup."""
         mode, flags = op.options.mode, op.options.flags
         if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
         if clock and not flags & UPDATE and dvv.has_crdt(clock):
             if self._is_applied(op, clock):
                 return op.context
+            if self._asks_about_crdt(op):
+                return None
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
         if mode == CAUSAL or not clock:
             return self._context_to_supersede(op, clock)
@@ -556,6 +571,14 @@ class Writes:
         self.replies.fail(op, response)
         return None
 
+    def _asks_about_crdt(self, op: PutOperation) -> bool:
+        """Begin a row lookup if a plain value or a delete meets a CRDT that may be stale (T8).
+
+        A plain value is allowed if the CRDT was deleted. A tombstone needs the current tags (T7).
+        """
+        may_ask = not op.value[dvv.FLAGS] & dvv.CRDT and op.is_owner and op.row_lookup is None
+        return may_ask and self.lookup.may_be_behind(op) and self.lookup.ask_for_row(op)
+
     @staticmethod
     def _context_to_supersede(op: PutOperation, clock: dvv.Clock) -> dvv.Context:
         """Return the context to supersede, marking the put if it may be next to unread values."""
@@ -585,7 +608,8 @@ class Writes:
         op.maybe_applied = attempt > op.request.attempt  # the client tracks its own attempts
         op.may_wait = op.may_wait and not attempt
         self._use_last_write_wins(op, attempt)
-        self._note_retry(op, attempt)
+        if attempt:
+            self._note_retry(op)
         op.target_replicas(self._routing)
         try:
             if op.options.flags & DELETE and not op.is_owner:

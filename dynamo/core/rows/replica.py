@@ -72,6 +72,7 @@ class Replica:
         self.identity = ReplicaIdentity(context, self.ids)
         self.trust = context.trust
         self.refused_ms = -1  # when an object was last refused for lack of space
+        self.on_refusal: Callable[[], None] = lambda: None  # see `catch_up`
         self.hinted_ms = -1  # when a hint was last delivered to this node
         self.net_bytes = 0  # row bytes added minus removed since startup, ignoring range deletes
         self.has_lost_rows = False  # if so, `handle_lost_rows` must process the loss
@@ -191,6 +192,7 @@ class Replica:
         ):
             return True
         self.refused_ms = self.turn.now_ms
+        self.on_refusal()
         return False
 
     def _write(self, storage_key: bytes, old: bytes, obj: bytes, is_put: bool = False) -> bytes:
@@ -435,6 +437,8 @@ class Replica:
             )
             if may_conflict := len(clock) > 0:
                 new, superseded = self.apply_superseded(storage_key, clock, new)
+                if value[dvv.FLAGS] & dvv.TOMBSTONE and value[dvv.PAYLOAD]:
+                    new = reconcile(new, self.may_renew)  # it deletes a resent update
         index = self.expiry_index
         if value[dvv.EXPIRES_MS] or value[dvv.FLAGS] not in _LIVE_FLAGS or not index.is_empty:
             index.update(storage_key, clock, new, self.superseded_ids, self._now)

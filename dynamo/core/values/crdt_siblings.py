@@ -12,7 +12,7 @@ A state records when its lifetime began (`SINCE` in `causal_context`). The new e
 place, under the same dot, and a merge of two rows prefers the later one.
 
 Deletes. A state that a delete has not seen survives it. That is wrong for the first attempt of a
-resent addition, if the delete has seen the retry. The tombstone of a state with resent updates
+resent update, if the delete has seen the retry. The tombstone of a state with resent updates
 therefore keeps its causal context as a payload, and a sibling that has nothing else is dropped.
 """
 
@@ -90,6 +90,16 @@ def _with_expiry(value: dvv.Value, expires_ms: int) -> dvv.Value:
 
 
 # --- deletes --------------------------------------------------------------------------------------
+
+
+def as_resent(value: dvv.Value, size_max: int) -> dvv.Value:
+    """Record in a whole state, such as that of a `touch`, that its put was resent."""
+    kind, known, removed, store = crdt.split_payload(value[dvv.PAYLOAD])
+    context, stamp_ms = CausalContext(known, removed), max(1, value[dvv.STAMP_MS])
+    context.resent[tag_of_put(value[dvv.PUT_ID])] = stamp_ms
+    context.forget_old_tags(stamp_ms)
+    payload = crdt.join_payload(kind, known, context.entries(), store)
+    return (*value[: dvv.PAYLOAD], payload) if len(payload) <= size_max else value
 
 
 def tombstone_payload(clock: dvv.Clock, context: dvv.Context) -> bytes:
