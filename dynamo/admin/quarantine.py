@@ -30,7 +30,7 @@ OLD_RELEASE, COMPARING, COMPARED = "old release", "comparing", "compared"
 POLL_S = 0.05
 # Why a node was not examined. These values are part of the JSON output.
 DOWN, DUPLICATE, OMITTED, UNKNOWN = "down", "duplicate", "omitted", "unknown"
-REMOVED, REVOKED = "removed", "revoked"
+QUARANTINING, REMOVED, REVOKED = "quarantining", "removed", "revoked"
 
 
 class KeyHolder(NamedTuple):
@@ -66,7 +66,14 @@ def find_holders(connection: AdminConnection, survey: Survey) -> list[KeyHolder]
     for address, status in survey.duplicate_replies.items():
         if status.get("taken_alone"):
             holders[address] = KeyHolder(status["node"], _parse_address(address), True)
-    return list(holders.values())
+    busy = quarantining(survey)
+    return [x for x in holders.values() if x.is_duplicate or x.name not in busy]
+
+
+def quarantining(survey: Survey) -> dict[str, int]:
+    """The members that have withdrawn their rows, and the partitions that each has yet to move."""
+    counts = {name: x.get("partitions_to_quarantine", 0) for name, x in survey.replies.items()}
+    return {name: count for name, count in counts.items() if count}
 
 
 def has_quarantined(status: reports.Status) -> bool:
@@ -94,6 +101,7 @@ def find_unexamined(
         revoked = revoked_names(connection) if removed else set()
     reasons = {x.name: DUPLICATE for x in survey.duplicates() if x.unreplicated_keys is None}
     reasons |= dict.fromkeys(survey.silent, DOWN)
+    reasons |= dict.fromkeys(quarantining(survey), QUARANTINING)
     joined = [name for name in members if members[name]["status"] in ("in", "leaving")]
     reasons |= {name: OMITTED for name in joined if name not in survey.ring.nodes}
     reasons |= {name: REVOKED if name in revoked else REMOVED for name in removed}
@@ -194,6 +202,6 @@ def release_keys(
         keys += batch["keys"]
         more = batch["more"]
         progress(ProgressReport(f"keys of {holder.name}", keys, None))
-        if more and not batch["keys"]:  # a removed node is waiting for the replicas
-            time.sleep(POLL_S)
+        if more and not batch["keys"] and holder.removal_state and action == "offer":
+            time.sleep(POLL_S)  # a removed node is waiting for the replicas
     return keys

@@ -15,6 +15,7 @@ from dynamo.admin.quarantine import (
     DUPLICATE,
     OLD_RELEASE,
     OMITTED,
+    QUARANTINING,
     REMOVED,
     REVOKED,
     UNKNOWN,
@@ -121,6 +122,8 @@ def _recovery_steps(reason: str, names: list[str]) -> str:
         f"the ring lacks. To recover them, {salvage}",
         OMITTED: "The node that responded first does not know of this member. If the URL names a "
         "removed node, leave it out. Then run this command again.",
+        QUARANTINING: "A member that is still moving its rows into quarantine cannot list them. "
+        f"Run this command again when {suggest.command('health')} no longer reports that.",
         REMOVED: "A removed node may hold writes that the ring lacks. If its disk still exists "
         "and it was removed without --discard, start it and run this command again. If it is "
         "running, its log shows whether the ring refuses its access key or secret. If it cannot "

@@ -12,15 +12,14 @@ use up that space in time, so they stay in memory. A crash loses them, as if the
 
 An unsynced partition still compares roots, so that it counts in reads again if it lacks nothing.
 
-A quarantine is too large for that space. A node that needs one serves no rows until it can write.
+A quarantine is too large for that space. A node that needs one keeps its rows withdrawn until it
+can write (see `marks`). With or without space, it handles no more messages than a paused node.
 
 Invariant
   N3  A node that cannot write stores no row, and neither votes nor responds to a sweep.
 """
 
 from __future__ import annotations
-
-from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
@@ -30,36 +29,32 @@ from dynamo.core.coordinator.requests import Operations
 from dynamo.core.hints.hint_delivery import OF_HINTS
 from dynamo.core.tombstones.marks import SweepMarks
 
-# The messages whose handlers write or promise something. Their senders retry them.
-_IGNORED = frozenset(
+# The messages that a paused node handles. Their handlers promise nothing, and store no row or check
+# for space first. Any other message is ignored, and its sender retries it.
+_HANDLED = frozenset(
     (
-        m.Promise,
-        m.Promised,
-        m.Vote,
-        m.Voted,
-        m.Registered,
-        m.Sweep,
-        m.Swept,
-        m.Bury,
-        m.Buried,
-        m.StateIs,
-        m.Leaves,
-        m.KeysAre,
-        m.Offer,
-        m.Offered,
-        m.DeletedAre,
+        # From clients.
+        *(m.Put, m.Get, m.Scan, m.Range, m.Wait, m.Ring, m.Status, m.Change),
+        # For the requests of clients.
+        *(m.Replicate, m.ReplicateOk, m.ReplicateBatch, m.BatchOk, m.Fetch, m.Fetched, m.Refused),
+        *(m.AskId, m.AskIdUnlessSame, m.IdIs, m.Forward, m.Forwarded, m.Chunk, m.ChunkOk),
+        *(m.RelayScan, m.RelayedScan, m.ListRange, m.RangeListed),
+        # Comparisons of rows.
+        *(m.State, m.Roots, m.RootsAre, m.Parents, m.Keys, m.Backlog, m.AskDeleted),
+        # Monitoring.
+        *(m.Ping, m.Pong, m.PingFor, m.PongFor, m.Busy, m.AskLag, m.LagIs),
+        # Cluster state.
+        *(m.Gossip, m.Buckets, m.Items, m.Register, m.Goal, m.Claim, m.AskFounder, m.FounderIs),
     )
 )
-_CLIENT_READS = frozenset((m.Get, m.Scan, m.Range, m.Wait))
 
 
 class WritePause:
     """Sets `Turn.is_paused`, and selects the messages that a paused node handles."""
 
     def __init__(self, context: NodeContext) -> None:
-        self._me = context.name
         self._turn = context.turn
-        self._outbox = context.outbox
+        self._trust = context.trust
         self._events = context.events
         self._cluster = context.component(ClusterState)
         self._operations = context.component(Operations)
@@ -74,19 +69,14 @@ class WritePause:
             self._operations.expire(lambda op: isinstance(op, PutOperation))
         else:
             self._cluster.save_heartbeats()
-            if self._marks.awaits_space:  # quarantine the rows before this step's requests (Y5)
+            if self._trust.is_withdrawn:  # a small quarantine ends before this step's requests
                 self._marks.run()
+        self._cluster.on_trust_changed()
 
-    def admit(self, sender: Any, message: m.Message) -> bool:
-        """Return whether a paused node may handle a message."""
-        kind = type(message)
-        if self._marks.awaits_space and type(sender) is bytes and kind in _CLIENT_READS:
-            assert isinstance(message, m.Request)
-            text = f"{self._me} has outdated rows, and no disk space to quarantine them"
-            self._outbox.append((sender, m.Failed(req=message.req, code=m.NOT_READY, text=text)))
+    def admit(self, message: m.Message) -> bool:
+        """Return whether a node that is paused, or has withdrawn its rows, may handle a message."""
+        if self._trust.is_withdrawn and type(message) in m.ROW_MESSAGES:
             return False
-        if isinstance(message, m.ReplicateOk):
-            return not message.req & OF_HINTS
-        if kind is m.RootsAre:
-            return not self._marks.awaits_space
-        return kind not in _IGNORED
+        if isinstance(message, m.ReplicateOk) and message.req & OF_HINTS:
+            return False
+        return type(message) in _HANDLED

@@ -113,6 +113,7 @@ class DiskStore(ABC):
     )  # fmt: skip
 
     engine: str
+    has_range_tombstones = False
     fixed_files: tuple[str, ...] = ()  # those that the engine never replaces while it is open
     keeps_cursors = False  # whether a `_cursor` may stay open across commits
 

@@ -53,6 +53,7 @@ class CorruptRange(NamedTuple):
 class MemoryStore:
     durability = "memory"
     engine = "memory"
+    has_range_tombstones = False
     slow_syncs = False
     slow_reads = False
     loader: Loader | None = None

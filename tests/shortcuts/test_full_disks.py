@@ -53,6 +53,5 @@ def test_full_ring_serves_reads(path, shortage):
         assert not path.put(connect(ring), "v", w="all")
         set_shortage(ring, ring.nodes, shortage)
         ring.advance(0.5)
-        needs_admission = (path.name, shortage) == ("consecutive reads", "disk_exhausted")
-        with (path.declined if needs_admission else path.taken)(first_reader(kv)):
+        with path.taken(first_reader(kv)):
             assert path.get(kv) == {"v"}

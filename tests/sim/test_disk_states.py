@@ -114,7 +114,13 @@ def isolated_clone(ring: Ring) -> None:
     assert clones.hosts[alias].node.trust.phase is Phase.YIELDED
 
 
-@produces("later run found", "purge missed", "current replica")
+@produces(
+    "later run found",
+    "quarantine needed",
+    "purge missed",
+    "quarantine completed",
+    "current replica",
+)
 def restore_of_one_node(ring: Ring) -> None:
     backup = back_up(ring, "n1")["n1"]
     delete_and_purge(ring, "deleted")

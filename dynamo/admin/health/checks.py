@@ -53,6 +53,7 @@ from dynamo.admin.health.node_checks import (
 )
 from dynamo.admin.health.purge_checks import bring_back, tombstones
 from dynamo.admin.health.quarantine_checks import quarantined_keys
+from dynamo.admin.quarantine import quarantining
 from dynamo.admin.survey import (
     LOSS_FIX,
     Survey,
@@ -222,8 +223,18 @@ def _growing_backlogs(survey: Survey) -> Iterator[Finding]:
 
 
 def anti_entropy(inputs: CheckInput) -> Iterator[Finding]:
-    unsure = [name for name, x in inputs.survey.replies.items() if not x.get("ready", True)]
-    if unsure:
+    withdrawn = quarantining(inputs.survey)
+    for name, count in withdrawn.items():
+        yield Finding(
+            f"{name} has an outdated disk, with {plural(count, 'partition')} left to quarantine",
+            suggest.from_node(WAIT_COMMAND),
+            "reads and writes rely on the other replicas in the meantime",
+            RECOVERING,
+            True,
+            nodes=(name,),
+        )
+    unready = [name for name, x in inputs.survey.replies.items() if not x.get("ready", True)]
+    if unsure := [name for name in unready if name not in withdrawn]:
         yield Finding(
             f"{join_words(unsure)} {_is(unsure)} still syncing with other replicas",
             suggest.from_node(WAIT_COMMAND),

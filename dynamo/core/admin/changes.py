@@ -175,7 +175,8 @@ class ChangeHandler:
                 f"unknown operation {command!r}: expected one of {', '.join(self.handlers)}"
             )
         closed = self._cluster.closed
-        if closed and command not in ("drain", "aside", "secret") and not self._cluster.draining:
+        is_exempt = self._cluster.draining or closed == self._cluster.withdrawal
+        if closed and command not in ("drain", "aside", "secret") and not is_exempt:
             raise Refusal(closed[1], code="wrong_state")
         return handler(arguments)
 

@@ -183,7 +183,7 @@ class Inspection:
             "cluster": self._ring_name,
             "version": VERSION,
             "build": self.build,
-            "ready": self._exchange.ready and self._replica.trust.confirmed,
+            "ready": self._exchange.ready and self._replica.trust.may_serve,
             "draining": self._cluster.draining,
             "door": self.auth_mode,
             "boot": replica.identity.boot,
@@ -234,7 +234,7 @@ class Inspection:
     def _unsynced(self) -> list[int]:
         """Return the partitions that this node serves reads of, but without counting toward R."""
         trust = self._replica.trust
-        if self._exchange.ready and trust.confirmed and not trust.has_work:
+        if self._exchange.ready and trust.may_serve and not trust.has_work:
             return []
         return [
             partition
@@ -287,7 +287,7 @@ class Inspection:
         trees = self._replica.trees
         return {
             "node": self._name,
-            "ready": self._exchange.ready and self._replica.trust.confirmed,
+            "ready": self._exchange.ready and self._replica.trust.may_serve,
             "hints": sum(owed.values()),
             "owed": owed,
             "roots": {str(partition): f"{root:016x}" for partition, root in trees.roots().items()},

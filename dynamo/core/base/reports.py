@@ -136,6 +136,7 @@ class Identity(TypedDict):
     taken_alone: NotRequired[int]
     set_aside: NotRequired[int]
     set_aside_moved: NotRequired[int]  # those in partitions that it does not own; since 0.8.0
+    partitions_to_quarantine: NotRequired[int]  # while its rows are withdrawn; since 0.9.0
     set_aside_by_removed: NotRequired[dict[str, RemovedHolder]]
     returned: NotRequired[dict[str, ReturnedNode]]
     removal_state: NotRequired[str]  # on a removed node, as in `ReturnedNode`; otherwise ""

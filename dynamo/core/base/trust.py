@@ -1,9 +1,10 @@
 """The states that decide how far a node trusts its disk, and the transitions between them.
 
-Detectors report events, and other components ask what they may do. There are three state machines:
+Detectors report events, and other components ask what they may do. There are four state machines:
 
     Disk        what is known about the disk's past      `identity`, `rollback`
     Phase       whether this process may serve           `duplicates`, `rollback`
+    Rows        whether the stored rows may be used      `marks`
     Partition   whether a partition counts in reads      `sync_status`, `marks`, `lost_rows`
 
 An event changes nothing in a state that is not one of its sources. The manual has a row for each
@@ -53,6 +54,13 @@ class Phase(Enum):
     YIELDED = auto()  # a duplicate that has served
 
 
+class Rows(Enum):
+    """Whether this node's rows and hints may be read, written and sent."""
+
+    IN_SERVICE = auto()
+    WITHDRAWN = auto()  # some have missed a purge, and are not in quarantine yet
+
+
 class Partition(Enum):
     """How complete this node's replica of a partition is known to be."""
 
@@ -93,6 +101,9 @@ PEERS_REPLIED = _on("peers replied", [Phase.ASKING, Phase.ALONE], Phase.VERIFIED
 DUPLICATE_AT_START = _on("duplicate at start", [Phase.CLAIMING, Phase.ASKING], Phase.REFUSED)
 DUPLICATE_LATER = _on("duplicate while serving", [Phase.ALONE, Phase.VERIFIED], Phase.YIELDED)
 
+QUARANTINE_NEEDED = _on("quarantine needed", [Rows.IN_SERVICE], Rows.WITHDRAWN)
+QUARANTINE_COMPLETED = _on("quarantine completed", [Rows.WITHDRAWN], Rows.IN_SERVICE)
+
 _SERVING: list[Enum] = [Partition.OVERRIDDEN, Partition.SYNCED]
 WRITES_MISSED = _on("writes missed", _SERVING, Partition.UNSYNCED)
 CORRUPTION = _on("corruption", _SERVING, Partition.UNSYNCED)
@@ -123,8 +134,11 @@ class DiskTrust:
         self.taken: Counter[str] = Counter()  # the transitions of this run, by event
         self.disk = Disk.INTACT
         self.phase = Phase.STARTING
-        # Functions of the phase. They are stored, because every step reads them.
-        self.confirmed = False  # this node may serve, and count in quorums
+        self.rows = Rows.IN_SERVICE
+        # Functions of these states. They are stored, because every step reads them.
+        self.is_withdrawn = False  # no request or background job may use a row
+        self.confirmed = False  # this process has passed its checks
+        self.may_serve = False  # it is confirmed and has its rows, so it may count in quorums
         self.claims_only = False  # it may send nothing but claims to other nodes
         self.may_have_missed_gc = False  # it must ask its peers before it moves rows (see `marks`)
         self.has_new_data = False  # data was stored since the boot number last increased
@@ -146,7 +160,7 @@ class DiskTrust:
     # --- the node ---------------------------------------------------------------------------------
 
     def report(self, transition: Transition) -> None:
-        """Apply an event of the disk or of the process."""
+        """Apply an event of the disk, the process or the rows."""
         event, sources, target = transition
         if isinstance(target, Disk) and self.disk in sources:
             self.disk = target
@@ -154,8 +168,12 @@ class DiskTrust:
             self.phase = target
             self.confirmed = target in (Phase.ALONE, Phase.VERIFIED, Phase.YIELDED)
             self.claims_only = target is Phase.CLAIMING or self.is_duplicate
+        elif isinstance(target, Rows) and self.rows in sources:
+            self.rows = target
+            self.is_withdrawn = target is Rows.WITHDRAWN
         else:
             return
+        self.may_serve = self.confirmed and not self.is_withdrawn
         self.taken[event] += 1
 
     @property
@@ -191,12 +209,12 @@ class DiskTrust:
 
     def counts_toward_r(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
-        return self.confirmed and self.partitions[partition] is _SYNCED
+        return self.may_serve and self.partitions[partition] is _SYNCED
 
     def serves_reads(self, partition: int) -> bool:
         """Like `counts_toward_r`, with an operator's override. Votes and purges must not use it."""
         return self.counts_toward_r(partition) or (
-            self.partitions[partition] is _OVERRIDDEN and self.confirmed
+            self.partitions[partition] is _OVERRIDDEN and self.may_serve
         )
 
     def freshness(self, partition: int) -> int:
@@ -206,7 +224,7 @@ class DiskTrust:
     @property
     def serves_any_reads(self) -> bool:
         """Whether `serves_reads` holds for some partition."""
-        return self.confirmed and (_SYNCED in self.partitions or _OVERRIDDEN in self.partitions)
+        return self.may_serve and (_SYNCED in self.partitions or _OVERRIDDEN in self.partitions)
 
     @property
     def synced_partitions(self) -> bytes:

@@ -315,8 +315,8 @@ class ClusterState:
             self.block_reasons.pop(reason, None)
         self.closed = self._closed_reason()
 
-    def on_phase_changed(self) -> None:
-        """Start or stop rejecting requests, as the new phase requires (see `trust`)."""
+    def on_trust_changed(self) -> None:
+        """Start or stop rejecting requests, as the new state requires (see `trust`)."""
         self.closed = self._closed_reason()
 
     # --- derived state ----------------------------------------------------------------------------
@@ -472,7 +472,16 @@ class ClusterState:
             return NOT_READY, (
                 f"{self.name} has just started and is checking its state with its peers"
             )
-        return None
+        return self.withdrawal
+
+    @property
+    def withdrawal(self) -> tuple[int, str] | None:
+        """The rejection of a node that has withdrawn its rows (see `marks`), or None."""
+        if not self._trust.is_withdrawn:
+            return None
+        if self.turn.is_paused:
+            return NOT_READY, f"{self.name} has outdated rows, and no disk space to quarantine them"
+        return NOT_READY, f"{self.name} is moving its outdated rows into quarantine"
 
     # --- changes ----------------------------------------------------------------------------------
 

@@ -196,6 +196,8 @@ class IdLookup:
         silent = [name for name in op.waiting if name in op.local.readers]
         if self._turn.now_ms < row_lookup.until_ms and self._detector.any_up(silent):
             return False
+        if 1 + len(row_lookup.responders.intersection(op.local.readers)) < op.quorum.pw:
+            return False
         return op.may_degrade or 1 + len(row_lookup.responders) >= op.quorum.w
 
     def _ask_fallbacks(self, op: PutOperation, row_lookup: RowLookup) -> None:

@@ -141,6 +141,9 @@ class Scanning:
             if deadline_ms <= self._turn.now_ms:
                 self._stats["expired"] += 1
                 continue
+            if self._replica.trust.is_withdrawn and self._cluster.closed:  # since it was queued
+                self._relay.fail(client, message.req, *self._cluster.closed)
+                continue
             if self._relay.reject_if_over_budget(client, message.req):
                 continue
             if (page := self._page(message)) is None:

@@ -28,6 +28,7 @@ import msgspec
 from dynamo.core.base import groups
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.base.storage_keys import (
     full_key_of,
@@ -375,24 +376,31 @@ class Hints:
         """Whether this node is known to have no hints."""
         return not self.pending and not self.uncounted
 
-    def quarantine_partition(self, partition: int, is_recent: EntryTest = lambda _: False) -> int:
-        """Move a partition's hints aside for review, except recent entries. Return their number."""
-        count = 0
-        for storage_key, _ in self._store.scan(HINTS, *ring.partition_range(partition)):
-            row = self.row(storage_key)
-            if row is None or (not row.obj and self._replica.obj(storage_key)):
-                continue  # the local row that it refers to has stayed in service
-            kept, outdated = split_outdated(dvv.decode(row.obj), is_recent)
-            if outdated:
-                record = encode_record(storage_key, dvv.encode(outdated))
-                quarantine_row(self._store, storage_key, record)
-            count += bool(outdated or not kept)
-            if kept:
-                self.write(storage_key, row._replace(obj=dvv.encode(kept)))
-                continue
-            self.set_targets(storage_key, row, [])
-            self.stats["hints_discarded"] += len(row.hint_targets)
-        return count
+    def quarantine(self, storage_key: bytes, is_recent: EntryTest) -> bool:
+        """Move a hint aside for review, except its recent entries. Return False if all are."""
+        row = self.row(storage_key)
+        if row is None or (not row.obj and self._replica.obj(storage_key)):
+            return False  # the local row that it refers to has stayed in service
+        kept, outdated = split_outdated(dvv.decode(row.obj), is_recent)
+        if outdated:
+            record = encode_record(storage_key, dvv.encode(outdated))
+            quarantine_row(self._store, storage_key, record)
+        if kept:
+            self.write(storage_key, row._replace(obj=dvv.encode(kept)))
+        else:
+            self._discard_row(storage_key, row)
+        return bool(outdated or not kept)
+
+    def _discard_row(self, storage_key: bytes, row: HintRow) -> None:
+        """Delete a hint without delivering it."""
+        self.set_targets(storage_key, row, [])
+        self.stats["hints_discarded"] += len(row.hint_targets)
+
+    def delete_rows(self, budget: RowBudget) -> None:
+        """Delete the first hints, if deleting all of them at once would take too long."""
+        for storage_key, record in () if self._store.has_range_tombstones else budget.scan(HINTS):
+            if row := self.read(storage_key, record):
+                self._discard_row(storage_key, row)
 
     def discard(self) -> None:
         """Delete all hints."""

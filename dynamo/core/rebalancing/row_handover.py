@@ -41,6 +41,7 @@ from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.read_ahead import ReadAhead
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
@@ -61,6 +62,7 @@ WAIT_MS = 200  # polling interval for conditions that no message signals
 # Interval between scans for rows of unowned partitions; ring changes also trigger one. Drops are
 # logged together, once the ring has been stable for this long.
 SCAN_MS = 5_000
+DROP_ROWS, DROP_PAUSE_MS = 256, 10  # per step, on an engine that deletes each row separately
 SHOWN_MAX = 64
 STALLED_MS = 60_000  # a handover that a replica blocks for this long is reported as stalled
 THROTTLED = "limited by transfer_bytes_per_s or by the link"
@@ -109,13 +111,14 @@ class _ReplicaProgress:
 class _Handover:
     """A partition to hand over, with its ownership record and its Merkle root at the start."""
 
-    __slots__ = ("ownership", "partition", "root", "since_ms", "walks", "why")
+    __slots__ = ("is_dropping", "ownership", "partition", "root", "since_ms", "walks", "why")
 
     def __init__(self, partition: int, ownership: Ownership, root: int, now_ms: int) -> None:
         self.partition = partition
         self.ownership = ownership
         self.root = root
         self.since_ms = now_ms
+        self.is_dropping = False  # some of its rows are gone
         self.walks = {name: _ReplicaProgress(partition) for name in ownership.current}
         self.why = ""
 
@@ -142,6 +145,7 @@ class RowHandover:
         self._handovers: dict[int, _Handover] = {}
         self._sent: dict[int, tuple[int, str]] = {}  # request -> (partition, replica)
         self._dropped = [0, 0]  # dropped partitions and rows, not yet logged
+        self._drop_budget = RowBudget(self._store, DROP_ROWS)  # shared by one step's partitions
         self._seen = -1
         self._scan_due_ms = 0
         self._due_ms = 0
@@ -165,7 +169,7 @@ class RowHandover:
             self._seen = seen
             self._scan_due_ms = now_ms + SCAN_MS
             self._scan(now_ms)
-        busy = 0
+        busy, self._drop_budget = 0, RowBudget(self._store, DROP_ROWS)
         self._due_ms = self._scan_due_ms
         for handover in list(self._handovers.values()):
             if self._advance(handover, now_ms, busy < self._config.transfer_arcs):
@@ -250,6 +254,7 @@ class RowHandover:
 
     def _restart(self, handover: _Handover) -> None:
         self.stats["orphans_changed"] += 1
+        handover.is_dropping = False
         handover.root = self._trees.root(handover.partition)
         for walk in handover.walks.values():
             self._sent.pop(walk.req, None)
@@ -274,13 +279,27 @@ class RowHandover:
         for walk in stale:  # O4: renew the confirmation with an empty offer
             walk.done_ms = -1
             self._due_ms = now_ms
-        if not stale:
+        if not stale and self._delete_rows(handover, now_ms):
             # The root did not change while the pages were read, so this count is exact.
             rows = walks[0].rows
             self._replica.drop(handover.partition)
             self.stats["arcs_dropped"] += 1
             self._dropped = [self._dropped[0] + 1, self._dropped[1] + rows]
             del self._handovers[handover.partition]
+
+    def _delete_rows(self, handover: _Handover, now_ms: int) -> bool:
+        """Delete the next rows, and return whether the rest of the partition can be dropped."""
+        partition, budget = handover.partition, self._drop_budget
+        self._replica.delete_rows(budget, *ring.partition_range(partition))
+        is_empty = self._trees.known(partition) and not self._trees.rows_of(partition)
+        if is_empty or not budget.is_spent:
+            return True
+        if not handover.is_dropping:
+            handover.is_dropping = True
+            self._replica.disown(partition)
+        handover.root, handover.why = self._trees.root(partition), "its rows are being deleted"
+        self._due_ms = min(self._due_ms, now_ms + DROP_PAUSE_MS)
+        return False
 
     def _send(self, handover: _Handover, name: str, walk: _ReplicaProgress, now_ms: int) -> None:
         rest = walk.at, ring.partition_range(handover.partition)[1]

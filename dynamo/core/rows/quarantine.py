@@ -61,10 +61,9 @@ def delete_quarantined(store: Store, storage_key: bytes) -> None:
     store.delete(COMPARED, EARLIER + storage_key)
 
 
-def mark_earlier(store: Store, start: bytes, end: bytes) -> None:
-    """Exclude the values that are quarantined in a range from being reinstated."""
-    for storage_key, _ in store.scan(ASIDE, start, end):
-        store.put(COMPARED, EARLIER + storage_key, b"")
+def mark_earlier(store: Store, storage_key: bytes) -> None:
+    """Exclude the quarantined values of a key from being reinstated."""
+    store.put(COMPARED, EARLIER + storage_key, b"")
 
 
 def take_reinstated(store: Store, storage_key: bytes, record: bytes) -> dvv.Clock:

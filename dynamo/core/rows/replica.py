@@ -17,11 +17,12 @@ from typing import Any
 from dynamo.core.base import groups
 from dynamo.core.base.messages import BatchRow, Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import ASIDE, COMPARED, CORRUPT, OBJECTS
 from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
-from dynamo.core.rows.conflict_counts import conflict_entry, entry_of_record
+from dynamo.core.rows.conflict_counts import conflict_entry
 from dynamo.core.rows.disk_reserve import DiskReserve
 from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.forks import Forks
@@ -262,56 +263,56 @@ class Replica:
         prefix = self.identity.prefix(partition_of_storage_key(storage_key))
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         self.identity.retired_actors.add(storage_key, clock, prefix)
-        self._remove(storage_key, record)
-        self._count_conflict(storage_key, clock, [])
-        self.expiry_index.update(storage_key, clock, [], (), self._now)
+        self._remove(storage_key, record, clock)
         if self.missing.pop(storage_key, self) is None:
             self._store.delete(CORRUPT, storage_key)
 
-    def _remove(self, storage_key: bytes, record: bytes) -> None:
+    def _remove(self, storage_key: bytes, record: bytes, clock: dvv.Clock) -> None:
+        """Delete a row. `clock` is empty if the record is corrupt."""
         self._store.delete(OBJECTS, storage_key)
         self.net_bytes -= len(storage_key) + len(record)
         self.trees.change(storage_key, tree_hash(record), -1)
+        self._count_conflict(storage_key, clock, [])
+        self.expiry_index.update(storage_key, clock, [], (), self._now)
+        if not clock:
+            self.trees.begin(partition_of_storage_key(storage_key))
+            self.expiry_index.schedule_check(partition_of_storage_key(storage_key))
 
-    def quarantine_partition(self, partition: int, is_recent: EntryTest = lambda _: False) -> int:
-        """Move a partition's rows aside for review, and return their number.
+    def quarantine(self, storage_key: bytes, record: bytes, is_recent: EntryTest) -> bool:
+        """Move a row aside for review, except its recent entries. Return False if all are."""
+        clock = clock_of(storage_key, record)
+        kept, outdated = split_outdated(clock, is_recent)
+        if not kept:
+            quarantine_row(self._store, storage_key, record)
+            self._remove(storage_key, record, clock)
+        elif outdated:
+            aside = encode_record(storage_key, dvv.encode(outdated))
+            quarantine_row(self._store, storage_key, aside)
+            self.expiry_index.update(storage_key, clock, kept, self.superseded_ids, self._now)
+            self._write(storage_key, record, dvv.encode(kept))
+            self._count_conflict(storage_key, clock, kept)
+        return bool(outdated or not kept)
 
-        The recent entries of a row stay in service.
-        """
-        rows, (start, end) = 0, ring.partition_range(partition)
-        for storage_key, record in self._store.scan(OBJECTS, start, end):
-            kept, outdated = split_outdated(clock_of(storage_key, record), is_recent)
-            if kept and not outdated:
-                continue
-            rows += 1
-            if kept:
-                aside = encode_record(storage_key, dvv.encode(outdated))
-                quarantine_row(self._store, storage_key, aside)
-                self._write(storage_key, record, dvv.encode(kept))
-            else:
-                quarantine_row(self._store, storage_key, record)
-                self._remove(storage_key, record)
-        self.trees.drop(partition)
-        self.expiry_index.drop_partition(partition)
-        for storage_key, record in self._store.scan(OBJECTS, start, end):
-            self.trees.change(storage_key, tree_hash(record), 1)
-            self.trees.change_conflict(storage_key, 0, entry_of_record(storage_key, record))
-            clock = clock_of(storage_key, record)
-            self.expiry_index.update(storage_key, [], clock, self.superseded_ids, self._now)
-        self.ids.mark_incomplete(partition)
-        # The recorded final counters are as old as the rows.
-        self.identity.begin_generation(partition)
-        self.ledger.forget_counts(partition)
-        return rows
+    def delete_rows(self, budget: RowBudget, start: bytes = b"", end: bytes | None = None) -> None:
+        """Delete the first rows of a range, if deleting all of it at once would take too long."""
+        if not self._store.has_range_tombstones:
+            for storage_key, record in budget.scan(OBJECTS, start, end):
+                self._remove(storage_key, record, clock_of(storage_key, record))
 
-    def drop(self, partition: int) -> None:
-        """Delete a partition that other nodes now hold.
+    def disown(self, partition: int) -> None:
+        """Record that a partition is incomplete, before any of its rows is dropped.
 
         Its actors are retired too. Otherwise their entries would look like data loss if the
         partition returned.
         """
         self.identity.begin_generation(partition)
         self.ids.mark_incomplete(partition)  # the ids that its rows hold
+        self.trust.forget(partition)
+        self.ledger.mark_empty(partition)
+
+    def drop(self, partition: int) -> None:
+        """Delete a partition that other nodes now hold."""
+        self.disown(partition)
         start, end = ring.partition_range(partition)
         self._store.delete_range(OBJECTS, start, end)
         self._store.delete_range(CORRUPT, start, end)
@@ -321,8 +322,6 @@ class Replica:
         ]:
             del self.missing[storage_key]
         self.trees.drop(partition)
-        self.trust.forget(partition)
-        self.ledger.mark_empty(partition)
 
     def discard(self) -> None:
         """Delete all rows in all partitions."""

@@ -108,7 +108,7 @@ class RollbackDetector:
 
     def _advance(self, transition: Transition) -> None:
         self._trust.report(transition)
-        self._cluster.on_phase_changed()
+        self._cluster.on_trust_changed()
 
     def _begin(self, number: int) -> None:
         self.boot = number << IDENT_BITS | self._ident

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import COMPARED
 from dynamo.core.base.store import Store
 
@@ -47,9 +48,9 @@ class ComparedRows:
         summary = store.get(COMPARED, SUMMARY)
         self.cursor, self.counts = _decode_summary(summary) if summary else (b"", [0, 0, 0])
 
-    def entries(self, start: bytes, limit: int) -> Iterator[tuple[bytes, Difference]]:
-        """Yield up to `limit` entries in key order, from the storage key `start`."""
-        for key, record in list(self._store.scan(COMPARED, ROWS + start, ROWS_END, limit)):
+    def entries(self, start: bytes, budget: RowBudget) -> Iterator[tuple[bytes, Difference]]:
+        """Yield the next entries in key order, from the storage key `start`."""
+        for key, record in budget.scan(COMPARED, ROWS + start, ROWS_END):
             yield key[len(ROWS) :], _decode(record)
 
     def set(self, storage_key: bytes, difference: Difference | None) -> None:

@@ -11,6 +11,10 @@ Invariant
       of that partition. It keeps them for operator review and refills from the other replicas,
       unless all of them have missed it too (see `sync_status`).
 
+Such a node first *withdraws* all its rows, which needs no disk space: it rejects requests and
+exchanges no row. It then moves the outdated ones into quarantine (see `outdated_rows`). It records
+a partition's mark only after its last row, so a crash or a backup in between repeats the work.
+
 Every member responds before a purge, so an intact disk's marks are never below the cluster's. A
 joining node starts `AHEAD` above them, because a node that does not yet know it may be running a
 sweep.
@@ -38,16 +42,15 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.spaces import META, OBJECTS
-from dynamo.core.base.trust import PURGE_MISSED, Partition
-from dynamo.core.cluster import ring
+from dynamo.core.base.spaces import META
+from dynamo.core.base.trust import QUARANTINE_COMPLETED, QUARANTINE_NEEDED
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import GROWN
 from dynamo.core.coordinator.requests import Operations
-from dynamo.core.hints.hints import Hints
-from dynamo.core.rows.quarantine import EntryTest, mark_earlier, written_ms
+from dynamo.core.rows.quarantine import EntryTest, written_ms
 from dynamo.core.rows.replica import HINT_PARTITION, Replica
+from dynamo.core.tombstones.outdated_rows import OutdatedRows
 from dynamo.core.tombstones.row_gate import RowGate
 from dynamo.core.values import dvv
 
@@ -73,7 +76,7 @@ class SweepMarks:
         self._store = context.store
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
-        self._hints = context.component(Hints)
+        self._trust = trust = context.trust
         self._gossip = context.component(Gossip)
         self._gossip.on_state = self._on_state
         self._gossip.purged_ms = int.from_bytes(context.store.get(META, PURGED_AT) or b"", "big")
@@ -85,20 +88,18 @@ class SweepMarks:
         }
         self._above: dict[int, int] = {}  # marks that other nodes have issued or may be using
         self._base = int.from_bytes(context.store.get(META, b"swept") or b"", "big")
-        self._new = not self._base  # the disk was empty when this process started
         # Collections below this mark cannot have been missed.
         self._lowest = 0 if context.store.get(META, SKIPPED) is None else GROWN
         if context.store.undeleted:
             self._forget_all()
         # Earlier releases did not record the collections from before this disk's first sweep.
         for partition in list(self._cluster.newly_collected):
-            if self._cluster.collected[str(partition)].number <= self._base:
+            if partition not in self._swept and collected(self._cluster, partition) <= self._base:
                 del self._cluster.newly_collected[partition]
         self.has_work = False  # rows were quarantined
-        self.awaits_space = False  # rows must be quarantined, but the node cannot write
+        self._outdated = OutdatedRows(context, began_empty=not self._base)
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
-        trust = self._replica.trust
         trust.may_have_missed_gc = bool(self._swept or (self._base and trust.has_new_actors))
 
     def next_mark(self, partition: int) -> int:
@@ -145,7 +146,7 @@ class SweepMarks:
 
         A zero mark is stored per partition, so that the node checks with its peers at every start.
         """
-        self._base, self._new, self._lowest = 1, False, 0
+        self._base, self._lowest = 1, 0
         self._store.delete(META, SKIPPED)
         self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         for partition in range(self._cluster.table.partitions):
@@ -153,10 +154,9 @@ class SweepMarks:
         self._cluster.newly_collected.update(dict.fromkeys(map(int, self._cluster.collected)))
 
     def run(self) -> None:
-        """Withdraw partitions that missed a collection."""
+        """Withdraw the rows if a partition missed a collection, and quarantine the next of them."""
         cluster = self._cluster
         self._gate.begin()
-        self.awaits_space &= cluster.turn.is_paused
         if not self._base and cluster.confirmed and cluster.is_member(cluster.name):
             latest = max((mark.number for mark in cluster.collected.values()), default=0)
             self._base = latest + AHEAD
@@ -164,36 +164,47 @@ class SweepMarks:
             self._store.put(META, b"swept", self._base.to_bytes(8, "big"))
         if cluster.has_departed(cluster.name):  # all its rows are quarantined (see `returning`)
             cluster.newly_collected.clear()
+            self._outdated.pending.clear()
         is_current = not self.is_comparing and not cluster.newly_collected
         if not self._lowest and is_current and cluster.name in cluster.joined_names:
             self._lowest = GROWN
             self._store.put(META, SKIPPED, b"")
         # A store that has forgotten its sweeps serves its rows until it meets a peer.
-        is_alone = not self._gate.has_heard and len(cluster.member_names) > 1
-        if not cluster.newly_collected or (is_alone and self.is_comparing):
-            return
-        missed = {
+        has_met_peer = self._gate.has_heard or self._gate.has_missed
+        is_alone = not has_met_peer and len(cluster.member_names) > 1
+        if cluster.newly_collected and not (is_alone and self.is_comparing):
+            self._check_collections()
+        if self._trust.is_withdrawn and not cluster.turn.is_paused:
+            self._move_rows()
+
+    @property
+    def partitions_left(self) -> int:
+        """The number of partitions whose rows are withdrawn, and have yet to be quarantined."""
+        if not self._trust.is_withdrawn:
+            return 0
+        return len(self._outdated.pending.keys() | self._missed_collections())
+
+    def _missed_collections(self) -> dict[int, int]:
+        """The marks of the new collections whose sweeps this disk has missed, by partition."""
+        return {
             partition: mark
-            for partition in cluster.newly_collected
-            if (mark := collected(cluster, partition)) > self._swept.get(partition, 0)
+            for partition in self._cluster.newly_collected
+            if (mark := collected(self._cluster, partition)) > self._swept.get(partition, 0)
             and mark >= self._lowest
         }
-        if missed and cluster.turn.is_paused:
-            self._await_space()
+
+    def _check_collections(self) -> None:
+        missed = self._missed_collections()
+        if missed and self._cluster.turn.is_paused:  # check again when there is disk space
+            if not self._trust.is_withdrawn:
+                self._withdraw()
             return
         has_missed = False
         for partition, mark in missed.items():
             has_missed |= self._on_missed_collection(partition, mark)
-        cluster.newly_collected.clear()
+        self._cluster.newly_collected.clear()
         if has_missed:
-            self._gate.close()
-
-    def _await_space(self) -> None:
-        """Stop serving rows until they can be quarantined (see `write_pause`)."""
-        if not self.awaits_space:
-            self.awaits_space = True
-            self._operations.expire(lambda op: True)
-            self._gate.close()
+            self._withdraw()
 
     def _on_missed_collection(self, partition: int, mark: int) -> bool:
         """Handle a collection whose sweep this disk missed. Return whether rows may be outdated."""
@@ -202,9 +213,29 @@ class SweepMarks:
         may_be_outdated = self.is_comparing or 0 < self._base < mark
         if may_be_outdated and self._has_others(partition):
             self._quarantine(partition)
-        self.record_sweep(partition, mark)
+        if partition not in self._outdated.pending:
+            self.record_sweep(partition, mark)
+        elif partition not in self._swept:
+            self.record_sweep(partition, 0)  # so that the next run does not ignore the collection
         self._cluster.turn.sync = True
         return may_be_outdated
+
+    def _quarantine(self, partition: int) -> None:
+        self._outdated.add(partition, self._recent_entries(partition))
+
+    def _withdraw(self) -> None:
+        self._trust.report(QUARANTINE_NEEDED)
+        self._cluster.on_trust_changed()
+        self._operations.expire(lambda op: True)  # they may hold copies of the rows
+        self._gate.close()
+
+    def _move_rows(self) -> None:
+        for partition in self._outdated.advance():
+            self.record_sweep(partition, collected(self._cluster, partition))
+            self.has_work = self._cluster.turn.sync = True
+        if not self._outdated.pending:
+            self._trust.report(QUARANTINE_COMPLETED)
+            self._cluster.on_trust_changed()
 
     def _has_others(self, partition: int) -> bool:
         """Return whether another replica could refill the partition after a quarantine."""
@@ -230,18 +261,3 @@ class SweepMarks:
             )
 
         return is_recent
-
-    def _quarantine(self, partition: int) -> None:
-        self._operations.expire_partition(partition)  # they may hold copies of the rows
-        is_recent, rows, trust = self._recent_entries(partition), 0, self._replica.trust
-        is_empty = not self._store.keys(OBJECTS, *ring.partition_range(partition), 1)
-        if trust.partitions[partition] is not Partition.OUTDATED:
-            mark_earlier(self._store, *ring.partition_range(partition))
-        if not (self._new and is_empty) or trust.synced(partition):
-            rows = self._replica.quarantine_partition(partition, is_recent)
-        trust.resync(PURGE_MISSED, partition)
-        hints = self._hints.quarantine_partition(partition, is_recent)
-        if rows or hints:
-            self.has_work = True
-            self._replica.stats["rows_set_aside"] += rows
-            self._replica.events.append(("set aside", partition, rows, hints))

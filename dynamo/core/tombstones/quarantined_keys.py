@@ -28,6 +28,7 @@ from typing import Any
 
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.trust import NO_CURRENT_REPLICA
@@ -52,7 +53,6 @@ from dynamo.core.values import dvv
 
 ALL = "all "
 PAGE_ROWS = 5_000
-PAGE_BYTES = 4 << 20
 # Rows checked per step, and the pause afterwards that leaves time for client requests.
 STEP_ROWS, PAUSE_MS = 200, 20
 BATCH_KEYS = 1_000  # keys restored or purged per request; the caller repeats it
@@ -107,14 +107,15 @@ class QuarantinedKeys:
             self._restart_scan(now_ms)
         if self._due_ms is None or now_ms < self._due_ms:
             return
-        rows = list(self._store.scan(ASIDE, self._at, None, STEP_ROWS))
-        for storage_key, record in rows:
-            if self._is_needed(storage_key, record):
+        budget = RowBudget(self._store, STEP_ROWS)
+        for storage_key, record in budget.scan(ASIDE, self._at):
+            self._at = storage_key + b"\0"
+            if self._is_needed(storage_key, record, budget):
                 self._counted[partition_of_storage_key(storage_key)] += 1
             else:
                 delete_quarantined(self._store, storage_key)
-        if len(rows) == STEP_ROWS:
-            self._at, self._due_ms = rows[-1][0] + b"\0", now_ms + PAUSE_MS
+        if budget.is_spent:
+            self._due_ms = now_ms + PAUSE_MS
             return
         self._count, self._counts = self._counted.total(), self._counted
         waits = self._saw_unsynced
@@ -124,17 +125,16 @@ class QuarantinedKeys:
 
     def _reinstate_batch(self) -> None:
         """Return the next rows to service, of partitions that have no current replica."""
-        pending, rows, size = self._sync_status.to_reinstate, 0, 0
+        pending, budget = self._sync_status.to_reinstate, RowBudget(self._store, STEP_ROWS)
         for partition, start in list(pending.items()):
-            end = partition_range(partition)[1]
-            for storage_key, record in list(self._store.scan(ASIDE, start, end, STEP_ROWS + 1)):
-                if rows >= STEP_ROWS or size >= PAGE_BYTES:
-                    pending[partition] = storage_key
-                    return
-                rows, size = rows + 1, size + len(record)
+            for storage_key, record in budget.scan(ASIDE, start, partition_range(partition)[1]):
+                pending[partition] = storage_key + b"\0"
                 if clock := take_reinstated(self._store, storage_key, record):
+                    budget.spend(len(self._replica.obj(storage_key)))
                     self._replica.merge(partition, storage_key, dvv.encode(clock))
                     self._reinstated += 1
+            if budget.is_spent:
+                return
             del pending[partition]
             self._trust.resync(NO_CURRENT_REPLICA, partition)
             if self._reinstated:
@@ -144,19 +144,19 @@ class QuarantinedKeys:
     def _restart_scan(self, due_ms: int) -> None:
         self._at, self._counted, self._saw_unsynced, self._due_ms = b"", Counter(), False, due_ms
 
-    def _is_needed(self, storage_key: bytes, record: bytes) -> bool:
+    def _is_needed(self, storage_key: bytes, record: bytes, budget: RowBudget) -> bool:
         """Return whether a row has a value that this node lacks, or its partition is unsynced."""
         partition = partition_of_storage_key(storage_key)
         owner = self._cluster.name in self._cluster.table.ownerships[partition].current
         if owner and not self._trust.counts_toward_r(partition):
             self._saw_unsynced = True
             return True
-        return has_live_value(self._uncovered(storage_key, record))
+        return has_live_value(self._uncovered(storage_key, record, budget))
 
-    def _uncovered(self, storage_key: bytes, record: bytes) -> dvv.Clock:
-        return without_covered(
-            clock_of(storage_key, record), dvv.decode(self._replica.obj(storage_key))
-        )
+    def _uncovered(self, storage_key: bytes, record: bytes, budget: RowBudget) -> dvv.Clock:
+        obj = self._replica.obj(storage_key)
+        budget.spend(len(obj))
+        return without_covered(clock_of(storage_key, record), dvv.decode(obj))
 
     def next_due_ms(self) -> int | None:
         """When `run` is next due, or None once all rows are checked."""
@@ -207,29 +207,26 @@ class QuarantinedKeys:
     def _page(self, start: bytes, limit: int, outdated: bool = False) -> tuple[KeyValues, bytes]:
         """Scan up to `limit` rows. Return the keys found and a cursor, which is b"" at the end."""
         rows: KeyValues = []
-        count = size = 0
-        for storage_key, values in self._scan(start, limit, outdated):
-            count, start = count + 1, storage_key + b"\0"
+        budget = RowBudget(self._store, limit)
+        for storage_key, values in self._scan(start, budget, outdated):
+            start = storage_key + b"\0"
             if values:
                 rows.append((storage_key, values))
-                size += sum(len(value[dvv.PAYLOAD]) for value in values)
-            if size >= PAGE_BYTES:
-                return rows, start
-        return rows, start if count == limit else b""
+        return rows, start if budget.is_spent else b""
 
     def _scan(
-        self, start: bytes, limit: int, outdated: bool
+        self, start: bytes, budget: RowBudget, outdated: bool
     ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
         if self._trust.is_duplicate:
-            for storage_key, _ in self._store.scan(HINTS, start, None, limit):
-                yield storage_key, self._unreplicated_values(storage_key)
+            for storage_key, _ in budget.scan(HINTS, start):
+                yield storage_key, self._unreplicated_values(storage_key, budget)
         elif self._returning.is_active:
-            yield from self._returning.scan(start, limit, outdated)
+            yield from self._returning.scan(start, budget, outdated)
         else:
-            for storage_key, record in self._store.scan(ASIDE, start, None, limit):
-                yield storage_key, dvv.values_of(self._uncovered(storage_key, record))
+            for storage_key, record in budget.scan(ASIDE, start):
+                yield storage_key, dvv.values_of(self._uncovered(storage_key, record, budget))
 
-    def _unreplicated_values(self, storage_key: bytes) -> list[dvv.Value]:
+    def _unreplicated_values(self, storage_key: bytes, budget: RowBudget) -> list[dvv.Value]:
         """Return the values written through this process, unless another replica has them."""
         row, partition, replica = (
             self._hints.row(storage_key),
@@ -244,6 +241,7 @@ class QuarantinedKeys:
         if row is None or len(row.hint_targets) < others:
             return []
         obj = row.obj or replica.obj(storage_key)
+        budget.spend(len(obj) - len(row.obj))
         return [
             value
             for actor, _, values in (dvv.decode(obj) if obj else ())
@@ -268,6 +266,12 @@ class QuarantinedKeys:
             raise Refusal(f"unknown action {what!r}: the choices are offer and forget")
         if self._cluster.turn.is_paused:
             raise Refusal(f"{me} has no disk space left: free some space", code="not_ready")
+        if self._trust.is_withdrawn:
+            raise Refusal(
+                f"{me} is still moving its outdated rows into quarantine",
+                "dynamo health --wait 10m",
+                code="not_ready",
+            )
         self._cluster.turn.sync = True
         if self._returning.is_active:
             return self._change_after_removal(what == "offer", bool(body.get("all")))
@@ -299,16 +303,13 @@ class QuarantinedKeys:
 
     def _resolve_batch(self, offer: bool) -> int:
         """Restore (if `offer`) or purge the next batch, and count the keys that `page` lists."""
-        size = done = 0
-        for storage_key, record in list(self._store.scan(ASIDE, limit=BATCH_KEYS)):
-            done += bool(dvv.values_of(self._uncovered(storage_key, record)))
+        budget, done = RowBudget(self._store, BATCH_KEYS), 0
+        for storage_key, record in budget.scan(ASIDE):
+            done += bool(dvv.values_of(self._uncovered(storage_key, record, budget)))
             clock = clock_of(storage_key, record) if offer else []
             if clock:
                 self._replica.merge(
                     partition_of_storage_key(storage_key), storage_key, dvv.encode(clock)
                 )
             delete_quarantined(self._store, storage_key)
-            size += len(record)
-            if size >= PAGE_BYTES:
-                break
         return done

@@ -26,6 +26,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.background_requests import RESEND_MS, RequestIds
 from dynamo.core.base.messages import Malformed, Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import ASIDE
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -118,6 +119,7 @@ class ReturnCheck:
         self._page: _Page | None = None
         self._is_unanswered = False  # too few replicas responded to the last page
         self._restore: _Restore | None = None
+        self._is_discarding = False
 
     @property
     def is_active(self) -> bool:
@@ -168,26 +170,42 @@ class ReturnCheck:
 
     def next_due_ms(self) -> int | None:
         """Return when `run` next has work, or None on a member."""
-        is_idle = not self.is_active or self._is_discarded()
-        return None if is_idle else min(self._due_ms, self._report_ms)
+        if not self.is_active:
+            return None
+        if self._is_discarded():
+            return self._turn.now_ms + 1 if self._is_discarding else None
+        return min(self._due_ms, self._report_ms)
 
     def _is_discarded(self) -> bool:
         desired = self._cluster.desired_statuses[self._cluster.name]
         return desired.status == REMOVED and bool(desired.flags & DISCARD)
 
     def _discard(self) -> None:
-        if self._replica.empty and self._hints.empty and self._compared.cursor is None:
-            return
-        if self._replica.keys or not self._hints.empty:
-            self._cluster.events.append(("discarded", self._replica.keys))
-        self.stats["rows_discarded"] += self._replica.keys
-        self._hints.discard()
-        self._delete_all()
+        if not self._is_discarding:
+            if self._replica.empty and self._hints.empty and self._compared.cursor is None:
+                return
+            if self._replica.keys or not self._hints.empty:
+                self._cluster.events.append(("discarded", self._replica.keys))
+            self.stats["rows_discarded"] += self._replica.keys
+        budget = RowBudget(self._store, PAGE_ROWS)
+        self._hints.delete_rows(budget)
+        if not budget.is_spent:
+            self._hints.discard()
+            self._delete_all(budget)
+        self._is_discarding = budget.is_spent
 
-    def _delete_all(self) -> None:
-        self._replica.discard()
-        self._compared.clear()
-        self._compared.set_cursor(None)
+    def _delete_all(self, budget: RowBudget) -> None:
+        """Delete the next rows. None is left unless the budget is spent."""
+        if not self._store.has_range_tombstones:
+            for storage_key, _ in budget.scan(ASIDE):
+                delete_quarantined(self._store, storage_key)
+            for storage_key, _ in self._compared.entries(b"", budget):
+                budget.spend(self._delete(storage_key))
+            self._replica.delete_rows(budget)
+        if not budget.is_spent:
+            self._replica.discard()
+            self._compared.clear()
+            self._compared.set_cursor(None)
 
     def _on_membership_change(self) -> None:
         """Compare again if a peer that this node was in contact with has been removed too."""
@@ -246,16 +264,18 @@ class ReturnCheck:
 
     def _merge_quarantined(self) -> bool:
         """Merge some of the rows that it quarantined as a member. Return False if there is none."""
-        rows = [] if self._at else list(self._store.scan(ASIDE, self._merge_at, None, PAGE_ROWS))
-        for storage_key, record in rows:
+        budget, has_merged = RowBudget(self._store, PAGE_ROWS), False
+        for storage_key, record in () if self._at else budget.scan(ASIDE, self._merge_at):
             if clock := clock_of(storage_key, record):
                 partition = partition_of_storage_key(storage_key)
+                budget.spend(len(self._replica.obj(storage_key)))
                 self._replica.merge(partition, storage_key, dvv.encode(clock))
             delete_quarantined(self._store, storage_key)
             self._merge_at = storage_key  # a scan from the first key would skip every deleted one
-        if rows and self._compared.cursor is None:
+            has_merged = True
+        if has_merged and self._compared.cursor is None:
             self.compare_again()
-        return bool(rows)
+        return has_merged
 
     # --- one page ---------------------------------------------------------------------------------
 
@@ -265,7 +285,8 @@ class ReturnCheck:
         if self._compared.cursor is not None:
             yield from self._replica.rows(self._at, b"\xff" * 3, limit, PAGE_BYTES)
             return
-        for storage_key, difference in self._compared.entries(self._at, limit):
+        budget = RowBudget(self._store, limit)
+        for storage_key, difference in self._compared.entries(self._at, budget):
             is_skipped = self._restore is not None and difference.kind not in self._restore.kinds
             record = b"" if is_skipped else self._replica.record(storage_key)
             if not is_skipped and not record:  # it was corrupt
@@ -403,21 +424,24 @@ class ReturnCheck:
             return Difference(RECENT if is_recent else OUTDATED, ids)
         return Difference(DORMANT, ids) if is_recent else None
 
-    def _delete(self, storage_key: bytes) -> None:
+    def _delete(self, storage_key: bytes) -> int:
+        """Delete a row and its entry, and return the row's size."""
         self._compared.set(storage_key, None)
         if record := self._replica.record(storage_key):
             self._replica.purge(storage_key, record)
+        return len(record)
 
     # --- operator interface -----------------------------------------------------------------------
 
     def scan(
-        self, start: bytes, limit: int, outdated: bool
+        self, start: bytes, budget: RowBudget, outdated: bool
     ) -> Iterator[tuple[bytes, list[dvv.Value]]]:
-        """Yield up to `limit` keys from `start`, with the values to list. Some have none."""
-        for storage_key, (kind, ids) in self._compared.entries(start, limit):
+        """Yield the next keys from `start`, with the values to list. Some have none."""
+        for storage_key, (kind, ids) in self._compared.entries(start, budget):
             is_listed = kind == RECENT or (outdated and kind == OUTDATED)
-            clock = dvv.decode(self._replica.obj(storage_key)) if is_listed else []
-            yield storage_key, [x for x in dvv.values_of(clock) if x[dvv.PUT_ID] in ids]
+            obj = self._replica.obj(storage_key) if is_listed else b""
+            budget.spend(len(obj))
+            yield storage_key, [x for x in dvv.values_of(dvv.decode(obj)) if x[dvv.PUT_ID] in ids]
 
     def restore(self, outdated: bool) -> tuple[int, bool]:
         """Start or continue a restore. Return the keys restored meanwhile, and if more follow."""
@@ -442,19 +466,21 @@ class ReturnCheck:
         return 0, False
 
     def purge(self, outdated: bool, limit: int) -> tuple[int, bool]:
-        """Delete a batch of the recent rows, or every row. Return the keys and if more follow."""
+        """Delete a batch of the recent rows, or of all rows. Return the keys and if more follow."""
         before = self.count + self.outdated * outdated
         self._restore = None
         self._begin_pass(self._turn.now_ms + REPORT_MS)
+        budget = RowBudget(self._store, limit)
         if outdated:
-            self._delete_all()
-        entries = list(self._compared.entries(self._purge_at, limit))
-        for storage_key, difference in entries:
+            self._delete_all(budget)
+            return before - self.count - self.outdated, budget.is_spent
+        for storage_key, difference in self._compared.entries(self._purge_at, budget):
+            self._purge_at = storage_key + b"\0"
             if difference.kind != OUTDATED:
-                self._delete(storage_key)
-        is_last = not self.count and len(entries) < limit
-        self._purge_at = entries[-1][0] + b"\0" if len(entries) == limit else b""
-        return before - self.count, not is_last
+                budget.spend(self._delete(storage_key))
+        if not budget.is_spent:
+            self._purge_at = b""
+        return before - self.count, budget.is_spent or self.count > 0
 
 
 def _plain_ids(clock: dvv.Clock) -> list[bytes]:

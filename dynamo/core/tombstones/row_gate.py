@@ -65,7 +65,7 @@ class RowGate:
         self.has_heard = False  # a peer has sent cluster state in this run
         # The wall-clock time of the first start since the node last compared with every member.
         self.since_ms = int.from_bytes(self._store.get(META, SINCE) or b"", "big")
-        self._has_missed = self._store.get(META, MISSED) is not None
+        self.has_missed = self._store.get(META, MISSED) is not None
         self._active_until_ms = NEVER_MS
         self._closed_step = -1
         self._marks = dict(self._cluster.collected)  # when the gate last closed
@@ -98,8 +98,9 @@ class RowGate:
 
     def close(self) -> None:
         """Compare with every member again, because this node has learned of a missed purge."""
-        self.is_comparing = self.is_active = self._has_missed = True
+        self.is_comparing = self.is_active = self.has_missed = True
         self._store.put(META, MISSED, b"")
+        self._save_start()
         self._active_until_ms, self._closed_step = NEVER_MS, self._turn.step
         self._marks = dict(self._cluster.collected)
         self._matched, self._compared, self._queries = {}, {}, {}
@@ -112,7 +113,10 @@ class RowGate:
         """Record the time of this start, unless an earlier run was still comparing."""
         if not self.since_ms:
             self.since_ms = self._turn.wall_ms
-            self._store.put(META, SINCE, max(0, self.since_ms).to_bytes(8, "big"))
+            self._save_start()
+
+    def _save_start(self) -> None:
+        self._store.put(META, SINCE, max(0, self.since_ms).to_bytes(8, "big"))
 
     def run(self, now_ms: int) -> list[Incoming]:
         """Open the gate to the peers that have matched, and return the messages to handle now.
@@ -151,7 +155,7 @@ class RowGate:
     def _finish(self, now_ms: int) -> None:
         self.is_comparing = False
         # What a peer sent before it had the marks may still be in flight.
-        self._active_until_ms = now_ms + self._config.quiet_ms * self._has_missed
+        self._active_until_ms = now_ms + self._config.quiet_ms * self.has_missed
         self._store.delete(META, SINCE)
         self._store.delete(META, MISSED)
 
@@ -176,7 +180,7 @@ class RowGate:
         kind, is_closed = type(message), self._is_closed_to(sender)
         if kind not in ROW_MESSAGES and (kind is not m.Forward or self._cluster.closed):
             return True
-        if self._has_missed:
+        if self.has_missed:
             proof_ms = self._compared.get(sender, self._matched.get(sender))
             if is_closed if proof_ms is None else sent_at_ms < proof_ms:
                 self.stats["held_back"] += 1

@@ -8,7 +8,7 @@ in `oracle`.
     RowChecker           I1 I3      a row never vanishes or resurrects a superseded value
     HintChecker          I9         a hint is kept until its target has the data; counts add up
     BootChecker          I11        a store's boot counter increases
-    LimitChecker         I15        every table is within its limit, and empty when idle
+    LimitChecker         I15        every table and step is within its limit; idle tables are empty
     AvailabilityChecker  I13        see `availability`
     OwnershipChecker     I10 I11    see `ownership`
     CrdtChecker          I7 I8 I36  see `crdts`
@@ -52,6 +52,8 @@ from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
 from dynamo.sim.hardware.machine import Host
 
 CLOCKS_MAX = 4_096
+# Of the rows that all jobs of a node use in one step, whatever the size of its store.
+STEP_ROWS_MAX, STEP_BYTES_MAX = 6_000, 32 << 20
 
 
 _clocks: dict[bytes, dvv.Clock] = {}
@@ -528,6 +530,14 @@ def _bytes_besides_largest(node: Node) -> int:
     return sum(sizes) - max(sizes)
 
 
+def why_unbounded(host: Host) -> str:
+    """Return how a step on this host has used too many rows or bytes, or "" if none has."""
+    rows, size = host.disk.usage.peak_rows, host.disk.usage.peak_bytes
+    if rows <= STEP_ROWS_MAX and size <= STEP_BYTES_MAX:
+        return ""
+    return f"{host.name} has used up to {rows:,} rows and {size:,} bytes in one step"
+
+
 class LimitChecker(Checker):
     """Checks that each node's tables are within their limits after a step, and empty at rest."""
 
@@ -559,6 +569,8 @@ class LimitChecker(Checker):
                 f" {_walks(exchange)} walks, {len(exchange.asked)} questions, "
                 f"{len(replica.superseded_ids)} ids, {len(node.events)} events",
             )
+        if why := why_unbounded(host):
+            self.oracle.accuse("I15", b"", why)
         stored_ms = [op.stored_ms for op in operations.pending.values() if isinstance(op, PutBatch)]
         if stored_ms and node.turn.now_ms > min(stored_ms) + config.replica_timeout_ms:
             self.oracle.accuse("I15", b"", f"{host.name} has a batch beyond its replica timeout")

@@ -471,6 +471,7 @@ class World:
             self._crash(host)
             return
         disk.stepping = False
+        disk.usage.end_step(len(inbox))
         if disk.syncs_begun != syncs_begun:
             self._schedule_sync_end(host, node)
         self._finish_step(host, node, inbox, outbox, clock_ms)

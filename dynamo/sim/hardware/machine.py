@@ -32,14 +32,16 @@ clock may jump.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from dynamo.core.base import frames
 from dynamo.core.base.spaces import ALL, DEFERRABLE, HINTS, OBJECTS
+from dynamo.core.base.store import Row
 from dynamo.core.node import Node
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint, intact
 from dynamo.sim.hardware.capacity import Capacity
 from dynamo.sim.hardware.network import Frame
+from dynamo.sim.hardware.step_usage import StepUsage
 from dynamo.storage.contract import StoreFailed
 from dynamo.storage.memory import CorruptRange, MemoryStore
 
@@ -79,6 +81,7 @@ class Disk(MemoryStore):
         self.watch: Callable[[list[Change], bool], None] | None = None
         self.now_ms = 0  # set by the world before each step
         self.stepping = False  # a step is running, so reads come from the node
+        self.usage = StepUsage()
         self.keys_being_put: set[bytes] = set()  # if it is full, before that step
         self.rotten: dict[tuple[int, bytes], bytes] = {}  # records with a flipped byte, as stored
         self.forgotten: dict[tuple[int, bytes], bytes | None] = {}  # records that `forget` removed
@@ -87,6 +90,25 @@ class Disk(MemoryStore):
         self._interval_ms = interval_ms
         self._synced_ms = 0
         self._unsynced: list[list[Change]] = []  # batches that no sync has covered
+
+    def get(self, space: int, key: bytes) -> bytes | None:
+        record = super().get(space, key)
+        if self.stepping:
+            self.usage.note(space, key, record)
+        return record
+
+    def scan(
+        self, space: int, start: bytes = b"", end: bytes | None = None, limit: int | None = None
+    ) -> Iterator[Row]:
+        for key, record in super().scan(space, start, end, limit):
+            if self.stepping:
+                self.usage.note(space, key, record)
+            yield key, record
+
+    def delete(self, space: int, key: bytes) -> None:
+        if self.stepping:  # also for each row of a range, as in SQLite
+            self.usage.note(space, key, self.peek(space, key))
+        super().delete(space, key)
 
     def bytes_in(self, space: int) -> int:
         """Return the total size of a space's keys and values."""

@@ -11,6 +11,7 @@ from collections.abc import Collection
 import msgspec
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.row_budget import RowBudget
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.coordinator.requests import response_values
@@ -35,7 +36,9 @@ def _offered(world: World) -> dict[str, dict[bytes, dvv.Clock]]:
     return {
         name: {
             storage_key: dvv.decode(host.node.replica.obj(storage_key))
-            for storage_key, difference in ComparedRows(host.disk).entries(b"", 1 << 30)
+            for storage_key, difference in ComparedRows(host.disk).entries(
+                b"", RowBudget(host.disk, 1 << 30)
+            )
             if difference.kind != OUTDATED
         }
         for name, host in world.hosts.items()

@@ -105,7 +105,7 @@ def test_a_paused_node_with_outdated_rows_serves_none_of_the_reads(monkeypatch):
     node = hand.nodes["n1"]
     monkeypatch.setattr(hand.stores["n1"], "can_write", lambda: False)
     hand.run(1)
-    node.marks.awaits_space = True
+    node.marks._withdraw()
     outbox = node.step(hand.now, direct_reads(hand, 3), hand.epoch_ms + hand.now)
     assert [x.code for to, x in outbox if to == b"client"] == [m.NOT_READY] * 3
 

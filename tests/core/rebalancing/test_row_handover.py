@@ -39,13 +39,19 @@ class Ring(ManualRing):
         self.ownership = self.nodes["n1"].table.ownerships[0]
         self.give(*owners)
         self.sync(*owners)
-        real = Replica.drop
+        real, real_delete_rows = Replica.drop, Replica.delete_rows
 
         def drop(replica: Replica, partition: int) -> None:
             self._check_dropped(replica, partition)
             real(replica, partition)
 
+        def delete_rows(replica: Replica, budget, *key_range: bytes) -> None:
+            if key_range:
+                self._check_dropped(replica, int.from_bytes(key_range[0][:2]))
+            real_delete_rows(replica, budget, *key_range)
+
         monkeypatch.setattr(Replica, "drop", drop)
+        monkeypatch.setattr(Replica, "delete_rows", delete_rows)
 
     def sync(self, *names: str) -> None:
         for name in names:
@@ -216,6 +222,31 @@ def test_checker_detects_a_drop_before_confirmation(hand, monkeypatch):
     hand.give(*NEW)
     with pytest.raises(AssertionError, match="O1"):
         hand.run(60)
+
+
+@pytest.mark.parametrize("interruption", ["crash", "new row", "partition returns"])
+def test_a_drop_in_several_steps_can_be_interrupted(hand, monkeypatch, interruption):
+    monkeypatch.setattr("dynamo.core.rebalancing.row_handover.DROP_ROWS", 2)
+    keys, replica = hand.fill(), hand.nodes["n1"].replica
+    prefix = replica.identity.prefix(0)
+    hand.give(*NEW)
+    while replica.keys == len(keys):
+        hand.run(1)
+    assert replica.keys == len(keys) - 2
+    assert replica.identity.prefix(0) != prefix
+    assert not replica.trust.synced(0)
+    if interruption == "crash":
+        hand.kill("n1")
+        hand.start("n1")
+    elif interruption == "new row":
+        obj = dvv.encode([(b"a" * 12, 1, [(b"p" * 16, 0, 1, 0, b"late")])])
+        replica.merge(0, hand.storage_key("late"), obj)
+        keys.append("late")
+    else:
+        hand.give(*OLD)
+    hand.run(400)
+    assert hand.holders(keys) == list(OLD if interruption == "partition returns" else NEW)
+    hand.nodes["n1"].check_rows()
 
 
 def test_handover_restarts_after_the_holder_crashes(monkeypatch):

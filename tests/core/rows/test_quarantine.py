@@ -38,7 +38,7 @@ def test_a_hint_keeps_its_recent_values_and_is_counted_if_others_are_quarantined
     hand = ManualRing()
     hints, storage_key = hand.nodes["n1"].hints, hand.storage_key()
     hints.add(storage_key, "n2", dvv.encode(outdated + kept), True, 0)
-    assert hints.quarantine_partition(hand.partition(), is_of_b) == len(outdated)
+    assert hints.quarantine(storage_key, is_of_b) == len(outdated)
     assert dvv.decode(hints.peek(storage_key)) == kept
     assert clock_of(storage_key, hand.stores["n1"].get(ASIDE, storage_key) or b"") == outdated
 
@@ -61,7 +61,9 @@ def test_every_outdated_hint_of_a_partition_is_quarantined_and_no_other():
     for key, entry in (recent, RECENT), (with_row, OLD), (old, OLD), (elsewhere, OLD):
         node.hints.add(key, "n2", dvv.encode([entry]), True, 0)
 
-    assert node.hints.quarantine_partition(0, is_of_b) == 3
+    node.marks._outdated.add(0, is_of_b)
+    assert node.marks._outdated.advance() == [0]
+    assert node.events[-1] == ("set aside", 0, 0, 3)
     assert [key for key, _ in hand.stores["n1"].scan(HINTS)] == [marker, recent, elsewhere]
     assert [key for key, _ in hand.stores["n1"].scan(ASIDE)] == [with_row, old]
 

@@ -168,12 +168,15 @@ def test_a_repaired_store_serves_its_rows_until_it_meets_a_peer():
 
 @pytest.mark.parametrize(
     ("action", "limit", "values"),
-    [("offer", "PAGE_BYTES", ["old k"]), ("forget", "BATCH_KEYS", [])],
+    [
+        ("offer", "base.row_budget.STEP_BYTES", ["old k"]),
+        ("forget", "tombstones.quarantined_keys.BATCH_KEYS", []),
+    ],
 )
 def test_a_member_restores_or_purges_its_quarantined_keys_in_batches(
     action, limit, values, monkeypatch
 ):
-    monkeypatch.setattr(f"dynamo.core.tombstones.quarantined_keys.{limit}", 1)
+    monkeypatch.setattr(f"dynamo.core.{limit}", 1)
     hand = outdated_ring("n1", has_purged=False)
     quarantined = hand.start("n1").quarantined_keys
     run_until(hand, lambda: quarantined.count == len(KEYS))
