@@ -6,6 +6,7 @@ from collections.abc import Iterable
 
 from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.selection import NodeSelector
+from dynamo.core.coordinator.id_lookup import IdLookup
 from dynamo.core.coordinator.updates import CrdtUpdate
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import crdt, dvv, packed
@@ -140,3 +141,15 @@ def last_write_among_others(patcher: Patcher) -> None:
     patcher.set(
         Visibility, "visible_values", lambda self, clock, last_write_wins: self.live_values(clock)
     )
+
+
+@bug(
+    "T8: in 0.8.0, a restart brought deleted CRDTs back",
+    "I8",
+    trigger=scenario_with("kill", nodes=3, weights={"reuse": 1}, lanes=4, hint_batch=1),
+    profile="swarm",
+    rare=True,
+)
+def update_built_on_a_stale_row(patcher: Patcher) -> None:
+    """A coordinator that has restarted applies a CRDT update to its own row without a lookup."""
+    patcher.set(IdLookup, "may_be_behind", lambda self, op: False)

@@ -42,6 +42,7 @@ guard, discard, revise
           calls that never degrade; see `undegraded`
 invalidate, empty
           delete a key or a CRDT through `kv.delete`; see `deleting`
+reuse     delete a set, and add to it again after a restart; see `reusing`
 increment, session
           edit a cache integer or a web session; see `edits`
 cache, evict
@@ -82,6 +83,7 @@ from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.overtaking import overtake
 from dynamo.sim.clients.renewals import renew
 from dynamo.sim.clients.repeats import repeat
+from dynamo.sim.clients.reusing import reuse
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
 from dynamo.sim.clients.undegraded import discard, guard, revise
@@ -470,6 +472,7 @@ ACTIONS: dict[str, Action] = {
     "crowd": crowd,
     "invalidate": invalidate,
     "empty": empty,
+    "reuse": reuse,
     "revise": revise,
     "amend": lambda client: add_by_modify(client, shared(client)),
     "guard": lambda client: guard(client, shared(client)),

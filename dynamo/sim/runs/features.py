@@ -94,6 +94,9 @@ ACTIONS = {
     "expiring crdts": _feature(
         dedicated_clients(200, lanes=2, renew=1), seen="op renew", chance=0.4
     ),
+    "deleted crdts": _feature(
+        dedicated_clients(300, lanes=3, reuse=1), seen="op reuse", chance=0.4
+    ),
     "conditions": _feature(actions(race=4, guard=8, change=5), seen=("op race", "op guard")),
     "delete_all": _feature(actions(clear=3), seen="delete_all completed"),
     "scans": _feature(actions(scan=3, inspect=1), seen="scan completed"),

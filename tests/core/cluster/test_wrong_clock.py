@@ -263,3 +263,21 @@ def test_ttl_is_exact_on_a_lone_node_if_only_its_process_has_restarted(error_ms)
         ring.client(via="n1").put("k", 1, ttl=TTL_S, w=1)
         (value,) = stored_values(ring, "n1")
         assert value[dvv.EXPIRES_MS] - written_ms == pytest.approx(TTL_S * 1000, abs=1_000)
+
+
+@SLOW_OR_FAST
+@pytest.mark.parametrize("is_still_a_peer", [False, True])
+def test_the_only_reading_still_counts_after_its_node_was_removed(error_ms, is_still_a_peer):
+    with ring_with_wrong_clock("n1", error_ms, nodes=3) as ring:
+        first, second = only_two_nodes(ring)
+        node = ring.world.hosts[first].node
+        ring.kill(second)
+        if is_still_a_peer:
+            node.detector.outsiders = frozenset([second])
+        else:
+            node.detector.set_peers(["n3"], node.turn.now_ms, absent=1)
+        ring.advance(5)
+        assert second not in node.detector.clocks
+        written_ms = ring.correct_ms()
+        ring.client(via=first).put("key", 1, ttl=TTL_S, w=1)
+        assert_safe_times(ring, first, written_ms)

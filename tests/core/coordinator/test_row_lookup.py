@@ -1,0 +1,190 @@
+"""A coordinator asks for a row if it may be behind, and only then. Updates stay available."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.values.crdt import COUNTER, INCREMENT
+from dynamo.integrations.django.cache import DynamoCache
+from dynamo.sim import Ring
+from tests.support.histories import DEFAULTS, delay_repairs
+from tests.support.manual_ring import ManualRing
+
+pytestmark = pytest.mark.thorough
+
+WINDOW_S = 1.02  # `probe_ms` and a round trip
+
+
+@contextmanager
+def ring_with_counter(nodes: int | None = 3, **settings):
+    """Yield a ring whose counter is 100, and its replicas."""
+    with Ring(nodes, **DEFAULTS | settings) as ring:
+        ring.client().counter("hits").increment(100)
+        ring.advance(3)
+        yield ring, ring.world.table.owners(0)
+
+
+def lookups(ring: Ring, name: str) -> int:
+    """Increment the counter through a node, and return the row lookups that this took."""
+    stats = ring.world.hosts[name].node.stats
+    before = stats["row_lookups"]
+    ring.client(via=name).counter("hits").increment()
+    return stats["row_lookups"] - before
+
+
+def assert_starts_from_zero(ring: Ring, name: str) -> None:
+    ring.client(via=name).counter("hits").increment()
+    assert ring.client().get("hits", r=2) == 1
+
+
+@pytest.mark.parametrize("nodes", [1, 2, 3, 5])
+def test_a_healthy_ring_makes_no_lookup(nodes):
+    with ring_with_counter(nodes) as (ring, replicas):
+        for _ in range(12):
+            assert [lookups(ring, name) for name in replicas] == [0] * len(replicas)
+            ring.advance(1.3)
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+def test_lookups_end_while_a_node_is_down_and_after_it_has_caught_up(nodes):
+    with ring_with_counter(nodes) as (ring, (first, second, third)):
+        ring.kill(first)
+        ring.advance(2)
+        assert lookups(ring, second) == lookups(ring, third) == 1
+        ring.advance(12)
+        assert lookups(ring, second) == lookups(ring, third) == 0
+        ring.start(first)
+        ring.advance(3)
+        assert lookups(ring, first) == 0
+
+
+def test_lookups_end_although_the_key_is_always_being_updated():
+    hand = ManualRing(partitions=1, exchange_ms=300)
+    node = hand.nodes["n1"]
+    has_asked = []
+    for period in range(3):
+        before = node.stats["row_lookups"]
+        for n in range(800 if period == 1 else 20):
+            hand.update("n1", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}", ms=1)
+            hand.update("n2", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}b", ms=0)
+        has_asked.append(node.stats["row_lookups"] > before)
+        if not period:
+            node.detector.catch_up.on_interruption()
+    assert has_asked == [False, True, False]
+
+
+@pytest.mark.parametrize("nodes", [3, 5])
+@pytest.mark.parametrize("offset_s", [0, 0.25, 0.5, 0.75])
+def test_a_node_learns_of_a_lost_write_within_one_probe_interval(nodes, offset_s):
+    with ring_with_counter(nodes) as (ring, (first, second, _)):
+        delay_repairs(ring)
+        ring.advance(offset_s)
+        ring.partition(first)
+        ring.client(via=second).delete("hits")
+        ring.heal()
+        ring.advance(ring.world.config.replica_timeout_ms / 1000 + WINDOW_S)
+        assert_starts_from_zero(ring, first)
+
+
+@pytest.mark.parametrize("is_suspended", [False, True])
+def test_the_first_step_after_a_stall_makes_a_lookup(is_suspended):
+    with ring_with_counter() as (ring, (first, second, _)):
+        delay_repairs(ring)
+        kv = ring.client(via=first, timeout=10)
+        kv.get("hits")
+        ring.world.pause(first, freeze=is_suspended)
+        ring.client(via=second).delete("hits")
+        ring.advance(3)
+        ring.world.hosts[first].queue.clear()
+        ring.world.at(ring.world.now_ms + 20, ring.world.resume, first)
+        kv.counter("hits").increment()
+        assert kv["hits"] == 1
+
+
+def test_a_node_that_had_no_disk_space_makes_a_lookup():
+    with ring_with_counter() as (ring, (first, second, _)):
+        delay_repairs(ring)
+        disk = ring.world.hosts[first].disk
+        disk.disk_full = disk.disk_exhausted = True
+        ring.client(via=second).delete("hits")
+        ring.advance(0.02)
+        disk.disk_full = disk.disk_exhausted = False
+        assert_starts_from_zero(ring, first)
+
+
+def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write():
+    with ring_with_counter() as (ring, (first, second, _)):
+        delay_repairs(ring)
+        ring.world.network.cut([(first, second)], False)
+        ring.client(via=first).delete("hits")
+        ring.kill(first)
+        ring.advance(20)
+        assert_starts_from_zero(ring, second)
+
+
+def test_a_restart_does_not_let_an_increment_revive_a_cache_entry():
+    with ring_with_counter(replica_timeout_ms=2_000) as (ring, (first, _, _)):
+        delay_repairs(ring)
+        cache = DynamoCache(ring.client(), {})
+        cache.set("calls", 1)
+        cache.incr("calls")
+        ring.kill(first)
+        cache.delete("calls")
+        ring.start(first)
+        cache = DynamoCache(ring.client(via=first), {})
+        with pytest.raises(ValueError, match="not found"):
+            cache.incr("calls")
+
+
+@pytest.mark.parametrize("timeout", [0.2, 1])
+@pytest.mark.parametrize("silent_s", [0, 2, 12], ids=["up", "suspect", "down"])
+@pytest.mark.parametrize(
+    ("nodes", "options"), [(3, {"w": 1}), (3, {"always_available": True}), (5, {})]
+)
+def test_an_update_succeeds_without_a_read_quorum(nodes, options, silent_s, timeout):
+    with ring_with_counter(nodes) as (ring, (first, *others)):
+        kv = ring.client(via=first, timeout=timeout, **options)
+        kv.get("hits")
+        ring.world.hosts[first].node.detector.catch_up.on_interruption()
+        for name in others:
+            ring.pause(name)
+        ring.advance(silent_s)
+        kv.counter("hits").increment()
+        assert kv.get("hits", r=1) == 101
+
+
+def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
+    hand = ManualRing()
+    first = hand.owners()[0]
+    increment = [[], INCREMENT, 1]
+    hand.nodes[first].detector.catch_up.on_interruption()
+    hand.nodes[first].replica.ids.mark_incomplete()  # as after a start with an empty disk
+    hand.hold = lambda source, target, message: isinstance(message, m.IdIs)
+    for attempt in range(2):
+        assert hand.update(first, COUNTER, increment, put_id="p", attempt=attempt, ms=350) is None
+    assert hand.row(first) == []
+    hand.release()
+    hand.run()
+    assert isinstance(hand.answer(), m.PutOk)
+    assert hand.merged(first, r=3) == 1
+
+
+def test_an_empty_replica_does_not_complete_a_lookup():
+    hand = ManualRing()
+    first, second, third = hand.owners()
+    hand.update(first, COUNTER, [[], INCREMENT, 100], put_id="old")
+    hand.kill(first)
+    hand.delete(second, "delete")
+    hand.kill(second)
+    hand.wipe(second)
+    hand.lose = lambda source, target, x: isinstance(x, m.Roots)
+    hand.hold = lambda source, target, x: source == third and isinstance(x, m.IdIs)
+    hand.start(first)
+    hand.start(second)
+    hand.run(100)
+    assert hand.update(first, COUNTER, [[], INCREMENT, 1], put_id="new") is None
+    hand.settle()
+    assert hand.merged(first, r=3) == 1
