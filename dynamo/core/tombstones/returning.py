@@ -40,6 +40,7 @@ from dynamo.core.quorum.levels import default_r_w
 from dynamo.core.rows.quarantine import (
     clock_of,
     delete_quarantined,
+    has_live_value,
     is_dead,
     without_covered,
     written_ms,
@@ -80,6 +81,7 @@ class _Page:
     due_ms: int = 0
     covered: set[bytes] = field(default_factory=set)  # put ids that a replica has or superseded
     replacing: set[bytes] = field(default_factory=set)  # keys whose deletes would remove a value
+    superseding: set[bytes] = field(default_factory=set)  # keys whose rows cover a replica's dot
 
 
 @dataclass
@@ -393,6 +395,8 @@ class ReturnCheck:
             page.covered.update({*dvv.ids_of(mine)}.difference(unknown), _plain_ids(theirs))
             if _would_remove_value(mine, theirs, self._turn.wall_ms):
                 page.replacing.add(storage_key)
+            if dvv.newly_superseded(theirs, mine):
+                page.superseding.add(storage_key)
 
     def on_offered(self, sender: str, message: m.Offered, sent_at_ms: int) -> None:
         """Handle a replica's confirmation that it has stored the page."""
@@ -422,7 +426,9 @@ class ReturnCheck:
         has_value = not all(is_dead(value, self._turn.wall_ms) for value in lacking)
         if has_value or (lacking and storage_key in page.replacing):
             return Difference(RECENT if is_recent else OUTDATED, ids)
-        return Difference(DORMANT, ids) if is_recent else None
+        # The ring may have this tombstone, but not know that it also deleted a second dot (D5).
+        is_deleted = storage_key in page.superseding and not has_live_value(clock)
+        return Difference(DORMANT, ids) if is_recent or is_deleted else None
 
     def _delete(self, storage_key: bytes) -> int:
         """Delete a row and its entry, and return the row's size."""

@@ -16,6 +16,7 @@ from dynamo.core.base.spaces import ASIDE, COMPARED, META, OBJECTS
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.tombstones import last_contact, returning
 from dynamo.core.tombstones.marks import MARK_MAX
+from dynamo.core.values import dvv
 from tests.support.removed_node import BRIEF, NEW, OLD, RemovalRing, numbered, ring_with_removed
 from tests.support.repetitions import slow_after
 
@@ -441,3 +442,21 @@ def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
         model.act(rng.choice(hand.rest))
         hand.run(rng.choice((1, 30, 900)))
     model.check_restore()
+
+
+def test_a_delete_that_the_ring_has_is_restored_if_it_also_covers_the_copy_of_a_resent_put():
+    """Another removed node has restored the tombstone, beside a copy that it could not identify."""
+    hand = RemovalRing("n5")
+    key = hand.key_of("n5")
+    hand.part()
+    hand.remove()
+    wall_ms = hand.epoch_ms + hand.now
+    tombstone = b"b" * 12, 2, [(b"d" * 16, dvv.TOMBSTONE, wall_ms, 0, b"")]
+    for name in ("n5", *hand.owners(key)):
+        copies = [] if name == "n5" else [(b"p" * 16, 0, wall_ms, 0, b"resent")]
+        obj = dvv.encode([(b"a" * 12, 1, copies), tombstone])
+        hand.nodes[name].replica.merge(hand.partition(key), hand.storage_key(key), obj)
+    hand.reunite()
+    assert hand.read("n1", key) == ["resent"]
+    hand.restore("n5")
+    assert hand.read("n1", key) == []
