@@ -92,7 +92,7 @@ class Recovery:
             heard |= dict.fromkeys(replies, time.monotonic())
 
     def command(self, *arguments: str) -> None:
-        assert main([*arguments, "--url", self.ring.url, "--timeout", "10"]) == 0
+        assert main([*arguments, "--url", self.ring.url]) == 0
 
     def wait_for_rows(self, count: int) -> None:
         def has_rows() -> bool:
