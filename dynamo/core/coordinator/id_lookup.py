@@ -83,7 +83,8 @@ class IdLookup:
         else:
             self._operations.add(op, now_ms + interval_ms)
         self._stats["row_lookups"] += 1
-        return self.ask_quorum(op, others, self.is_synced_reader(op))
+        self_counts = self._me in op.local.readers and self.is_synced_reader(op)
+        return self.ask_quorum(op, others, self_counts)
 
     def joins_earlier_attempt(self, op: PutOperation) -> bool:
         """Leave a non-idempotent update to an attempt that is waiting here, if there is one.

@@ -15,7 +15,7 @@ from tests.support.manual_ring import ManualRing
 
 pytestmark = pytest.mark.thorough
 
-WINDOW_S = 1.02  # `probe_ms` and a round trip
+WINDOW_S = 1.3  # as in the manual
 
 
 @contextmanager
@@ -78,14 +78,14 @@ def test_lookups_end_although_the_key_is_always_being_updated():
 
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("offset_s", [0, 0.25, 0.5, 0.75])
-def test_a_node_learns_of_a_lost_write_within_one_probe_interval(nodes, offset_s):
+def test_a_node_learns_of_a_lost_write_within_the_window(nodes, offset_s):
     with ring_with_counter(nodes) as (ring, (first, second, _)):
         delay_repairs(ring)
         ring.advance(offset_s)
         ring.partition(first)
         ring.client(via=second).delete("hits")
         ring.heal()
-        ring.advance(ring.world.config.replica_timeout_ms / 1000 + WINDOW_S)
+        ring.advance(WINDOW_S)
         assert_starts_from_zero(ring, first)
 
 
@@ -115,13 +115,14 @@ def test_a_node_that_had_no_disk_space_makes_a_lookup():
         assert_starts_from_zero(ring, first)
 
 
-def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write():
+@pytest.mark.parametrize("seconds", [WINDOW_S, 20])
+def test_a_replica_makes_a_lookup_if_the_coordinator_died_before_it_sent_a_write(seconds):
     with ring_with_counter() as (ring, (first, second, _)):
         delay_repairs(ring)
         ring.world.network.cut([(first, second)], False)
         ring.client(via=first).delete("hits")
         ring.kill(first)
-        ring.advance(20)
+        ring.advance(seconds)
         assert_starts_from_zero(ring, second)
 
 
