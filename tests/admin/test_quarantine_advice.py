@@ -187,6 +187,13 @@ def test_quarantine_names_each_node_that_it_cannot_examine(
     assert "dynamo keys new n4 --allow node" in output
 
 
+def test_a_quarantine_that_is_still_being_filled_is_not_examined(
+    ring: QuarantineRing, capsys: Out
+) -> None:
+    ring.extra_status["n1"] |= HOLDS | {"partitions_to_quarantine": 3}
+    assert unexamined(capsys) == {"n1": "quarantining"}
+
+
 def test_removed_node_is_named_without_the_admin_role(ring: QuarantineRing, capsys: Out) -> None:
     ring.unlisted, ring.revoked = {"n4": "removed"}, None
     assert unexamined(capsys) == {"n4": "removed"}

@@ -28,7 +28,7 @@ pytestmark = [
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),
 ]
 
-NODE_BYTES, VALUE_BYTES, PARTITIONS = 2 * 10**9, 50_000, 16
+NODE_BYTES, VALUE_BYTES, PARTITIONS = 2 * 10**9, 200_000, 16
 KEYS = [f"k{n}" for n in range(NODE_BYTES * 4 // 3 // VALUE_BYTES)]  # three replicas on four nodes
 DELETED, KEPT = KEYS[: len(KEYS) // 20], KEYS[len(KEYS) // 20 :]
 WAIT_S = 1_200
@@ -47,8 +47,8 @@ def value_of(key: str) -> bytes:
 
 def in_batches(keys: list[str], call) -> None:
     """Call a batch method until it has succeeded for every key."""
-    for at in range(0, len(keys), 50):
-        batch = keys[at : at + 50]
+    for at in range(0, len(keys), 16):
+        batch = keys[at : at + 16]
         while batch := list(call(batch).failed):
             time.sleep(0.1)
 

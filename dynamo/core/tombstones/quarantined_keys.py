@@ -79,6 +79,7 @@ class QuarantinedKeys:
         self._at = b""
         self._counted: Counter[int] = Counter()  # found so far in the current scan
         self._saw_unsynced = False  # the current scan has met an unsynced partition
+        self._is_recheck = False  # the quarantine is unchanged since the last scan
         self._due_ms: int | None = 0
         self._reinstated = 0  # keys of the current partition
 
@@ -107,21 +108,33 @@ class QuarantinedKeys:
             self._restart_scan(now_ms)
         if self._due_ms is None or now_ms < self._due_ms:
             return
-        budget = RowBudget(self._store, STEP_ROWS)
-        for storage_key, record in budget.scan(ASIDE, self._at):
-            self._at = storage_key + b"\0"
-            if self._is_needed(storage_key, record, budget):
-                self._counted[partition_of_storage_key(storage_key)] += 1
-            else:
-                delete_quarantined(self._store, storage_key)
-        if budget.is_spent:
+        if not self._count_batch():
             self._due_ms = now_ms + PAUSE_MS
             return
         self._count, self._counts = self._counted.total(), self._counted
         waits = self._saw_unsynced
         self._restart_scan(now_ms + RECHECK_MS)
+        self._is_recheck = True
         if not waits:
             self._due_ms = None
+
+    def _count_batch(self) -> bool:
+        """Count or drop the next rows, and return whether they were the last."""
+        budget = RowBudget(self._store, STEP_ROWS)
+        for storage_key, record in budget.scan(ASIDE, self._at):
+            partition, self._at = partition_of_storage_key(storage_key), storage_key + b"\0"
+            is_owner = self._cluster.name in self._cluster.table.ownerships[partition].current
+            if is_owner and not self._trust.counts_toward_r(partition):
+                self._saw_unsynced = True
+                if self._is_recheck:  # reading its rows again would only slow down their sync
+                    self._counted[partition] = self._counts[partition]
+                    self._at = partition_range(partition)[1]
+                    return False
+            elif not has_live_value(self._uncovered(storage_key, record, budget)):
+                delete_quarantined(self._store, storage_key)
+                continue
+            self._counted[partition] += 1
+        return not budget.is_spent
 
     def _reinstate_batch(self) -> None:
         """Return the next rows to service, of partitions that have no current replica."""
@@ -143,15 +156,7 @@ class QuarantinedKeys:
 
     def _restart_scan(self, due_ms: int) -> None:
         self._at, self._counted, self._saw_unsynced, self._due_ms = b"", Counter(), False, due_ms
-
-    def _is_needed(self, storage_key: bytes, record: bytes, budget: RowBudget) -> bool:
-        """Return whether a row has a value that this node lacks, or its partition is unsynced."""
-        partition = partition_of_storage_key(storage_key)
-        owner = self._cluster.name in self._cluster.table.ownerships[partition].current
-        if owner and not self._trust.counts_toward_r(partition):
-            self._saw_unsynced = True
-            return True
-        return has_live_value(self._uncovered(storage_key, record, budget))
+        self._is_recheck = False
 
     def _uncovered(self, storage_key: bytes, record: bytes, budget: RowBudget) -> dvv.Clock:
         obj = self._replica.obj(storage_key)

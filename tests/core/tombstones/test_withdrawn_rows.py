@@ -169,6 +169,29 @@ def test_health_shows_the_progress():
     assert "n1 has an outdated disk, with 1 partition left to quarantine" in repr(verdict)
 
 
+@pytest.mark.thorough
+def test_the_quarantine_of_an_unsynced_partition_is_read_only_once(monkeypatch):
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
+    hand = withdrawn_ring()
+    hand.isolate("n1")
+    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    count = len(DELETED + LIVE) + 1
+    run_until(hand, lambda: quarantined.count == count)
+    read, real_scan = set(), store.scan
+
+    def scan(space, *args):
+        for key, record in real_scan(space, *args):
+            read.add((space, key))
+            yield key, record
+
+    monkeypatch.setattr(store, "scan", scan)
+    hand.run(400)
+    assert sum(space == ASIDE for space, _ in read) == 1
+    assert quarantined.count == count
+    assert_recovers(hand)
+    assert quarantined.count == len(DELETED) + 1
+
+
 def test_a_paused_node_ignores_a_new_type_of_message():
     class Unlisted(m.Message, tag=127):
         pass
