@@ -107,7 +107,8 @@ class Inspector(AdminEndpoint):
     def receive(self, now_ms: int, frame: Frame) -> None:
         for message in frame.body:
             asked = self._asked.pop(message.req, None)
-            if asked is not None:
+            is_overloaded = isinstance(message, m.Failed) and message.code == m.OVERLOADED
+            if asked is not None and not is_overloaded:
                 response = msgspec.json.decode(message.body)
                 self.answers[asked] = response
                 _, question = asked

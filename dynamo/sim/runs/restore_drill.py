@@ -70,6 +70,7 @@ class RestoreDrill:
                 world.wipe(name)
             else:
                 world.take_back(name, backups[name], told=self._rng.random() < 0.5)
+                world.hosts[name].disk.size_bytes *= 2  # for the quarantine, as the manual requires
         world.mark("nodes restored after a purge")
         self._recover(pairs, lost, wiped)
 
