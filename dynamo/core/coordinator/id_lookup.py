@@ -1,8 +1,8 @@
 """The LOOKUP phase of a put: asks other nodes for its put id and their rows before it is stored.
 
 A retry must not get a second dot if an earlier attempt was stored and superseded (D5). The returned
-rows also bring a coordinator up to date. A node that does not respond delays the put, but does not
-fail it.
+rows also bring a coordinator up to date. A node that does not respond delays the put, but fails it
+only if the put needs that node for W.
 
 A CRDT update or an edit builds its value on the coordinator's row. If that row lacked a delete, the
 new value would bring the deleted contents back. A coordinator that may be behind (see `catch_up`)

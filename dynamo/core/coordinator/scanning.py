@@ -141,8 +141,8 @@ class Scanning:
             if deadline_ms <= self._turn.now_ms:
                 self._stats["expired"] += 1
                 continue
-            if self._replica.trust.is_withdrawn and self._cluster.closed:  # since it was queued
-                self._relay.fail(client, message.req, *self._cluster.closed)
+            if withdrawal := self._cluster.withdrawal:  # since it was queued
+                self._relay.fail(client, message.req, *withdrawal)
                 continue
             if self._relay.reject_if_over_budget(client, message.req):
                 continue

@@ -520,14 +520,14 @@ class Writes:
     def _resolve_context(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after CONFLICT or the start of a lookup."""
         mode, flags = op.options.mode, op.options.flags
-        if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
-            self._set_expiry(op, clock)
         if clock and not flags & UPDATE and dvv.has_crdt(clock):
             if self._is_applied(op, clock):
                 return op.context
             if self._asks_about_crdt(op):
                 return None
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
+        if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
+            self._set_expiry(op, clock)
         if mode == CAUSAL or not clock:
             return self._context_to_supersede(op, clock)
         is_covered = mode == AUTO and dvv.is_covered(clock, op.context)

@@ -121,20 +121,34 @@ class QuarantinedKeys:
     def _count_batch(self) -> bool:
         """Count or drop the next rows, and return whether they were the last."""
         budget = RowBudget(self._store, STEP_ROWS)
-        for storage_key, record in budget.scan(ASIDE, self._at):
+        if not self._is_recheck:
+            return self._count_range(budget, None)
+        for partition in sorted(self._counts):
+            start, end = partition_range(partition)
+            if self._at >= end:
+                continue
+            self._at = max(self._at, start)
+            if self._is_unsynced(partition):  # reading its rows again would slow down their sync
+                self._saw_unsynced, self._counted[partition] = True, self._counts[partition]
+            elif not self._count_range(budget, end):
+                return False
+            self._at = end
+        return True
+
+    def _count_range(self, budget: RowBudget, end: bytes | None) -> bool:
+        for storage_key, record in budget.scan(ASIDE, self._at, end):
             partition, self._at = partition_of_storage_key(storage_key), storage_key + b"\0"
-            is_owner = self._cluster.name in self._cluster.table.ownerships[partition].current
-            if is_owner and not self._trust.counts_toward_r(partition):
+            if self._is_unsynced(partition):
                 self._saw_unsynced = True
-                if self._is_recheck:  # reading its rows again would only slow down their sync
-                    self._counted[partition] = self._counts[partition]
-                    self._at = partition_range(partition)[1]
-                    return False
             elif not has_live_value(self._uncovered(storage_key, record, budget)):
                 delete_quarantined(self._store, storage_key)
                 continue
             self._counted[partition] += 1
         return not budget.is_spent
+
+    def _is_unsynced(self, partition: int) -> bool:
+        is_owner = self._cluster.name in self._cluster.table.ownerships[partition].current
+        return is_owner and not self._trust.counts_toward_r(partition)
 
     def _reinstate_batch(self) -> None:
         """Return the next rows to service, of partitions that have no current replica."""
@@ -171,8 +185,11 @@ class QuarantinedKeys:
 
     @property
     def duplicate_writes(self) -> int:
-        """How many of the first PAGE_ROWS hints hold writes that exist only here."""
-        return len(self._page(b"", PAGE_ROWS)[0]) if self._trust.is_duplicate else 0
+        """How many hints of the first page exist only here. At least 1 if there are more pages."""
+        if not self._trust.is_duplicate:
+            return 0
+        rows, cursor = self._page(b"", PAGE_ROWS)
+        return max(len(rows), 1 if cursor else 0)
 
     def page(self, after: str) -> reports.AsidePage | reports.Error:
         """One page of keys and values. `after` is the previous page's "next" cursor."""

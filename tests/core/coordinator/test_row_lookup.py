@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 
 from dynamo.core.base import messages as m
+from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
@@ -189,3 +190,34 @@ def test_an_empty_replica_does_not_complete_a_lookup():
     assert hand.update(first, COUNTER, [[], INCREMENT, 1], put_id="new") is None
     hand.settle()
     assert hand.merged(first, r=3) == 1
+
+
+def test_a_rewrite_does_not_inherit_the_expiry_of_a_crdt_that_was_deleted():
+    hand = ManualRing()
+    first, second, _ = hand.owners()
+    state = crdt.encode(crdt.CrdtState(COUNTER))
+    obj = dvv.encode([(b"a" * 12, 1, [(b"p" * 16, dvv.CRDT, 1, 2 * hand.epoch_ms, state)])])
+    for node in hand.nodes.values():
+        node.replica.merge(hand.partition(), hand.storage_key(), obj)
+    hand.lose = lambda source, target, x: target == first and isinstance(x, m.Replicate)
+    context = hand.delete(second, "delete").context
+    hand.nodes[first].detector.catch_up.on_interruption()
+    assert isinstance(hand.put(first, context=context, flags=m.KEEP_TTL), m.PutOk)
+    assert [value[dvv.EXPIRES_MS] for value in dvv.values_of(hand.row(first))] == [0]
+
+
+def test_setting_the_ttl_again_corrects_a_late_expiry_after_a_resend():
+    with ring_with_counter() as (ring, (first, _, _)):
+        kv = ring.client()
+        kv.set("cart").add("jam")
+        ring.partition(first)
+        kv.set("cart").add("tea")
+        ring.kill(first)
+        kv.set("cart", ttl=30).add("milk")
+        ring.heal()
+        ring.start(first)
+        ring.wait_converged()
+        assert kv.ttl("cart") is None
+        kv.touch("cart", 5)
+        ring.advance(6)
+        assert kv.get("cart", r="all") is None

@@ -6,6 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS
+from dynamo.core.base.trust import DUPLICATE_LATER
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.tombstones import marks
@@ -186,7 +187,7 @@ def test_the_quarantine_of_an_unsynced_partition_is_read_only_once(monkeypatch):
 
     monkeypatch.setattr(store, "scan", scan)
     hand.run(400)
-    assert sum(space == ASIDE for space, _ in read) == 1
+    assert sum(space == ASIDE for space, _ in read) == 0
     assert quarantined.count == count
     assert_recovers(hand)
     assert quarantined.count == len(DELETED) + 1
@@ -199,3 +200,16 @@ def test_a_paused_node_ignores_a_new_type_of_message():
     pause = ManualRing(1).nodes["n1"].write_pause
     assert pause.admit(m.Ping(1))
     assert not pause.admit(Unlisted())
+
+
+@pytest.mark.thorough
+def test_a_duplicate_does_not_report_zero_writes_if_it_has_examined_only_some_hints(monkeypatch):
+    monkeypatch.setattr("dynamo.core.base.row_budget.STEP_BYTES", 1)
+    hand = ManualRing(partitions=1)
+    node = hand.nodes["n1"]
+    replicated, unreplicated = sorted(LIVE[:2], key=hand.storage_key)
+    for key, targets in (replicated, ["n2"]), (unreplicated, ["n2", "n3"]):
+        hand.lose = lambda source, target, message, lost=targets: target in lost
+        hand.put("n1", key, key=key, w=1, ms=200)
+    node.trust.report(DUPLICATE_LATER)
+    assert node.quarantined_keys.duplicate_writes == 1
