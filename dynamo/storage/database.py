@@ -36,6 +36,7 @@ from dynamo.storage.repair.bit_flips import repair_log
 # gave 30-93 / 21-72 / 4-50 commits above 2 ms, a p99 of 2.0-4.0 / 0.6-4.0 / 0.5-3.6 ms, and similar
 # means.
 MEMTABLE_BYTES = 32 << 20
+_MEMTABLES_MAX = 3
 BLOCK_CACHE_BYTES = CACHE_BYTES
 # The share of the descriptor limit for open tables. Connections that were accepted while the store
 # was small can hold half of that limit (see `connection_limit`).
@@ -138,6 +139,12 @@ def tables_at(database: Rdict, level: int) -> int:
     return int(database.property_value(f"rocksdb.num-files-at-level{level}") or 0)
 
 
+def is_near_write_stall(database: Rdict) -> bool:
+    """Whether the last memtable is in use, or level 0 has half the tables that slow down writes."""
+    unflushed = database.property_int_value("rocksdb.num-immutable-mem-table") or 0
+    return unflushed >= _MEMTABLES_MAX - 1 or tables_at(database, 0) >= _NEW_TABLES_MAX // 2
+
+
 def can_compact(job_bytes: int, free: int) -> bool:
     """Whether a compaction job with this input fits, along with concurrent writes."""
     return free >= job_bytes * 5 // 4 + memtable_bytes(free)
@@ -235,7 +242,7 @@ def database_options(preallocate: bool = True) -> Options:
 def _tune(options: Options, cache_bytes: int | None = None) -> Options:
     options.create_if_missing(True)
     options.set_write_buffer_size(MEMTABLE_BYTES)
-    options.set_max_write_buffer_number(3)
+    options.set_max_write_buffer_number(_MEMTABLES_MAX)
     # Every replica reads a key before writing it. For a new key, this filter saves the search.
     options.set_memtable_prefix_bloom_ratio(0.01)
     options.set_memtable_whole_key_filtering(True)

@@ -637,6 +637,9 @@ class DiskStore(ABC):
 
     # --- Disk space ------------------------------------------------------------------------------
 
+    def has_write_backlog(self) -> bool:
+        return False
+
     def has_free_space(self) -> bool:
         # Called per put. A positive result is cached within a batch (a check takes 1.5 us).
         has_grown = self._batch_bytes - self._checked_batch_bytes > UNCHECKED_BYTES

@@ -224,6 +224,9 @@ class MemoryStore:
     def checkpoint(self, path: Path) -> None:
         raise StoreError("this node keeps nothing on disk, so there is nothing to copy")
 
+    def has_write_backlog(self) -> bool:
+        return False
+
     def has_free_space(self) -> bool:
         return not (self.disk_full or self.disk_exhausted)
 

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo.core.base.row_budget import RANGE_ROWS_MIN, RowBudget
+from dynamo.admin.progress import wait_until
+from dynamo.core.base.row_budget import (
+    BACKLOG_PAUSE_MS,
+    RANGE_ROWS_MIN,
+    RowBudget,
+    rewrite_pause_ms,
+)
 from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.storage import open_store
 
@@ -37,4 +43,19 @@ def test_emptied_ranges_exclude_the_rows_that_were_kept_or_added(tmp_path, monke
     assert starts == ([keys[0], keys[RANGE_ROWS_MIN + 1]] if engine == "rocksdb" else [])
     assert [key for key, _ in store.scan(OBJECTS)] == [kept, added]
     assert [key for key, _ in store.scan(ASIDE)] == keys
+    store.close()
+
+
+@pytest.mark.rocksdb
+def test_a_job_pauses_before_rocksdb_stalls_writes_and_until_it_has_compacted(tmp_path):
+    store = open_store(tmp_path / "data", "fsync", "ring", "n1", engine="rocksdb")
+    assert rewrite_pause_ms(store) == 1
+    store._set_options({"disable_auto_compactions": "true"})
+    for _ in range(10):
+        store.put(OBJECTS, b"key", b"row")
+        store.commit()
+        assert wait_until(store.begin_flush(), 30, 0.01)
+    assert rewrite_pause_ms(store) == BACKLOG_PAUSE_MS
+    store._set_options({"disable_auto_compactions": "false"})
+    assert wait_until(lambda: rewrite_pause_ms(store) == 1, 30, 0.01)
     store.close()

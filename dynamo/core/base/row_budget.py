@@ -12,6 +12,15 @@ from dynamo.core.base.store import Row, Store
 
 STEP_BYTES = 4 << 20
 RANGE_ROWS_MIN, RANGE_BYTES_MIN = 128, 1 << 20  # either is worth a range tombstone
+BACKLOG_PAUSE_MS = 2_000
+
+
+def rewrite_pause_ms(store: Store) -> int:
+    """How long a job that rewrites whole partitions waits before its next step.
+
+    At full speed, such a job can outrun the compactions, and RocksDB then delays every commit.
+    """
+    return BACKLOG_PAUSE_MS if store.has_write_backlog() else 1
 
 
 class RowBudget:

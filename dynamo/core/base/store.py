@@ -134,6 +134,10 @@ class Store(Protocol):
         """
         ...
 
+    def has_write_backlog(self) -> bool:
+        """Whether flushes or compactions are so far behind that more writes could stall commits."""
+        ...
+
     def has_free_space(self) -> bool:
         """Return False if free disk space is below the reserve, so writes should be rejected."""
         ...

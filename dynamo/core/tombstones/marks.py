@@ -42,6 +42,7 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.row_budget import rewrite_pause_ms
 from dynamo.core.base.spaces import META
 from dynamo.core.base.trust import QUARANTINE_COMPLETED, QUARANTINE_NEEDED
 from dynamo.core.cluster.cluster_state import ClusterState
@@ -97,6 +98,7 @@ class SweepMarks:
             if partition not in self._swept and collected(self._cluster, partition) <= self._base:
                 del self._cluster.newly_collected[partition]
         self.has_work = False  # rows were quarantined
+        self.move_due_ms = 0  # the next step of a quarantine
         self._outdated = OutdatedRows(context, began_empty=not self._base)
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
@@ -230,6 +232,10 @@ class SweepMarks:
         self._gate.close()
 
     def _move_rows(self) -> None:
+        now_ms = self._cluster.turn.now_ms
+        if now_ms < self.move_due_ms:
+            return
+        self.move_due_ms = now_ms + rewrite_pause_ms(self._store)
         for partition in self._outdated.advance():
             self.record_sweep(partition, collected(self._cluster, partition))
             self.has_work = self._cluster.turn.sync = True

@@ -28,7 +28,7 @@ from typing import Any
 
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
-from dynamo.core.base.row_budget import RowBudget
+from dynamo.core.base.row_budget import RowBudget, rewrite_pause_ms
 from dynamo.core.base.spaces import ASIDE, HINTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.base.trust import NO_CURRENT_REPLICA
@@ -82,6 +82,7 @@ class QuarantinedKeys:
         self._is_recheck = False  # the quarantine is unchanged since the last scan
         self._due_ms: int | None = 0
         self._reinstated = 0  # keys of the current partition
+        self._reinstate_due_ms = 0
 
     # --- quarantined keys
 
@@ -101,8 +102,10 @@ class QuarantinedKeys:
         if self._returning.is_active:
             self._due_ms = None
         elif self._sync_status.to_reinstate:
-            self._reinstate_batch()
-            self._restart_scan(now_ms + 1)
+            if now_ms >= self._reinstate_due_ms:
+                self._reinstate_batch()
+                self._reinstate_due_ms = now_ms + rewrite_pause_ms(self._store)
+            self._restart_scan(self._reinstate_due_ms)
         elif self._marks.has_work:
             self._marks.has_work = False
             self._restart_scan(now_ms)

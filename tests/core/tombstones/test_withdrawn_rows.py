@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
+from dynamo.core.base.row_budget import BACKLOG_PAUSE_MS
 from dynamo.core.base.spaces import ASIDE, META, OBJECTS
 from dynamo.core.base.trust import DUPLICATE_LATER
 from dynamo.core.cluster.membership_ops import Refusal
@@ -213,3 +214,29 @@ def test_a_duplicate_does_not_report_zero_writes_if_it_has_examined_only_some_hi
         hand.put("n1", key, key=key, w=1, ms=200)
     node.trust.report(DUPLICATE_LATER)
     assert node.quarantined_keys.duplicate_writes == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("target", [ASIDE, OBJECTS], ids=["quarantine", "reinstatement"])
+def test_rewriting_slows_down_but_continues_while_compactions_are_behind(monkeypatch, target):
+    monkeypatch.setattr("dynamo.core.base.row_budget.STEP_BYTES", 1)
+    hand, images = ring_with_images(4)
+    first, *others = hand.owners()
+    for name in (first, *others):
+        restore(hand, name, images[name])
+    for name in others:
+        hand.wipe(name)
+    for name in (first, *others):
+        hand.start(name)
+    store = hand.stores[first]
+    for _ in range(5_000):
+        has_begun = hand.nodes[first].trust.is_withdrawn == (target == ASIDE)
+        if has_begun and len(list(store.scan(target))) == 3:
+            break
+        hand.run(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(type(store), "has_write_backlog", lambda self: True)
+        hand.run(BACKLOG_PAUSE_MS * 3 // 2)
+        assert len(list(store.scan(target))) in (4, 5)  # "earlier" takes a step, but does not move
+    hand.run(BACKLOG_PAUSE_MS)
+    assert [hand.values(first, key) for key in LIVE] == [[key] for key in LIVE]
