@@ -221,3 +221,30 @@ def test_setting_the_ttl_again_corrects_a_late_expiry_after_a_resend():
         kv.touch("cart", 5)
         ring.advance(6)
         assert kv.get("cart", r="all") is None
+
+
+@pytest.mark.parametrize(
+    ("reuse", "expected"),
+    [
+        (lambda kv: kv.set("cart").add("milk"), [{"milk"}]),
+        (lambda kv: kv.set("cart", ttl=5).add("milk"), [{"jam", "tea"}]),
+        (lambda kv: kv.put("cart", 1), [1, {"jam", "tea"}]),
+    ],
+    ids=["same lifetime", "limit: shorter lifetime", "limit: another type"],
+)
+def test_a_second_delete_removes_a_first_attempt_that_outlived_a_reuse(reuse, expected):
+    with ring_with_counter() as (ring, (first, _, _)):
+        kv = ring.client()
+        kv.set("cart").add("jam")
+        ring.partition(first)
+        kv.set("cart").add("tea")
+        ring.kill(first)
+        kv.delete("cart")
+        reuse(kv)
+        ring.heal()
+        ring.start(first)
+        ring.wait_converged()
+        ring.advance(6)
+        assert list(kv.read("cart").siblings) == expected
+        kv.delete("cart")
+        assert kv.get("cart", r="all") is None
