@@ -130,7 +130,7 @@ def test_purged_values_are_not_served_by_restored_disks_without_space_for_a_quar
 def test_outdated_rows_are_not_served_while_their_partition_still_counts_as_synced(path):
     hand = ring_with_outdated_rows_on_a_paused_node()
     restored = hand.owners()[-1]
-    assert hand.nodes[restored].trust.counts_toward_r(hand.partition())
+    assert hand.nodes[restored].trust.synced(hand.partition())
     with path.declined(restored):
         responses = path.get_from_node(hand, restored)
     assert [response.code for response in responses] == [m.NOT_READY] * 2
