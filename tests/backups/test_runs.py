@@ -125,6 +125,8 @@ class TestRuns:
     @pytest.mark.rocksdb
     def test_a_corrupt_store_gives_no_backup(self, ring: Ring, capsys: Out) -> None:
         run_json(capsys, "backup", "intact", "--fetch")
+        # Otherwise the flushes of the backups can start a compaction, which finds the damage first.
+        run_json(capsys, "node", "compact", "n2")
         table = max(ring.path.glob("n2/data/*.sst"), key=lambda path: path.stat().st_size)
         with table.open("r+b") as file:
             file.seek(table.stat().st_size // 2)
