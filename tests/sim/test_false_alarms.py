@@ -62,6 +62,20 @@ def test_former_replica_may_drop_a_row_that_a_replica_has_since_lost_silently(
     assert bench.numbers() == numbers
 
 
+@pytest.mark.parametrize(("replaced", "numbers"), [("d", []), ("a1", ["I38"])])
+def test_handover_to_a_full_disk_may_replace_the_last_tombstone_of_a_partition(
+    bench: Bench, replaced: str, numbers: list[str]
+) -> None:
+    bench.store((A, 1, [value(replaced, tombstone=replaced == "d")]))
+    bench.store(clock := (A, 2, [value("a2")]), at=1)
+    former = bench.world.hosts[bench.other].disk
+    former.put(OBJECTS, SKEY, bench.disk(1).peek(OBJECTS, SKEY))
+    former.commit()
+    bench.disk().disk_full = bench.disk().stepping = True
+    bench.store(clock)
+    assert [number for number in bench.numbers() if number == "I38"] == numbers
+
+
 @pytest.mark.parametrize(("is_stopped", "numbers"), [(True, []), (False, ["I3"])])
 def test_purge_need_not_wait_for_a_stopped_node_whose_clone_serves(
     bench: Bench, is_stopped: bool, numbers: list[str]

@@ -55,7 +55,9 @@ class FullDiskChecker(Checker):
         if disk.reserve_left() <= AMPLE_SHARE or host.node is None:
             return False
         queues = host.node.replica.expiry_index.row_queues(partition)
-        if not any(queue.has_due(host.node.turn.wall_ms) for queue in queues):
+        wall_ms = host.node.turn.wall_ms
+        has_due = any(queue.has_due(wall_ms) for queue in queues)
+        if not has_due and not _replaced_due_row(first, partition, wall_ms):
             return False
         ownership = host.node.table.ownerships[partition]
         others = [x for name, x in self.world.hosts.items() if name not in ownership.current]
@@ -75,6 +77,16 @@ class FullDiskChecker(Checker):
             uid = self.world.uids.get(put_id, "a value")
             text = f"{host.name} stores {uid} in the reserve of its disk"
             self.oracle.accuse("I38", full_key_of(storage_key), text)
+
+
+def _replaced_due_row(first: Changes, partition: int, wall_ms: int) -> bool:
+    """Return whether a commit changed a row of the partition that was waiting to be purged."""
+    for (space, key), before in first.items():
+        if space == OBJECTS and before and intact(key, before):
+            times = dvv.expiry_times(clock_of_record(OBJECTS, before))
+            if partition_of_storage_key(key) == partition and times and times[0] <= wall_ms:
+                return True
+    return False
 
 
 def _was_unsynced(host: Host, first: Changes, partition: int) -> bool:
