@@ -44,6 +44,7 @@ class LargeRing(Ring):
     def restore_after_a_purge(self, *names: str) -> None:
         images = {name: self.world.hosts[name].disk.snapshot() for name in names}
         self.heal()
+        self.advance(2)  # with N=2, reads fail until the nodes have noticed
         self.delete_all()
         for name in names:
             self.world.take_back(name, images[name], told=True)
