@@ -8,6 +8,7 @@
 - abort: restore the previous statuses and settings of sites, and replan from current ownership.
   Partitions that have moved go back; the others stay.
 - resume: commit an aborted task's changes again.
+- dry run: make the checks of stage, commit, abort or resume, without changing anything.
 - drain: reject client requests until the drain is ended or the node restarts.
 - key: create, rotate or revoke an access key (see `access`).
 - bucket: change bucket properties (see `buckets`).
@@ -103,6 +104,7 @@ ROUNDS = 10  # gossip rounds without a new decision, enough for all nodes to con
 # With changes staged, wait longer for the operator to commit, but not indefinitely.
 ROUNDS_STAGED = 100
 SAMPLE_PARTITIONS, SAMPLE_ROWS = 32, 8
+NO_SAMPLE = SizeSample(0, 0, 0)
 
 _encode = msgspec.msgpack.Encoder().encode
 Body = dict[str, Any]
@@ -140,6 +142,7 @@ class ChangeHandler:
             "commit": self._commit,
             "abort": self._abort,
             "resume": self._resume,
+            "dry run": self._dry_run,
             "drain": self._drain,
             "key": self._key,
             "bucket": self._bucket,
@@ -186,6 +189,18 @@ class ChangeHandler:
             return UP
         return self._detector.states().get(name, "unknown")
 
+    def _dry_run(self, body: Body) -> Body:
+        checks: Handlers = {
+            "stage": self._check_stage,
+            "commit": self._prepare_commit,
+            "abort": self._prepare_abort,
+            "resume": self._prepare_resume,
+        }
+        if (check := checks.get(str(body.get("of")))) is None:
+            raise Refusal(f"a dry run must be of one of {', '.join(checks)}")
+        check(body)
+        return {}
+
     # --- staging ----------------------------------------------------------------------------------
 
     def _stage(self, body: Body) -> reports.StageResult:
@@ -195,17 +210,7 @@ class ChangeHandler:
         ops = [op for op in ops if op.node not in done]
         for op in ops:
             reuse_name(op.node if op.kind == "join" else op.by, cluster)
-            try:
-                check_op(op, cluster, self.state)
-            except Refusal as refusal:
-                if is_done(op, cluster):
-                    refusal.code = "already_done"
-                raise
-            check_conflicts(op, cluster)
-            if op.kind == "scatter-width":
-                check_width_supported(cluster)
-            elif op.site:
-                check_sites_supported(cluster, op.effects())
+            self._check_op(op)
         for op in ops:
             self._put_staged(op.node, op.kind, op.parts)
         # A request replaces what is staged for its node, which would otherwise undo it.
@@ -214,6 +219,28 @@ class ChangeHandler:
         return (
             {"staged": staged, "unchanged": True} if if_needed and not ops else {"staged": staged}
         )
+
+    def _check_op(self, op: MembershipOp) -> None:
+        cluster = self._cluster
+        try:
+            check_op(op, cluster, self.state)
+        except Refusal as refusal:
+            if is_done(op, cluster):
+                refusal.code = "already_done"
+            raise
+        check_conflicts(op, cluster)
+        if op.kind == "scatter-width":
+            check_width_supported(cluster)
+        elif op.site:
+            check_sites_supported(cluster, op.effects())
+
+    def _check_stage(self, body: Body) -> None:
+        cluster = self._cluster
+        for op in requested_ops(body, cluster, self.state):
+            # The checks of a reused name depend on `reuse_name`, which changes the ring.
+            is_reused = cluster.is_applicant(op.node if op.kind == "join" else op.by)
+            if not is_reused and not (body.get("if_needed") and is_done(op, cluster)):
+                self._check_op(op)
 
     def _check(self, body: Body) -> reports.StageResult:
         ops, staged = requested_ops(body, self._cluster, self.state), self._all_staged()["staged"]
@@ -292,7 +319,12 @@ class ChangeHandler:
                 size += len(record)
         return SizeSample(partitions, replica.keys / max(1, partitions), size / max(1, rows))
 
-    def _commit(self, body: Body) -> reports.Committed:
+    def _check_quorums(self, decision: Decision) -> None:
+        preview = Preview(self._cluster, self._config, decision, (), self.state, NO_SAMPLE)
+        if outage := preview.outage():
+            raise Refusal(outage, "dynamo health", code="unsafe")
+
+    def _prepare_commit(self, body: Body) -> tuple[list[MembershipOp], Decision]:
         ops, _, decision = self._decision()
         if body.get("plan") != decision.id:
             raise Refusal(
@@ -306,6 +338,11 @@ class ChangeHandler:
             except Refusal as refusal:  # it may be left over from another operator
                 text = f"the staged {op.kind} is no longer possible: {refusal.error}"
                 raise Refusal(text, "dynamo cluster clear", code=refusal.code) from None
+        self._check_quorums(decision)
+        return ops, decision
+
+    def _commit(self, body: Body) -> reports.Committed:
+        ops, decision = self._prepare_commit(body)
         entries = [op.entry for op in ops] or [(REBALANCE,)]
         number = self._record_decision(decision, entries)
         self._unstage([node for node, item in sorted(self._cluster.staged.items()) if item.kind])
@@ -363,7 +400,7 @@ class ChangeHandler:
         guess = f"; did you mean {close[0]}?" if close else ""
         raise Refusal(f"unknown task {asked_for!r}{guess}", "dynamo tasks", code="not_found")
 
-    def _abort(self, body: Body) -> reports.Committed:
+    def _prepare_abort(self, body: Body) -> tuple[Decision, list[str]]:
         number, task = self._task(body)
         name = task_id(number)
         state = task_progress(self._cluster)[number].state
@@ -385,6 +422,12 @@ class ChangeHandler:
             why = f": {kept[0]}" if kept else ": it did not change any node's membership or weight"
             raise Refusal(f"{name} cannot be rolled back{why}", code="wrong_state")
         decision = restore(self._cluster, self._config, undone, settings)
+        self._check_quorums(decision)
+        return decision, kept
+
+    def _abort(self, body: Body) -> reports.Committed:
+        (number, task), (decision, kept) = self._task(body), self._prepare_abort(body)
+        name = task_id(number)
         self._cluster.change(f"t/{number}", task._replace(state=ABORTED))
         undo = self._record_decision(decision, [(ABORT, name)])
         return self._commit_report(undo, decision) | {
@@ -434,7 +477,7 @@ class ChangeHandler:
                 settings.append(op._replace(weight=before[op.node]))
         return settings
 
-    def _resume(self, body: Body) -> reports.Committed:
+    def _prepare_resume(self, body: Body) -> tuple[list[MembershipOp], Decision]:
         number, task = self._task(body)
         name = task_id(number)
         if task.state != ABORTED:
@@ -448,8 +491,13 @@ class ChangeHandler:
             check_op(op, self._cluster, self.state)
         decision = decide(self._cluster, self._config, ops)
         check_decision(self._cluster, self._config, ops, decision)
+        self._check_quorums(decision)
+        return ops, decision
+
+    def _resume(self, body: Body) -> reports.Committed:
+        ops, decision = self._prepare_resume(body)
         again = self._record_decision(decision, [op.entry for op in ops])
-        return self._commit_report(again, decision) | {"resumes": name}
+        return self._commit_report(again, decision) | {"resumes": body["task"]}
 
     # --- stopping one node ------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.copyset_search import peer_counts
 from dynamo.core.cluster.copysets import layout_of
-from dynamo.core.cluster.failure_detector import DOWN, UP
+from dynamo.core.cluster.failure_detector import DOWN, SUSPECT, UP
 from dynamo.core.cluster.goals import Decision, SitePlan, site_table, task_id, task_progress
 from dynamo.core.cluster.hosts import find_shared_hosts
 from dynamo.core.cluster.items import LEFT, REMOVED, STATUS_NAMES
@@ -71,6 +71,7 @@ class Preview:
         size = self._sample.rows_per_partition * self._sample.bytes_per_row
         sites, scatter = self._sites(), self._scatter()
         stranded = stranded_write_warnings(self._cluster, config, decision)
+        outages = filter(None, [self.outage()])
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
@@ -84,7 +85,7 @@ class Preview:
             "limit_bytes_per_s": config.transfer_bytes_per_s,
             "nodes": self._nodes(),
             "risks": _shortened(self._risks()),
-            "violations": _shortened([*_too_wide(scatter), *self._violations()]),
+            "violations": _shortened([*outages, *_too_wide(scatter), *self._violations()]),
             "warnings": stranded + _shortened([*notes, *self._warnings()]),
             "loss": self._loss(bool(stranded)),
             "sites": sites,
@@ -240,6 +241,27 @@ class Preview:
                 at_risk.items(), key=lambda item: (-len(item[1]), item[0])
             )
         ]
+
+    def outage(self) -> str:
+        """Describe the quorums that the change itself would end; "" if there are none."""
+        split, partitions, absent = self._decision.sites.split, set(), set()
+        for partition, (now, then) in self._moving():
+            for site, after in split(then).items():
+                before = split(now).get(site, ())
+                silent = {x for x in before if self._state(x) in (SUSPECT, DOWN)}
+                # A new replica that is down does not count, because the move waits for it.
+                kept = silent.intersection(after)
+                live = len({*self.usable(before)} - silent)
+                has_quorum = bool(kept) and live >= self.needed(before)
+                if has_quorum and len(after) - len(kept) < self.needed(after):
+                    partitions.add(partition)
+                    absent |= kept
+        if not partitions:
+            return ""
+        return (
+            f"this change would leave {count_text(len(partitions))} without a quorum, so it is "
+            f"refused until you start or remove {', '.join(sorted(absent))}"
+        )
 
     def _violations(self) -> list[str]:
         return self._per_site(self._placement_violations) + self._stuck()

@@ -660,6 +660,7 @@ class SecretState(TypedDict):
     has_context_key: NotRequired[bool]
     has_next: NotRequired[bool]  # the second secret is the new one, and not the old one
     has_wrong_file: NotRequired[bool]  # the node could not restart with its secret file
+    client_keys: NotRequired[list[str]]  # those that have connected in this run; since 0.9.0
 
 
 class BackupContents(TypedDict):
@@ -896,6 +897,7 @@ CHECK = Query[StageResult]("check")
 CLEAR = Query[Staged]("clear")
 PLAN = Query[Plan]("plan")
 COMMIT = Query[Committed]("commit")
+DRY_RUN = Query[object]("dry run")
 ABORT = Query[Committed]("abort")
 RESUME = Query[Committed]("resume")
 DRAIN = Query[Drained]("drain")

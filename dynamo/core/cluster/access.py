@@ -19,7 +19,7 @@ Invariants
   A1  Each access key has one holder, whose name no other key can use. The exception is a key
       that all nodes share (`ANY_NODE`).
   A2  A denied request has no effect.
-  A3  At least one admin key always exists.
+  A3  At least one admin key always exists, and so does a key for at least one member.
 """
 
 from __future__ import annotations
@@ -197,7 +197,7 @@ def key_report(name: str, key: AccessKeyRecord) -> reports.AccessKey:
 
 
 def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
-    """Apply "new", "rotate", "revoke" or "revoke old" to a named access key."""
+    """Apply "new", "rotate", "replace new", "revoke" or "revoke old" to a named access key."""
     name, action, public = body.get("name"), body.get("do"), body.get("public", "")
     if type(name) is not str or not NAME.fullmatch(name):
         raise Refusal(
@@ -222,10 +222,13 @@ def change_key(cluster: ClusterState, body: Body) -> reports.AccessKey:
         raise Refusal(f"{name} has no access key", "dynamo keys list", code="not_found")
     elif action == "rotate":
         publics, allow = (_unused(cluster, public), held.publics[0]), held.allow
+    elif action == "replace new":
+        publics, allow = (_unused(cluster, public), held.publics[-1]), held.allow
     elif action == "revoke old":
         publics, allow = held.publics[:1], held.allow
     elif action == "revoke":
         _check_last_admin(cluster, name)
+        _check_last_member_key(cluster, name)
         publics, allow = (), ()
     else:
         raise Refusal(f"unknown access key operation {action!r}")
@@ -303,5 +306,20 @@ def _check_last_admin(cluster: ClusterState, name: str) -> None:
         raise Refusal(
             f"{name} has the last admin key: create another one first",
             "dynamo keys new NAME --allow admin",
+            code="unsafe",
+        )
+
+
+def _check_last_member_key(cluster: ClusterState, name: str) -> None:
+    """Keep a key for a member, because no other node could admit one again (A3)."""
+    member_keys = [
+        other
+        for other, key in cluster.keys.items()
+        if key.publics and (other in cluster.member_names or ANY_NODE in key.allow)
+    ]
+    if member_keys == [name]:
+        raise Refusal(
+            f"revoking the key of {name} would lock out every member: rotate it instead",
+            "dynamo docs security",
             code="unsafe",
         )

@@ -67,6 +67,7 @@ class Guard:
         self.use_secrets(secrets)
         self._access = Access(cluster)
         self.handshake_monitor = HandshakeMonitor(cluster)  # rejections of this node's key by peers
+        self.client_keys: set[str] = set()  # the public keys with which clients have connected
         self._stats = stats
         self._limited_log = RateLimitedLog(audit.warning)
         self.zap = context.socket(zmq.REP)
@@ -102,6 +103,8 @@ class Guard:
         domain, address = realm.decode("utf-8", "replace"), host.decode("latin-1")
         public = z85.encode(key).decode()
         if self._is_allowed(domain, public):
+            if domain == CLIENT and public not in self.client_keys:
+                self.client_keys = {public, *filter(self.holder, self.client_keys)}
             return [b"1.0", request, ACCEPTED, b"", public.encode(), b""]
         self._stats[f"refused_keys_of_{'peers' if domain == PEER else 'clients'}"] += 1
         self._limited_log.log(
@@ -161,7 +164,7 @@ class Guard:
         else:
             verb, body = "faults", str(message.blocked)[:300]
         data = {"by": name, "verb": verb, "body": "" if verb == reports.SET_SECRET else body}
-        if data["verb"] != "plan":
+        if verb not in (reports.PLAN, reports.DRY_RUN):
             audit.info("a ring change was requested", extra={"data": data})
 
 

@@ -89,6 +89,7 @@ class SecretRotation:
             "has_context_key": bool(self._applied.context_key),
             "has_next": self._has_next,
             "has_wrong_file": self._has_wrong_file(),
+            "client_keys": self._server.client_keys,
         }
 
     def _has_wrong_file(self) -> bool:

@@ -77,6 +77,7 @@ INVALID_CHANGES: tuple[AdminChange, ...] = (
     ("commit", {"plan": "of yesterday"}),
     ("abort", {"task": "of yesterday"}),
     ("resume", {"task": "of yesterday"}),
+    ("dry run", {"of": "stage", "verb": "remove", "node": "{me}"}),
     ("drain", {"node": "somebody else"}),
     ("aside", {"do": "nothing"}),
     ("bucket", {"bucket": "", "set": {}}),

@@ -10,7 +10,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
-from dynamo.core.cluster.access import Access, Rights, change_key, list_keys
+from dynamo.core.cluster.access import ANY_NODE, Access, Rights, change_key, list_keys
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.items import NODE, REMOVED, AccessKeyRecord, DesiredStatus
 from dynamo.core.cluster.membership_ops import Refusal
@@ -258,3 +258,15 @@ def test_ring_without_authentication_refuses_to_create_keys() -> None:
     ring = cluster_state(Config(partitions=8), FOUNDERS[0], FOUNDERS)
     with pytest.raises(Refusal, match="does not use authentication"):
         change_key(ring, new("shop", "s", ("read", "", "")))
+
+
+@pytest.mark.parametrize("last", ["n2", "nodes"])
+def test_the_last_key_of_any_member_cannot_be_revoked(last: str) -> None:
+    state = cluster()
+    state.change("k/nodes", AccessKeyRecord(1, ("s" * 40,), (ANY_NODE,)))
+    state.change("k/spare", AccessKeyRecord(1, ("4" * 40,), A_NODE))
+    for name in sorted({"n1", "n2", "nodes"} - {last}):
+        change_key(state, {"name": name, "do": "revoke"})
+    with pytest.raises(Refusal, match="every member"):
+        change_key(state, {"name": last, "do": "revoke"})
+    assert state.keys[last].publics
