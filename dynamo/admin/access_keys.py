@@ -43,11 +43,24 @@ def register_key(
     name: str,
     public: str,
     grants: list[list[str]] | None,
+    keeps_old: bool = False,
 ) -> reports.AccessKey:
-    """Register a public key. Without `grants`, it becomes the second key of an existing name."""
-    action = {"do": "rotate"} if grants is None else {"do": "new", "allow": grants}
+    """Register a public key. Without `grants`, it becomes the second key of an existing name.
+
+    If that has two keys, it replaces the older one, or with `keeps_old` the newer one.
+    """
+    rotation = {"do": "replace new" if keeps_old else "rotate"}
+    action = rotation if grants is None else {"do": "new", "allow": grants}
     body = {"name": name, "public": public, **action}
-    return send_change(connection, contact, reports.CHANGE_KEY, body)
+    try:
+        return send_change(connection, contact, reports.CHANGE_KEY, body)
+    except Refused as refusal:
+        if "'replace new'" not in str(refusal):
+            raise
+        raise Refused(
+            f"{contact.name} would revoke the older key of {name}: first upgrade it to 0.9.0",
+            code="old_version",
+        ) from None
 
 
 def revoke_key(connection: AdminConnection, name: str, only_old: bool) -> reports.AccessKey:

@@ -14,8 +14,10 @@ from typing import Any, NamedTuple, cast
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk, empty_argument
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
+from dynamo.client.errors import AccessDenied
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import reports
 from dynamo.core.quorum import levels
@@ -28,6 +30,7 @@ DISCOVERY_S, DISCOVERY_POLL_S = 5.0, 0.2
 # How long the nodes of a new ring may take to learn that all members support sites.
 SITE_SUPPORT_S = 2.0
 REPLICAS_MAX, SCATTER_WIDTH_MAX = 255, 4_096  # as in `core.cluster.items`, which is slow to import
+_RING_CHANGES = (reports.STAGE, reports.CLEAR, reports.COMMIT, reports.DRAIN)
 
 
 class ContactNode(NamedTuple):
@@ -132,6 +135,8 @@ def send_change(
 
     A node that is not ready is asked again, for up to DISCOVERY_S.
     """
+    if connection.was_url_empty and verb in _RING_CHANGES:
+        raise empty_argument("the URL")
     seconds = connection.timeout or CHANGE_S
     response: tuple[bool, dict[str, Any]] | None = None
 
@@ -156,6 +161,21 @@ def send_change(
             code=reply.get("code", "refused"),
         )
     return cast(reports.Reply, reply)
+
+
+def check_change(
+    connection: AdminConnection, contact: ContactNode, verb: str, body: Mapping[str, Any]
+) -> bool:
+    """Raise Refused if `send_change` would. Return False if that could not be checked."""
+    try:
+        send_change(connection, contact, reports.DRY_RUN, {**body, "of": str(verb)})
+    except AccessDenied:
+        return False
+    except Refused as refusal:
+        if f"'{reports.DRY_RUN}'" not in str(refusal):
+            raise
+        return False
+    return True
 
 
 def check_member(members: Collection[str], name: str) -> None:
@@ -302,6 +322,17 @@ def abandoned_nodes(plan: reports.Plan) -> list[str]:
         return []
     forced = [change["node"] for change in plan["staged"] if change.get("force")]
     return forced or [change["node"] for change in plan["staged"]]
+
+
+def check_plan(connection: AdminConnection, plan: reports.Plan) -> None:
+    """Report the risk of a decommission that leaves a site with fewer nodes than replicas."""
+    leaving = [change["node"] for change in plan["staged"] if change["verb"] == "leave"]
+    shrinking = {x.get("site") for x in plan["nodes"] if x["node"] in leaving}
+    for site in plan.get("sites", ()):
+        if site["site"] in shrinking and site["nodes"] < site["n_after"]:
+            where = f" in the site {site['site']}" if len(plan["sites"]) > 1 else ""
+            effect = f"each key will have only {site['nodes']} of {site['n_after']} replicas{where}"
+            connection.accept_risk(Risk(effect, "To restore them, add nodes with empty disks"))
 
 
 def commit_plan(

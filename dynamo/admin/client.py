@@ -28,14 +28,16 @@ def connect(
     `url` defaults to DYNAMO_URL, and then to dynamo://127.0.0.1:7001. `timeout` limits each request
     to a node; by default, a query gets 2 s and a change gets longer. `key` is the path of an access
     key file, and defaults to the URL's and then to DYNAMO_KEY. Raises ConfigurationError if an
-    argument is invalid.
+    argument is invalid. An empty `url` also selects the default, but cannot change the ring.
     """
     from dynamo.client.drivers.sockets import key_path, read_key
 
-    if url is None or url == "":
+    was_url_empty = url == ""
+    if url is None or was_url_empty:
         url = os.environ.get("DYNAMO_URL") or DEFAULT_URL
     timeout_s = None if timeout is None else seconds_ms("timeout", timeout) / 1000
     connection = AdminConnection(url, timeout_s, key)
+    connection.was_url_empty = was_url_empty
     connection.key = key_path(connection.options().key)
     read_key(connection.key)  # fail early if the file is unusable
     return AdminClient(connection)

@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dynamo.admin import suggest
+from dynamo.admin.consequences import Risk, log_risk
 from dynamo.client.errors import ClientClosed, ConfigurationError, ConnectionFailed, WrongRing
 from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
@@ -90,6 +91,7 @@ class AdminConnection:
         self.timeout = timeout
         self.key = key  # the access key file, if it overrides the URL and DYNAMO_KEY
         self.server_keys: list[str] = []  # if set, they override those in the key file
+        self.was_url_empty = False  # the caller passed "", so `url` may be that of another ring
         self._key_file = ""
         self._closed = False
         self._open = ExitStack()
@@ -111,6 +113,10 @@ class AdminConnection:
     def suggestions(self) -> AbstractContextManager[None]:
         """Return a context in which suggested commands name this ring and its access key."""
         return suggest.targeting(self.url, self.key)
+
+    def accept_risk(self, risk: Risk) -> None:
+        """Tell the caller of a risk. A subclass may raise Refused to cancel the operation."""
+        log_risk(risk)
 
     def options(self, **options: Any) -> Options:
         """Resolve and validate the connection options."""

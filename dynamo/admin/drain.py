@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, check_member, send_change
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.health.findings import WAIT_COMMAND
 from dynamo.admin.progress import ProgressCallback, ProgressReport, wait_until
@@ -89,10 +91,38 @@ def last_node_warning(survey: Survey, name: str) -> str:
     return warning
 
 
+def check_drain(connection: AdminConnection, survey: Survey, name: str) -> str:
+    """Report the risk in `last_node_warning`, and return that warning."""
+    if warning := last_node_warning(survey, name):
+        undo = suggest.command("node drain", name, off=True)
+        effect, _, resume = warning.partition(". ")
+        connection.accept_risk(Risk(effect, resume or f"To resume, run {undo}"))
+    return warning
+
+
+class QuorumLoss(NamedTuple):
+    """The keys that would lose a quorum, and what would avoid that."""
+
+    effect: str
+    remedy: str
+
+
 def check_safe_to_stop(survey: Survey, name: str) -> None:
     """Raise Refused if a partition would lose its read quorum or its write quorum."""
-    site = survey.ring.site_of(name) if survey.ring.is_multi_site else ""
-    survey = survey.by_site().get(site, survey)
+    if loss := quorum_loss(survey, [name]):
+        raise unsafe(
+            f"stopping {name} now would leave {loss.effect}",
+            f"{loss.remedy}, or override with --force",
+        )
+
+
+def quorum_loss(survey: Survey, without: list[str]) -> QuorumLoss | None:
+    """Describe the first quorum that exists now, and would not without these nodes."""
+    losses = (_site_quorum_loss(part, site, without) for site, part in survey.by_site().items())
+    return next(filter(None, losses), None)
+
+
+def _site_quorum_loss(survey: Survey, site: str, without: list[str]) -> QuorumLoss | None:
     ring, full = survey.ring, [*survey.disk_full, *survey.directory_errors]
     idle = [*full, *survey.not_serving]
     quorums: tuple[tuple[str, Callable[[list[str]], list[int]], list[str]], ...] = (
@@ -101,7 +131,7 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
         (f"R={survey.r} synced replicas", partial(survey.unreadable_partitions, ring.r), []),
     )
     for needed, lacking, unable in quorums if survey.serves_clients else ():
-        if not (affected := {*lacking([*unable, name])} - {*lacking(unable)}):
+        if not (affected := {*lacking([*unable, *without])} - {*lacking(unable)}):
             continue
         syncing = [x for x, ids in survey.unsynced().items() if not ids.isdisjoint(affected)]
         cause, hint = "", "Add nodes or lower the quorum first"
@@ -110,15 +140,12 @@ def check_safe_to_stop(survey: Survey, name: str) -> None:
             (full, "rejecting writes", "Free disk space first"),
             (survey.unavailable, "unavailable", BRING_BACK.format(suggest.command("status"))),
         ):
-            if names := [x for x in names if x != name]:
+            if names := [x for x in names if x not in without]:
                 cause = (
                     f", because {join_words(names)} {'is' if len(names) == 1 else 'are'} {state}"
                 )
                 hint = remedy
         share = 100 * len(affected) / len(ring.owners)
-        raise Refused(
-            f"stopping {name} now would leave {share:.0f} % of the keys with fewer than "
-            f"{needed}{site and f' in site {site}'}{cause}",
-            hint=f"{hint}, or override with --force",
-            code="unsafe",
-        )
+        effect = f"{share:.0f} % of the keys with fewer than {needed}{site and f' in site {site}'}"
+        return QuorumLoss(effect + cause, hint)
+    return None

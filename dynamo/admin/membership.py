@@ -167,6 +167,12 @@ class Membership:
             return tuple(self._leaving)
         return tuple(name for side in self.sides() for name in side)
 
+    def rejected_keys(self) -> tuple[str, ...]:
+        """Return the nodes that refuse requests because the ring rejects their access keys."""
+        # The text is that of `handshake_monitor`, also on nodes of earlier releases.
+        views = self.views.items()
+        return tuple(name for name, x in views if f"the key of {name}" in (x.get("closed") or ""))
+
     def refusals(self) -> dict[str, str]:
         """Describe the responding members that refuse client requests, by name."""
         reasons = {}

@@ -10,7 +10,7 @@ from pathlib import Path
 from dynamo.admin import changes, suggest
 from dynamo.admin.backup import BACKUP_S, back_up_nodes
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.drain import DRAIN_S, await_hint_delivery, drain_target, set_draining
+from dynamo.admin.drain import DRAIN_S, await_hint_delivery, check_drain, drain_target, set_draining
 from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ignore_progress
 from dynamo.admin.repair import REPAIR_S, run_repair, select_partitions
@@ -287,6 +287,7 @@ class RingOperations:
                     hint="Review plan.lowered, and pass allow_data_loss=True",
                     code="needs_confirmation",
                 )
+            changes.check_plan(connection, current)
             task_id = changes.commit_plan(connection, contact, current)["task"]
             if timeout is None:
                 return _change_task(fetch_task(connection, task_id))
@@ -340,7 +341,9 @@ class RingOperations:
         _check_names(name)
         seconds, report = _seconds("timeout", timeout), _callback(progress)
         with self._connection.suggestions():
-            node, _ = drain_target(self._connection, name)
+            survey = collect_survey(self._connection)
+            node, _ = drain_target(self._connection, name, survey)
+            check_drain(self._connection, survey, name)
             set_draining(self._connection, node, True)
             return sum(await_hint_delivery(self._connection, node, seconds, report).values())
 

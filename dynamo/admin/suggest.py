@@ -3,9 +3,9 @@
     suggest.command("resolve", suggest.key(key), pick=1)
     dynamo resolve 'cart 7' --pick 1 -b shop --url 'dynamo://db1:7001?key=admin.key'
 
-A suggestion keeps the ring, bucket and group of the running command. It is meant for the same
-shell, so it does not repeat DYNAMO_URL or DYNAMO_KEY. Advice in the console or from the Python API
-is read elsewhere, so it keeps the URL that was passed, and names the access key file.
+A suggestion keeps the ring, bucket and group of the running command. One that changes anything also
+repeats DYNAMO_URL and DYNAMO_KEY, which may have been set for the running command only. So does all
+advice in the console or from the Python API, because it is read elsewhere.
 """
 
 from __future__ import annotations
@@ -38,6 +38,13 @@ IN_GROUP = frozenset({
     "ttl", "watch",
 })  # fmt: skip
 IN_BUCKET = IN_GROUP | {"export", "import", "range"}
+# Commands that only display something, unless they have --abort or --resume.
+READ_ONLY = (
+    *("bucket list", "bucket show", "cluster plan", "doctor", "explain", "get", "gossip", "health"),
+    *("hints", "keys list", "links", "metrics", "range", "repair status", "ring", "scan"),
+    *("secret status", "siblings", "status", "tasks", "top", "transfers", "ttl", "version"),
+    "watch",
+)
 _EMBEDDED = re.compile(r"\bdynamo ([a-z][^,;`)\n]*?)(?=[,;`)\n]|\.?$|\. | >)")
 # A key or name as `repr` quotes it, or a command in backticks.
 _QUOTED = re.compile(r"""(?<!\w)b?(['"])(?:\\.|(?!\1)[^\\])*\1|`dynamo (?P<command>[^`]+)`""")
@@ -93,7 +100,9 @@ def command(name: str, /, *arguments: object, **options: object) -> str:
         if name in IN_GROUP and current.group is not None:
             options.setdefault("group", argument(current.group, grouped=False))
         if not name.startswith(OFFLINE):
-            options["url"] = _url(current, options.pop("url", None))
+            line = " --".join([name, *filter(options.get, options)])
+            is_read_only = name.startswith(READ_ONLY) and not re.search("--(abort|resume)", line)
+            options["url"] = _url(current, options.pop("url", None), is_read_only)
     flags: list[str] = []
     for option, given in options.items():
         flag = "b" if option == "bucket" else option.replace("_", "-")
@@ -152,18 +161,20 @@ def error_message(error: Exception) -> str:
     return in_error(str(error))
 
 
-def _url(current: Invocation, other: object) -> str | None:
-    """Return the URL of the ring, or `other` if given, or None if the shell already selects it."""
+def _url(current: Invocation, other: object, is_read_only: bool) -> str | None:
+    """Return the URL of the ring, or `other` if given, or None if the shell may select it."""
     from dynamo.client.options import DEFAULT_URL
 
     exported = os.environ.get("DYNAMO_URL")
     address, _, query = (current.url or exported or DEFAULT_URL).partition("?")
     is_read_elsewhere = isinstance(current, _ApiCall) and current.url
+    is_default = not (current.url or other) and exported is None
+    is_explicit = is_read_elsewhere or not (is_read_only or is_default)
     file = os.environ.get("DYNAMO_KEY")
-    if is_read_elsewhere and file and not re.search(r"(^|&)key=", query):
+    if is_explicit and file and not re.search(r"(^|&)key=", query):
         query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
     url = f"{other or address}{'?' if query else ''}{query}"
-    if is_read_elsewhere:
+    if is_explicit:
         return url
     # Without any URL, a command may choose another local ring, so an explicit default is kept.
     return None if url == exported or not (current.url or other) else url

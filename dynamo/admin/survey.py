@@ -95,6 +95,10 @@ class Survey(NamedTuple):
     all_replies: StatusReplies = {}  # noqa: RUF012
     # Silent members that count toward quorums.
     presumed_up: tuple[str, ...] = ()
+    # Running members whose access keys the ring rejects.
+    key_rejected: tuple[str, ...] = ()
+    # If no member responds at its advertised address: those that do at an address in the URL.
+    forwarded: tuple[str, ...] = ()
 
     @property
     def unavailable(self) -> list[str]:
@@ -130,7 +134,7 @@ class Survey(NamedTuple):
     @property
     def is_starting(self) -> bool:
         """Whether this is a new ring: it has just started, holds no data and has had no failure."""
-        is_unchanged = self.ring.version == 1
+        is_unchanged = self.ring.version == 1 and not self.key_rejected
         return is_unchanged and bool(self.replies) and all(map(self._is_new, self.replies.values()))
 
     def _is_new(self, reply: reports.Status) -> bool:
@@ -173,8 +177,10 @@ class Survey(NamedTuple):
 
     def state(self, name: str) -> str:
         """Return the majority view of a node: up, suspect or down."""
-        if name in self.locked_out:
+        if name in self.locked_out or name in self.key_rejected:
             return "down"
+        if self.forwarded:
+            return "up" if name in self.forwarded else "suspect"
         votes = Counter(filter(None, self._views_of(name)))
         responded = name in self.replies
         if not votes:
@@ -525,10 +531,13 @@ def _separate_duplicates(connection: AdminConnection, survey: Survey) -> Survey:
     ]
     unknown = {text: at(text) for text in asked if text not in known}
     if unknown:
+        wait_s = wait_s if replies else connection.query_timeout
         more = connection.transport.status(unknown, reports.STATUS, wait_s)
         others |= {text: reply for text, reply in more.items() if reply.get("duplicate_of")}
         omitted = tuple(x["node"] for x in more.values() if _has_later_ring(x, ring))
-        survey = survey._replace(omitted=omitted)
+        reached = [x["node"] for x in more.values() if not x.get("duplicate_of")]
+        forwarded = () if replies else tuple(name for name in ring.nodes if name in reached)
+        survey = survey._replace(omitted=omitted, forwarded=forwarded)
     return survey._replace(ring=ring, replies=replies, duplicate_replies=others)
 
 

@@ -32,6 +32,7 @@ from dynamo.ownership import check_links, inherit_access
 
 CHUNK_BYTES = 1 << 20
 SUM_BYTES = 4
+EMPTY_GZIP_BYTES = 20
 
 
 class ExportTotals:
@@ -238,6 +239,18 @@ class ExportFile:
             are_equal = all(_sum(line) == self._sums.read(SUM_BYTES) for line in lines)
             return are_equal and not self._sums.read(1)
         return False
+
+    @property
+    def replaces_keys(self) -> bool:
+        """Whether `finish` would replace a file that is not empty."""
+        empty_bytes = EMPTY_GZIP_BYTES if self._compresses else 0
+        return self.path.exists() and self.path.stat().st_size > empty_bytes
+
+    def discard(self) -> None:
+        """Remove the partial file, and leave the output as it was."""
+        self.close()
+        for draft in (self.partial, self._info, self._sums_path):
+            draft.unlink(missing_ok=True)
 
     def close(self) -> None:
         """Close the partial file so that a later run can resume it."""

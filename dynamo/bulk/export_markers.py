@@ -72,6 +72,7 @@ class MarkerCheck:
         self._lines = self._expected = self._unfinished = 0
         self._is_incomplete = False
         self.prefixes: set[bytes] = set()  # of each finished export; b"" if it has all keys
+        self.prefixes_by_bucket: dict[bytes, set[bytes]] = {}  # the same, by its last key's bucket
 
     def add(self, fields: Any) -> None:
         """Count a decoded line."""
@@ -83,7 +84,10 @@ class MarkerCheck:
         if type(summary) is dict:
             with suppress(KeyError, TypeError, ValueError):  # an invalid marker is no end
                 self._expected += int(summary["keys"])
-                self.prefixes.add(parse_name(summary.get("prefix", "")))
+                prefix = parse_name(summary.get("prefix", ""))
+                self.prefixes.add(prefix)
+                bucket = parse_name(fields.get("bucket") or "")
+                self.prefixes_by_bucket.setdefault(bucket, set()).add(prefix)
                 self._unfinished -= 1
                 self._is_incomplete |= "incomplete" in summary
 

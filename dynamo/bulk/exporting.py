@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport
 from dynamo.admin.repair import corrupt_keys, permanent_losses
@@ -73,9 +74,20 @@ class ExportJob:
             yield file
         finally:
             if self._complete:
-                file.finish()
+                self._finish(file)
             else:
                 file.close()
+
+    def _finish(self, file: ExportFile) -> None:
+        if not self.totals.keys and file.replaces_keys:
+            effect = f"no key was found, so this replaces {file.path} with an empty export"
+            way_back = "If the ring, bucket or prefix is wrong, export again with the right one"
+            try:
+                self._connection.accept_risk(Risk(effect, way_back))
+            except BaseException:
+                file.discard()
+                raise
+        file.finish()
 
     def run(
         self,

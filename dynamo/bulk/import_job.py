@@ -7,9 +7,12 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain
 from typing import NamedTuple
 
+from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk
 from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.admin.repair import LossRecovery
 from dynamo.bulk.export_markers import MarkerCheck
@@ -28,6 +31,7 @@ from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
 from dynamo.bulk.records import EXPIRED
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
+from dynamo.client.formatting import key_text
 from dynamo.core.base import groups
 from dynamo.datafiles import (
     DataFileError,
@@ -135,11 +139,10 @@ class ImportJob:
         importer = Importer(Raw(client))
         importer.skips, importer.warnings = self.skips, self.warnings
         interrupted, failure = False, ""
-        recovery = LossRecovery(connection)
+        recovery, is_copy = LossRecovery(connection), self._mapper.ignores_buckets
         try:
-            items = self._reader.items(self._rows(progress))
-            importer.store(items, may_block=self.source.share is None)
-            is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT])
+            self._store_items(connection, importer, self._reader.items(self._rows(progress)))
+            is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT]) and not is_copy
             recovery.finish(is_backup, not self._markers.gap and not any(self._markers.prefixes))
         except KeyboardInterrupt:
             interrupted = True
@@ -148,7 +151,7 @@ class ImportJob:
         if not interrupted:
             self._reader.find_duplicates()
         self._add_file_warnings()
-        newer_key = None if importer.same_cluster is False else importer.outdated
+        newer_key = None if importer.same_cluster is False or is_copy else importer.outdated
         return ImportResult(
             written=importer.outcomes[WRITTEN],
             present=importer.outcomes[PRESENT],
@@ -158,6 +161,31 @@ class ImportJob:
             resume_at=importer.resume_at or self.start,
             newer_bucket=newer_key and groups.split(newer_key).bucket,
         )
+
+    def _store_items(
+        self, connection: AdminConnection, importer: Importer, items: Iterator[ImportItem]
+    ) -> None:
+        """Store the items, and report a risk before the first that overrides --bucket."""
+        may_block = self.source.share is None
+        held: list[ImportItem] = []
+
+        def until_other_bucket() -> Iterator[ImportItem]:
+            for item in items:
+                if self._mapper.other_bucket(item.record):
+                    held.append(item)
+                    return
+                yield item
+
+        importer.store(until_other_bucket(), may_block)
+        if held:
+            bucket = self._mapper.other_bucket(held[0].record)
+            undo = suggest.command("rollback", "BACKUP", bucket=bucket.decode(errors="replace"))
+            effect = (
+                f"line {held[0].position.line:,} names the bucket {key_text(bucket)}, so it is "
+                "written there. --bucket applies only to records that name none, and --into to all"
+            )
+            connection.accept_risk(Risk(effect, f"To undo the import, run: {undo}"))
+            importer.store(chain(held, items), may_block)
 
     def _rows(self, progress: ProgressCallback) -> Iterator[Row]:
         markers = self._markers

@@ -56,6 +56,7 @@ class FieldOptions:
     numeric_sort: bool = False
     decimal_comma: bool = False
     expire_after: float | None = None  # seconds
+    ignore_buckets: bool = False  # store every record in the import's bucket
 
 
 class RecordMapper:
@@ -105,6 +106,15 @@ class RecordMapper:
         if self._options.redis_db is not None:
             return self._options.redis_db
         return self._first_db if type(self._first_db) is int else 0
+
+    def other_bucket(self, record: Record) -> bytes:
+        """Return a record's bucket if --bucket has named another one, and otherwise b""."""
+        bucket = groups.split(record.full).bucket if self._options.bucket_given else b""
+        return b"" if bucket == self._bucket else bucket
+
+    @property
+    def ignores_buckets(self) -> bool:
+        return self._options.ignore_buckets
 
     def selects(self, fields: Any) -> bool:
         """Whether a record is in the chosen Redis database."""
@@ -212,6 +222,8 @@ class RecordMapper:
         options = self._options
         if "key" not in fields:
             raise BadLine("no key", f"name the key field with --key. {field_list(fields)}")
+        if options.ignore_buckets:  # a context is valid only for its own bucket
+            fields = fields | {x: None for x in ("bucket", "context") if x in fields}
         if options.key_prefix:
             fields = fields | {"key": _prefixed(options.key_prefix, fields["key"]), "context": None}
         if typed and "value" in fields:
@@ -224,8 +236,8 @@ class RecordMapper:
             if record.plain and not options.literal and records.is_wrapper(fields["value"]):
                 advice = "to store the object as it is written, use --literal"
                 warn('ambiguous value, read as a "raw" or "b64" export wrapper', advice)
-        if options.bucket_given and groups.split(record.full).bucket != self._bucket:
-            advice = "--bucket applies only to records that do not name a bucket"
+        if self.other_bucket(record):
+            advice = "--bucket applies only to records that do not name a bucket; see --into"
             warn("stored in the bucket that the record names", advice)
         if not used.issuperset(fields):
             self._unused(fields, used, "to store whole records, use --key", warn)

@@ -10,6 +10,7 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import unsafe
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.bulk.importing import CALL_S, CALL_TRIES
@@ -127,6 +128,11 @@ class RollbackJob:
             )
         if source.gaps and self._delete_new:
             raise Refused(f"--delete-new needs a complete source, but {source.gaps[0]}")
+        if source.prefix_limit and self._delete_new:
+            raise unsafe(
+                f"{source.prefix_limit}, so --delete-new would delete the other selected keys",
+                "Select that prefix with --prefix",
+            )
 
     def plan(self, progress: ProgressCallback) -> dict[str, int]:
         """Compare the ring with the source, and return the number of keys for each action."""

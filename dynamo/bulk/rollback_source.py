@@ -38,6 +38,7 @@ class RollbackSource:
         self.selection = selection
         self.gaps: list[str] = []
         self.warnings: list[str] = []  # limits of the source that do not make it incomplete
+        self.prefix_limit = ""  # the warning for an export that covers less than the selection
         self.buckets: set[bytes] = set()
         self.more_buckets = self.is_subset = False
         self.taken_ms: int | None = None
@@ -83,9 +84,13 @@ class RollbackSource:
                     ) from None
         if markers.gap or self._name.endswith(".partial"):
             self.gaps.append(markers.gap or "the export did not finish")
-        elif markers.prefixes and not any(map(self.selection.is_within, markers.prefixes)):
-            prefixes = join_words([*map(key_text, sorted(markers.prefixes))])
-            self.warnings.append(f"the export has only the keys with the prefix {prefixes}")
+            return
+        by_bucket = markers.prefixes_by_bucket
+        prefixes = by_bucket.get(self.selection.bucket, set()) | by_bucket.get(b"", set())
+        if prefixes and not any(map(self.selection.is_within, prefixes)):
+            listed = join_words([*map(key_text, sorted(prefixes))])
+            self.prefix_limit = f"the export has only the keys with the prefix {listed}"
+            self.warnings.append(self.prefix_limit)
 
     def _backup(self, advance: Advance) -> Iterator[tuple[bytes, SavedKey]]:
         backup = BackupReader(Path(self._name))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from dynamo.cli.common import exits
@@ -47,7 +49,9 @@ def test_draining_the_last_node_of_a_site_warns_and_succeeds(ring, capsys):
     ring.nodes["n4"].state = "down"
     assert "warnings" not in run_json(capsys, "node", "drain", "n5")
     assert "no node of site us" in run_text(capsys, "node", "drain", "n6", "--dry-run")[1]
-    (warning,) = run_json(capsys, "node", "drain", "n6")["warnings"]
+    result, risk = map(json.loads, run_text(capsys, "node", "drain", "n6", "--json"))
+    (warning,) = result["warnings"]
+    assert warning == f"{risk['warning']}. {risk['try']}"
     assert "n5 is drained" in warning
     assert ring.drained == {"n5", "n6"}
     assert "warnings" not in run_json(capsys, "node", "drain", "n6", "--off")

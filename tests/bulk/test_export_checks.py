@@ -121,11 +121,11 @@ class TestCommands:
 
     def test_a_rollback_beyond_the_prefix_of_its_export_warns(self, capsys):
         def warns(*selection):
-            command = "rollback", "f", "--delete-new", "--dry-run", *selection
+            command = "rollback", "f", "--dry-run", *selection
             return "only the keys with the prefix user:" in run_text(capsys, *command)[1]
 
         run_json(capsys, "export", "f", "--prefix", "user:")
-        for outside in ([], ["--prefix", "use"], ["--key", "other"]):
+        for outside in ([], ["--prefix", "use"], ["--key", "other", "--key", "user:1"]):
             assert warns(*outside)
         for inside in (["--prefix", "user:1"], ["--key", "user:1"]):
             assert not warns(*inside)

@@ -967,7 +967,9 @@ def test_starting_a_node_imports_neither_rich_nor_the_client() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True, timeout=30
     )
-    assert ran.stdout.strip() == "2 ['dynamo.cli.common.exits']"
+    assert (
+        ran.stdout.strip() == "2 ['dynamo.cli.common.empty_arguments', 'dynamo.cli.common.exits']"
+    )
     assert "no configuration file" in ran.stderr
 
 

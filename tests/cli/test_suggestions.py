@@ -76,26 +76,24 @@ DB1, DB2, DEFAULT = "dynamo://db1:7001", "dynamo://db2:7001", "dynamo://127.0.0.
         (None, DEFAULT, DEFAULT),
     ],
 )
-def test_advice_repeats_only_a_url_that_differs_from_the_environment(
+def test_read_only_advice_repeats_only_a_url_that_differs_from_the_environment(
     monkeypatch, capsys, exported, given, repeated
 ):
     def refuse(*_, **__):
-        raise dynamo.DynamoError("run `dynamo cluster commit`")
+        raise dynamo.DynamoError("run `dynamo cluster plan`")
 
     monkeypatch.setattr(AdminConnection, "client", refuse)
     monkeypatch.setenv("DYNAMO_URL", exported or "")
     monkeypatch.setenv("DYNAMO_KEY", "admin.key")
     _, error = run_text(capsys, "get", "k", *(("--url", given) if given else ()), code=exits.FAILED)
-    assert (
-        error == f"dynamo: run `dynamo cluster commit{f' --url {repeated}' if repeated else ''}`\n"
-    )
+    assert error == f"dynamo: run `dynamo cluster plan{f' --url {repeated}' if repeated else ''}`\n"
 
 
 def test_advice_about_one_node_keeps_the_options_in_the_exported_url(monkeypatch):
     monkeypatch.setenv("DYNAMO_URL", f"{DB1}?key=a.key")
     with suggest.targeting(None, None):
         assert suggest.command("quarantine", url=DB2).endswith(f" --url '{DB2}?key=a.key'")
-        assert suggest.command("quarantine", url=DB1) == "dynamo quarantine"
+        assert suggest.command("status", url=DB1) == "dynamo status"
 
 
 def test_advice_in_the_console_does_not_depend_on_the_environment(monkeypatch):

@@ -41,7 +41,7 @@ NOT_SEEN = {
     r"(Listing|ExportSummary)\.missing": "they need most replicas of a partition to be down",
     r"(BackupManifest|NodeBackup|Restore)\.restored_ms": "it needs a backup of a restored node",
     r"ExportEnd\.(prefix|incomplete)|ExportSummary\.gaps": "test_export_checks.py covers them",
-    r"(EmptyPlan|NodeDrained|ConfigCreated)\.warnings": "they need an unsafe layout or drain",
+    r"(EmptyPlan|NodeDrained|ConfigCreated|Task)\.warnings": "they need an unsafe layout or drain",
     r"ExportedKey\.identical": "it needs a put that is repeated during a failure",
 }
 
@@ -166,7 +166,7 @@ class Session:
     def _check(self, line: str, text: str) -> Any:
         path = next(path for path in self._paths if f"{line} ".startswith(f"{path} "))
         value, errors = json.loads(text), []
-        for name in (*results(path), "Error"):
+        for name in (*results(path), "Error", "Warning"):
             try:
                 self.fields |= json_fields.check(value, name)
             except ValueError as error:
@@ -219,6 +219,7 @@ def maintain(run: Any) -> None:
         *(f"secret {x} ring/cluster.secret" for x in ("install", "use --yes", "retire")),
         *("node compact n1", "node drain n1 --dry-run", "node drain n1"),
         *("node drain n1 --off", "keys new shop --allow read", "keys rotate shop", "keys list"),
+        "keys rotate shop --out third.key",
         *("keys revoke shop", "config show -c ring/n1.toml", "tasks --wait", "cluster plan"),
     ):
         run(line)

@@ -94,6 +94,8 @@ class FakeRing:
         self, address: Address, verb: str, body: Mapping[str, Any], timeout: float
     ) -> tuple[bool, dict[str, Any]] | None:
         name = next(n for n, x in self.nodes.items() if x.port == address.port)
+        if verb == "dry run":
+            return not self.refusal, self.refusal or {}
         self.done.append((name, verb, dict(body)))
         if self.silent:
             return None

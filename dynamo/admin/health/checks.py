@@ -47,6 +47,7 @@ from dynamo.admin.health.node_checks import (
     failing_nodes,
     links,
     nodes,
+    only_forwarded,
     requests,
     settings,
     versions,
@@ -521,6 +522,8 @@ CHECKS = (
 
 def findings(inputs: CheckInput) -> dict[str, list[Finding]]:
     """Run all checks and return their findings by check name."""
+    if inputs.survey.forwarded:  # no check has any input
+        return {check.name: [] for check in CHECKS} | {"keys": [only_forwarded(inputs.survey)]}
     by_check = {check.name: list(check.run(inputs)) for check in CHECKS}
     failing = failing_nodes(inputs) if by_check["keys"] else set()
 

@@ -27,7 +27,11 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
         for name, status in query_responding(connection, survey, reports.STATUS).items():
             if name not in survey.locked_out:
                 survey.replies[name]["peers"] = status["peers"]
-    inputs = CheckInput(survey, fetch_membership(connection, survey))
+    membership = fetch_membership(connection, survey)
+    survey = survey._replace(key_rejected=membership.rejected_keys())
+    for name in survey.key_rejected:  # it considers all nodes down, but the network works
+        survey.replies[name]["peers"] = {}
+    inputs = CheckInput(survey, membership)
     if survey.unavailable or survey.unsynced() or survey.disk_full:
         # A bucket may need more nodes than the default levels do.
         for reply in list(query_supported(connection, survey, reports.BUCKETS).values())[:1]:

@@ -63,6 +63,18 @@ def availability(inputs: CheckInput) -> Iterator[Finding]:
     yield from per_site(site_availability)(inputs)
 
 
+def only_forwarded(survey: Survey) -> Finding:
+    """Report a ring that responds only through a tunnel or another forwarded port."""
+    return Finding(
+        f"the advertised addresses of the nodes, such as {survey.ring.nodes[survey.forwarded[0]]}, "
+        f"are unreachable from here, although {join_words(survey.forwarded)} responded at the "
+        "address in the URL",
+        "run this command on a node's machine, or another that can reach those addresses",
+        "the ring's health is unknown",
+        DEGRADED,
+    )
+
+
 def _silent_site(survey: Survey, name: str, site: Survey) -> Finding:
     """Report a site in which no node responds. It may be down, or only unreachable."""
     names = tuple(site.ring.nodes)
@@ -268,6 +280,10 @@ def describe_absence(survey: Survey, name: str) -> str:
 
 def absence_cause(survey: Survey, name: str) -> str:
     """Explain why a node is not responding; "" if the cause is unknown."""
+    if survey.forwarded:
+        return ""
+    if name in survey.key_rejected:
+        return "it is running, but the ring rejects its access key"
     if name in survey.locked_out:
         version = survey.version(name) or "an older version"
         needed = max(x.get("release_needed", "0.4.0") for x in survey.replies.values())
@@ -314,6 +330,14 @@ def _secret_fix(names: list[str]) -> str:
     )
 
 
+def _node_key_fix(names: list[str]) -> str:
+    admit = suggest.command("keys admit", f"{names[0]}.key")
+    return (
+        f"after a rotation, restart {join_words(names)} with the new key. If the key was stolen, "
+        f"remove the node. If it was revoked by mistake: {admit}"
+    )
+
+
 def _key_fix() -> str:
     return (
         "retry if the access key is new; if the ring's secret is being rotated, update the key "
@@ -350,6 +374,8 @@ def _quorum_fix(survey: Survey) -> str:
         return f"add nodes: {suggest.command('cluster join', 'NODE')}"
     if survey.locked_out:
         return _upgrade_fix(survey.locked_out)
+    if without_key := [name for name in away if name in survey.key_rejected]:
+        return _node_key_fix(without_key)
     for name in away:
         if refused := _refused_settings(survey, name):
             return f"set {refused[1]} for {name}, and restart it"
@@ -379,7 +405,7 @@ def failing_nodes(inputs: CheckInput) -> set[str]:
 
 def nodes(inputs: CheckInput) -> Iterator[Finding]:
     survey = inputs.survey
-    sides, locked_out = survey.sides(), survey.locked_out
+    sides, locked_out = survey.sides(), [*survey.locked_out, *survey.key_rejected]
     if len(sides) > 1:
         yield Finding(
             describe_partition(survey),
@@ -400,6 +426,8 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             fix = (
                 f"{suggest.command('tasks')} shows the progress of moving the partitions of {name}"
             )
+        elif name in survey.key_rejected:
+            fix = _node_key_fix([name])
         elif name in locked_out:
             fix = _upgrade_fix([name])
         elif refused := _refused_settings(survey, name):
@@ -496,7 +524,7 @@ def requests(inputs: CheckInput) -> Iterator[Finding]:
             nodes=(name,),
         )
     for name, text in inputs.membership.refusals().items():
-        if name not in drained:
+        if name not in drained and name not in inputs.survey.key_rejected:
             yield Finding(
                 text,
                 f"{suggest.from_node(WAIT_COMMAND)}; if this persists, check the log of {name}",

@@ -42,6 +42,7 @@ class PurgeState:
         # A node whose join was aborted is not in the survey, but may still hold data.
         down = [x for x, about in membership.members.items() if about.get("state") == "down"]
         self._absent = [name for name in self.blockers if name in self.away or name in down]
+        self.awaits_non_member = any(name not in survey.ring.nodes for name in self._absent)
         # A busy ring always has brief blockers.
         is_lasting = self.failures or self.overdue_s or survey.disk_full
         self.is_stalled = bool(self.blockers and is_lasting)
@@ -93,6 +94,7 @@ def tombstones(inputs: CheckInput) -> Iterator[Finding]:
             f"expired values keep their space: {unreleased}" if unreleased else "",
             transient=not purge.keys or (not purge.failures and purge.oldest_s <= TOMBSTONE_S),
             nodes=tuple(purge.blockers),
+            is_urgent=purge.awaits_non_member,  # no other check reports that node
         )
     elif purge.keys and (full := survey.disk_full):
         yield Finding(

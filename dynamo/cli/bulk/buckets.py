@@ -235,8 +235,6 @@ def clear(shell: Shell, name: str, prefix: str | bytes | None, rate: int, yes: b
     This cannot be undone. The bucket keeps its properties, and a write made after its key was
     scanned survives. If the command is interrupted, run it again to delete the rest.
     """
-    if prefix is not None and not prefix:  # most likely an unset shell variable
-        raise click.UsageError("--prefix is empty; omit it to delete every key")
     target = shell.bucket(name)
     target.ping()
     which = f"every key starting with {key_text(prefix)}" if prefix else "every key"

@@ -14,6 +14,7 @@ from dynamo.admin.errors import Refused
 from dynamo.cli.bulk.listing import Listing
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.shared import BUCKET, GROUP, Level, Shell, command
 from dynamo.client.formatting import escaped, join_words, key_json, natural_order, plural, size_text
 
@@ -172,6 +173,7 @@ def _print_command(shell: Shell, text: str, line: str) -> None:
 )
 @click.option("--restart", is_flag=True, help="Discard FILE.partial and start over.")
 @R
+@YES
 def export(
     shell: Shell,
     file: str,
@@ -179,6 +181,7 @@ def export(
     prefix: str | bytes | None,
     restart: bool,
     r: int | str | None,
+    yes: bool = False,
 ) -> int:
     """Export every key as a line of JSON with its bucket, siblings and context.
 
@@ -186,7 +189,7 @@ def export(
     complete; run the same command to resume an interrupted export. A name ending in .gz is
     compressed, and a pipe or device is written directly. Values that JSON cannot represent are
     wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
-    Bucket properties are not exported.
+    Bucket properties are not exported. An empty export asks at a terminal before it replaces FILE.
     """
     from dynamo.bulk.exporting import ExportJob
     from dynamo.bulk.streams import is_stream, open_stdout, open_stream
@@ -280,5 +283,7 @@ def _end_export(shell: Shell, job: ExportJob, file: str, walk: ScanWalk) -> None
     shell.notify(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
     if text := _describe_skipped(walk.missing, walk.lost):
         shell.notify(text)
+    if not totals.keys:
+        shell.notify("Warning: the export is empty.")
     for gap in job.gaps:
         shell.notify(f"Warning: keys may be missing, because {gap}.")

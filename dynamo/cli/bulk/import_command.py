@@ -20,6 +20,7 @@ from dynamo.bulk.redis_source import TlsFiles, is_redis_url
 from dynamo.cli.bulk.import_redis import import_redis, where_clients_look
 from dynamo.cli.bulk.progress import single_display
 from dynamo.cli.common import exits, show
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.file_options import file_options
 from dynamo.cli.common.shared import DURATION, Shell, command, repeat_command
 from dynamo.client.api.raw import LenientCoder
@@ -44,13 +45,14 @@ PREVIEWED = 5
 PEM_FILE = click.Path(exists=True, dir_okay=False)
 # The parameters that apply to an import from a Redis server.
 FOR_REDIS = {"file", "bucket", "dry_run", "redis_ca", "redis_cert", "redis_key"}
-FOR_REDIS |= {"as_json", "url", "timeout"}
+FOR_REDIS |= {"as_json", "url", "timeout", "yes"}
 
 
 @command(
     "import",
     examples="""
     dynamo import shop.jsonl.gz              a file from `dynamo export`
+    dynamo import shop.jsonl --into scratch  the same, into another bucket
     dynamo import users.csv --key id --types age=int --dry-run
     dynamo import users.tsv --key id --columns id,name --escapes postgres
     dynamo import redis://localhost:6379/0   for the gateway's Redis clients
@@ -66,6 +68,7 @@ FOR_REDIS |= {"as_json", "url", "timeout"}
     help="Bucket for records that do not specify one. Default: the URL's bucket, or redisN for "
     "database N of a Redis server.",
 )
+@click.option("--into", metavar="NAME", help="Bucket for all records, even if they name another.")
 @click.option("--dry-run", is_flag=True, help="Check the file and show the first records only.")
 @click.option(
     "--key",
@@ -109,6 +112,7 @@ FOR_REDIS |= {"as_json", "url", "timeout"}
 @click.option("--from-line", type=click.IntRange(min=1), metavar="N", help="Start at line N.")
 @click.option("--from-record", type=click.IntRange(min=1), metavar="N", help="Start at record N.")
 @file_options
+@YES
 def import_(
     shell: Shell,
     file: str,
@@ -121,6 +125,8 @@ def import_(
     redis_cert: str | None,
     redis_key: str | None,
     reading: ReadOptions,
+    into: str | None = None,
+    yes: bool = False,
     **fields: Any,
 ) -> int:
     """Import JSON Lines, a JSON array, CSV or TSV from FILE, or from stdin if FILE is -.
@@ -142,7 +148,7 @@ def import_(
         return import_redis(shell, file, bucket, tls, dry_run)
     if any(tls):
         raise click.UsageError("--redis-ca, --redis-cert and --redis-key require a rediss:// URL")
-    name = shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
+    name, fields["ignore_buckets"] = _bucket_of(shell, bucket, into), into is not None
     options = FieldOptions(key_prefix=key_prefix or "", bucket_given=bucket is not None, **fields)
     if options.ttl_field and options.expires_field:
         raise click.UsageError("--ttl-field cannot be used with --expires-field")
@@ -163,6 +169,14 @@ def import_(
         if job.redis_database is not None:
             shell.notify(where_clients_look(job.redis_database, name))
         return code
+
+
+def _bucket_of(shell: Shell, bucket: str | None, into: str | None) -> str:
+    if into is not None and bucket is not None:
+        raise click.UsageError("--into cannot be used with --bucket")
+    if into is not None:
+        return bucket_name("--into", into)
+    return shell.connection.options().bucket if bucket is None else bucket_name("--bucket", bucket)
 
 
 def _reject_file_options() -> None:

@@ -5,6 +5,8 @@ Only `commit` changes ownership, and it fails if the plan differs from the one r
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import click
 
 from dynamo.admin import suggest
@@ -15,6 +17,7 @@ from dynamo.admin.changes import (
     abandoned_nodes,
     await_discovery,
     check_known,
+    check_plan,
     check_site,
     choose_contact,
     clear_staged,
@@ -32,7 +35,7 @@ from dynamo.admin.changes import (
 from dynamo.admin.errors import Refused
 from dynamo.admin.tasks import running_task
 from dynamo.cli.common import show
-from dynamo.cli.common.changing import DRY_RUN, YES, confirm, print_staged
+from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run, confirm, print_staged
 from dynamo.cli.common.shared import Shell, alias, command, group
 from dynamo.cli.nodes.config import init as init_of_config
 from dynamo.client.formatting import escaped, join_words, plural
@@ -285,6 +288,8 @@ def replicas(shell: Shell, counts: tuple[str, ...], if_needed: bool, dry_run: bo
     if dry_run:
         if if_needed and _reported_done(shell, contact, changes):
             return
+        for change in changes:
+            check_dry_run(shell, contact, reports.STAGE, {**change, "if_needed": if_needed})
         described = join_words(map(describe_change, changes))
         shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
         return
@@ -371,12 +376,13 @@ def _preview_site(shell: Shell, contact: ContactNode, site: str, force: bool, ye
 def _stage(
     shell: Shell, contact: ContactNode, change: reports.StagedChange, if_needed: bool, dry_run: bool
 ) -> None:
-    """Stage one change and list all staged changes. A dry run only describes the change."""
+    """Stage one change and list all staged changes. A dry run only checks and describes it."""
     if dry_run:
         if if_needed and _reported_done(shell, contact, [change]):
             return
         if change["node"]:
             check_known(contact, change["node"])
+        check_dry_run(shell, contact, reports.STAGE, {**change, "if_needed": if_needed})
         shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
     _print_staged(shell, [stage_change(shell.connection, contact, change, if_needed)])
@@ -478,7 +484,8 @@ def commit(
 
     PLAN is the id printed by `plan`, or a prefix of it. If the ring has changed since that plan,
     nothing is applied. A plan that may lose data is shown first and must be confirmed by typing the
-    node names. One that lowers a replication factor is also shown and must be confirmed.
+    node names. One that lowers a replication factor is also shown and must be confirmed. Every
+    warning of the plan is printed. A plan that would end a quorum while a node is down is refused.
 
     With --if-needed and no PLAN, it is not an error if nothing is staged, and --wait then waits for
     a task that is still running.
@@ -505,11 +512,14 @@ def commit(
     elif not shell.json and (notes := planview.commit_notes(report)):
         shell.notify(show.notes(notes))
     if dry_run:
+        check_dry_run(shell, contact, reports.COMMIT, {"plan": report["plan"]})
         summary = {"would_commit": report["plan"], "arcs": report["arcs"], "moves": report["moves"]}
         shell.print_result(summary, "Nothing was changed: this was a dry run.", "")
         return None
     _confirm_plan(shell, report, plan, yes)
-    return _print_committed(shell, commit_plan(shell.connection, contact, report), wait)
+    check_plan(shell.connection, report)
+    warnings = [text for _, text in planview.commit_notes(report)]
+    return _print_committed(shell, commit_plan(shell.connection, contact, report), wait, warnings)
 
 
 def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) -> None:
@@ -522,19 +532,21 @@ def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) 
         confirm(shell, "yes", yes, "The plan above will be applied")
 
 
-def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> int | None:
+def _print_committed(
+    shell: Shell, committed: reports.Committed, wait: bool, warnings: Sequence[str] = ()
+) -> int | None:
     from dynamo.cli.change.tasks import follow_task
 
-    task = committed["task"]
+    task, fields = committed["task"], {"warnings": warnings} if warnings else {}
     if wait:
         shell.notify(f"Committed as task {task}.")
-        return follow_task(shell, task)
+        return follow_task(shell, task, fields)
     text = (
         f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will be reassigned, "
         f"{plural(committed['moves'], 'replica')} will move."
     )
     shell.print_result(
-        committed,
+        {**committed, **fields},
         text,
         f"{suggest.command('tasks', task, wait=True)}, or {suggest.command('transfers')}",
     )

@@ -48,8 +48,7 @@ def lowered_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
 
 def commit_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:
     """Return the notes that a commit prints even if it does not show the plan."""
-    removes = any(change["verb"] in ("remove", "replace") for change in plan["staged"])
-    return (_warning_notes(plan) if removes else []) + lowered_notes(plan)
+    return [(label, text) for label, text in _notes(plan) if label[0] != "ok"]
 
 
 def _warning_notes(plan: reports.Plan) -> list[tuple[tuple[str, str], str]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import ExitStack
 
 import click
@@ -24,7 +25,7 @@ from dynamo.admin.tasks import (
     task_progress,
 )
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import DRY_RUN
+from dynamo.cli.common.changing import DRY_RUN, check_dry_run
 from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.errors import DynamoError
@@ -188,6 +189,7 @@ def _abort_or_resume(
     """Abort or resume a task, and return the id of the new task that does so."""
     name, changes = task["task"], "; ".join(task["changes"])
     if dry_run:
+        check_dry_run(shell, contact, verb, {"task": name})
         if shell.json:
             shell.emit({"task": name, "would": verb})
         else:
@@ -225,10 +227,10 @@ def _effect(task: Task, verb: str) -> str:
 # --- following ------------------------------------------------------------------------------------
 
 
-def follow_task(shell: Shell, name: str) -> int:
+def follow_task(shell: Shell, name: str, fields: Mapping[str, object] = {}) -> int:
     """Show a task's progress until it ends, and return the exit code.
 
-    Ctrl-C detaches without stopping the task.
+    Ctrl-C detaches without stopping the task. `fields` are added to the JSON result.
     """
     try:
         ended = _await_with_progress(shell, name)
@@ -240,7 +242,7 @@ def follow_task(shell: Shell, name: str) -> int:
         )
         return exits.INTERRUPTED
     if shell.json:
-        shell.emit(ended)
+        shell.emit({**ended, **fields})
     check_done(ended)
     if not shell.json:
         took = duration_text(time.time() - ended["started_wall_ms"] / 1000)

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import Any
 
 import click
 
-from dynamo.admin.changes import describe_change
+from dynamo.admin.changes import ContactNode, check_change, describe_change
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell
-from dynamo.client.formatting import escaped, natural_order
+from dynamo.client.formatting import natural_order
 from dynamo.core.base import reports
 
 DRY_RUN = click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
@@ -19,22 +19,23 @@ YES = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 
 
 def confirm(shell: Shell, word: str, yes: bool, what: str) -> None:
-    """Require the user to type `word`, unless --yes was given."""
+    """Require the user to type `word`, unless --yes was given.
+
+    Unlike `Shell.accept_risk`, this refuses without a terminal. The answer also covers later risks.
+    """
     if yes:
         return
-    if shell.json or not sys.stdin.isatty():
+    if not shell.can_ask:
         raise Refused(
             f"{what}: confirmation is required, but the command is not running interactively",
             hint="Add --yes",
             code="needs_confirmation",
         )
-    sys.stdout.flush()
-    print(f"{what}. To continue, type {escaped(word)}: ", end="", file=sys.stderr, flush=True)
-    typed = sys.stdin.readline()
-    if typed.strip() != word:
+    if not shell.ask(word, what):
         raise Refused(
             "the confirmation did not match: nothing was changed", code="needs_confirmation"
         )
+    shell.is_confirmed = True
 
 
 def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:
@@ -44,3 +45,11 @@ def print_staged(shell: Shell, staged: Iterable[reports.StagedChange]) -> None:
         shell.print("Nothing is staged.")
     for index, text in enumerate(changes):
         shell.print(show.text(("Staged  " if not index else "        ", "bold"), text))
+
+
+def check_dry_run(shell: Shell, contact: ContactNode, verb: str, body: Mapping[str, Any]) -> None:
+    """Raise Refused if the ring would refuse a change."""
+    if not check_change(shell.connection, contact, verb, body):
+        shell.notify(
+            f"Warning: checking this change needs an admin key, and 0.9.0 on {contact.name}."
+        )

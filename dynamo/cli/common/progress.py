@@ -13,6 +13,7 @@ from dynamo.admin.progress import ProgressCallback, ProgressReport
 from dynamo.client.formatting import escaped
 
 LINE_EVERY_S = 2.0
+_shown_bars: list[Any] = []
 
 
 class ProgressDisplay:
@@ -91,6 +92,7 @@ class _Bar(ProgressDisplay):
 
     def __enter__(self) -> Self:
         self._bar.start()
+        _shown_bars.append(self._bar)
         return self
 
     def __exit__(
@@ -99,6 +101,7 @@ class _Bar(ProgressDisplay):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        _shown_bars.remove(self._bar)
         self._bar.stop()
 
     def advance(self, n: int = 1) -> None:
@@ -108,6 +111,16 @@ class _Bar(ProgressDisplay):
     def rename(self, what: str) -> None:
         super().rename(what)
         self._bar.update(self._task, description=escaped(what))
+
+
+@contextmanager
+def hidden_bars() -> Iterator[None]:
+    """Hide the progress bars, which would overwrite a question."""
+    with ExitStack() as stack:
+        for bar in _shown_bars:
+            bar.stop()
+            stack.callback(bar.start)
+        yield
 
 
 def progress(total: int | None, what: str, silent: bool = False) -> ProgressDisplay:

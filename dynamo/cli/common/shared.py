@@ -25,11 +25,12 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.errors import AdminError
-from dynamo.cli.common import key_types, show
+from dynamo.admin.consequences import Risk
+from dynamo.admin.errors import AdminError, Refused
+from dynamo.cli.common import empty_arguments, key_types, show
 from dynamo.cli.common.guesses import unknown_command
 from dynamo.client.errors import QuorumUnavailable
-from dynamo.client.formatting import escaped_output
+from dynamo.client.formatting import escaped, escaped_output
 from dynamo.client.parsing import parse_duration, parse_level, parse_sites
 
 if TYPE_CHECKING:
@@ -51,6 +52,7 @@ class Shell:
         self.group: str | bytes | None = None  # from --group
         self.always_available: bool | None = None  # from --always-available; None: as in the URL
         self.degraded = False  # a result lacked a quorum
+        self.is_confirmed = False  # by --yes, --dry-run or an earlier confirmation
 
     @property
     def url(self) -> str | None:
@@ -141,6 +143,31 @@ class Shell:
 
         return progress_callback(silent=self.json)
 
+    # --- questions ----------------------------------------------------------------------------
+
+    @property
+    def can_ask(self) -> bool:
+        return not self.json and sys.stdin is not None and sys.stdin.isatty()
+
+    def ask(self, word: str, what: str = "") -> bool:
+        """Return whether the user types `word`."""
+        sys.stdout.flush()
+        question = f"{what and f'{what}. '}To continue, type {escaped(word)}: "
+        print(question, end="", file=sys.stderr, flush=True)
+        return sys.stdin.readline().strip() == word
+
+    def accept_risk(self, risk: Risk) -> None:
+        """Warn of a risk. At a terminal, raise Refused unless the user confirms it."""
+        from dynamo.cli.common.progress import hidden_bars
+
+        if self.json:
+            warning = {"warning": risk.effect, "try": risk.way_back}
+            print(show.json_line(warning, sys.stderr), file=sys.stderr, flush=True)
+        with hidden_bars():
+            self.notify(f"Warning: {escaped(str(risk))}")
+            if self.can_ask and not self.is_confirmed and not self.ask("yes"):
+                raise Refused("the command was cancelled", code="needs_confirmation")
+
     # --- the ring -----------------------------------------------------------------------------
 
     def bucket(self, name: str | None, **options: Any) -> Bucket[Any]:
@@ -159,6 +186,9 @@ class _DiscoveringConnection(AdminConnection):
 
     def suggestions(self) -> AbstractContextManager[None]:
         return nullcontext()  # the running command is the target already
+
+    def accept_risk(self, risk: Risk) -> None:
+        self._shell.accept_risk(risk)
 
     def _locate(self, silent: bool = False) -> bool:
         if self.url is not None or os.environ.get("DYNAMO_URL"):
@@ -278,6 +308,7 @@ class HelpFirst(click.Command):
         super().format_help(ctx, formatter)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[empty_arguments.TYPED_WORDS] = list(args)
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
@@ -360,8 +391,10 @@ def command(
             *, as_json: bool, url: str | None = None, timeout: float | None = None, **given: Any
         ) -> Any:
             with Shell(as_json, url, timeout) as shell:
-                path = click.get_current_context().command_path
-                shell.command = path.partition(" ")[2]
+                context = click.get_current_context()
+                shell.command = context.command_path.partition(" ")[2]
+                empty_arguments.check_arguments(shell.command, context)
+                shell.is_confirmed = bool(given.get("yes") or given.get("dry_run"))
                 shell.bucket_name = given.get("bucket")
                 shell.group = given.pop("key_group", None)
                 option = "--always-available" if "always_available" in given else ""

@@ -7,9 +7,9 @@ import sys
 from base64 import b64decode
 
 import click
-from click.core import ParameterSource
 
 from dynamo.admin import suggest
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused
 from dynamo.admin.quarantine import (
     OLD_RELEASE,
@@ -24,6 +24,7 @@ from dynamo.admin.quarantine import (
 from dynamo.admin.quarantine_advice import advise, describe_unexamined
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import exits
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.shared import Shell, alias, command
 from dynamo.client.formatting import join_words, plural
 
@@ -53,8 +54,15 @@ from dynamo.client.formatting import join_words, plural
     help="Include a removed node's older keys, which the ring has deleted or lost.",
 )
 @click.option("--force", is_flag=True, help="With --purge, also act on members that are syncing.")
+@YES
 def quarantine(
-    shell: Shell, restore: bool, purge: bool, node: str, outdated: bool = False, force: bool = False
+    shell: Shell,
+    restore: bool,
+    purge: bool,
+    node: str,
+    outdated: bool = False,
+    force: bool = False,
+    yes: bool = False,
 ) -> int:
     """Export, restore or purge quarantined keys.
 
@@ -77,15 +85,14 @@ def quarantine(
         raise click.UsageError("--restore cannot be used with --purge")
     if force and not purge:
         raise click.UsageError("--force requires --purge")
-    source = click.get_current_context().get_parameter_source("node")
-    if (restore or purge) and not node and source is ParameterSource.COMMANDLINE:
-        # An unset shell variable must not extend an irreversible action to every node.
-        raise click.UsageError("--node is empty. Give a node's name, or omit it to select all")
     survey = collect_survey(shell.connection)
     holders = [one for one in find_holders(shell.connection, survey) if node in ("", one.name)]
     unexamined = find_unexamined(shell.connection, survey, holders, node)
     if purge and not force:
         _check_synced(survey, holders)
+    if purge and (removed := [x.name for x in holders if x.removal_state]):
+        effect = f"this deletes the last copy of any write that only {join_words(removed)} had"
+        shell.accept_risk(Risk(effect, "Only an earlier export of the quarantine can restore it"))
     with shell.progress_callback() as progress:
         for holder in holders:
             wait_until_compared(shell.connection, holder, progress)

@@ -357,6 +357,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     help="First peer port. Default: 7101, or the ring's next port with --join.",
 )
 @click.option("--force", is_flag=True, help="Overwrite existing files.")
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
 def init(
     shell: Shell,
     directory: Path | None,
@@ -368,6 +369,7 @@ def init(
     hosts: str | None,
     nodes: int | None,
     nodes_per_host: int | None,
+    yes: bool = False,
     **wanted: Any,
 ) -> None:
     """Create configuration files for a new ring or for joining nodes.
@@ -375,7 +377,8 @@ def init(
     The files are written to DIR, by default the working directory. A single node gets dynamo.toml,
     which `dynamo node start` reads by default. Use --join to add nodes to an existing ring, with
     the ports, metrics and engine of the given file. Data directories are placed next to the files.
-    The command starts no nodes and overwrites nothing without --force.
+    The command starts no nodes and overwrites nothing without --force. Even then, it refuses to
+    change the members of a ring that has data on this machine, or responds.
 
     If a new ring has several hosts and any of them has several nodes, each host becomes a zone, so
     that the replicas of a key are on different hosts. A joining node gets the zone of the other

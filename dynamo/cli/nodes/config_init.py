@@ -20,12 +20,13 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
+from dynamo.cli.nodes import config_overwrite
 from dynamo.cli.nodes.host_zones import initial_zones, joining_zone, layout_warnings
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.hosts import host_zone
-from dynamo.fsync import make_directory, write_user_file
+from dynamo.fsync import make_directory
 from dynamo.server.security.initial_keys import INITIAL_ADMIN, is_loopback
 from dynamo.server.security.key_generation import join_keys, key_line, new_ring_keys
 from dynamo.storage.engines import AUTO
@@ -125,8 +126,9 @@ def write(
         _MEMBER.format(**member, key=_key_of(publics.get(member["name"])), zone=_zone_line(zone))
         for member, zone in zip(members, zones, strict=True)
     )
+    texts = {}
     for file, member in files.items():
-        text = (_HEAD + _FOUNDER).format(
+        texts[file] = (_HEAD + _FOUNDER).format(
             **member,
             what="of",
             file=file.name,
@@ -145,8 +147,7 @@ def write(
             partitions=f"partitions = {layout.partitions}\n" if layout else "",
             members=listed,
         )
-        write_user_file(file, text)
-    settings = _check(directory, [*files], keys.new_files if keys else [])
+    settings = _save(shell, texts, keys.new_files if keys else [])
     if layout:
         _print_restore_step(shell, files)
     else:
@@ -262,8 +263,9 @@ def write_joiners(
     zones = {x["name"]: zone or joining_zone(_host(x["peer"]), neighbours) for x in members}
     make_directory(directory, 0o777)
     key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
+    texts = {}
     for file, member in files.items():
-        text = (_HEAD + _JOINER).format(
+        texts[file] = (_HEAD + _JOINER).format(
             **member,
             what="joining",
             file=file.name,
@@ -276,8 +278,7 @@ def write_joiners(
             key=key_line(member["name"]) if known.key else "",
             **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
         )
-        write_user_file(file, text)
-    _check(directory, [*files], key_files)
+    _save(shell, texts, key_files)
     is_local = is_loopback(known.me.host)
     if is_local and known.members and known.key is None and not known.data_dir.exists():
         load(join, {})  # creates the secret, so that all nodes can start in any order
@@ -416,19 +417,13 @@ def _refuse_existing(files: list[Path], force: bool) -> None:
         )
 
 
-def _check(directory: Path, files: list[Path], key_files: list[Path]) -> Settings:
-    """Return the first file's settings. Removes the generated files if any of them is invalid."""
-    from dynamo.server.config import ConfigError, load
-
-    try:
-        first, *_ = [load(file, {}, make=False) for file in files]
-    except ConfigError:
-        for file in (*files, *key_files):
-            file.unlink()
-        with suppress(OSError):  # not empty: not ours
-            directory.rmdir()
-        raise
-    return first
+def _save(shell: Shell, texts: dict[Path, str], key_files: list[Path]) -> Settings:
+    """Write all files or none, and return the first one's settings."""
+    with config_overwrite.removing_on_failure(next(iter(texts)).parent, key_files):
+        settings = config_overwrite.validate(texts)
+        config_overwrite.check_existing_ring(shell.connection, texts, settings)
+        config_overwrite.write_all(texts)
+    return settings
 
 
 def _print_result(

@@ -9,8 +9,8 @@ from dynamo.admin.changes import ContactNode
 from dynamo.admin.drain import (
     DRAIN_S,
     await_hint_delivery,
+    check_drain,
     drain_target,
-    last_node_warning,
     set_draining,
 )
 from dynamo.admin.node_advice import STOP
@@ -27,9 +27,7 @@ def drain(shell: Shell, node: str, off: bool, dry_run: bool) -> int:
     """Drain a node, wait for its hints to be delivered, and return the exit code."""
     survey = collect_survey(shell.connection)
     contact, pending = drain_target(shell.connection, node, survey)
-    warning = "" if off else last_node_warning(survey, node)
-    if warning:
-        shell.notify(f"Warning: {warning}")
+    warning = "" if off else check_drain(shell.connection, survey, node)
     common = {"node": node, "warnings": [warning]} if warning else {"node": node}
     if dry_run:
         what = "accept requests again" if off else f"refuse requests and deliver {_hints(pending)}"

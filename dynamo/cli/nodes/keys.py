@@ -18,6 +18,7 @@ from dynamo.admin.access_keys import (
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
 from dynamo.cli.common import show
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.shared import NO_RING, Shell, command, group
 from dynamo.client.formatting import escaped, join_words
 from dynamo.core.base import reports
@@ -109,13 +110,22 @@ def _grants(text: str) -> list[list[str]]:
     return [[role.strip(), bucket, prefix] for role in roles.split(",")]
 
 
-def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str]] | None) -> None:
+def _create_key(
+    shell: Shell,
+    name: str,
+    out: Path | None,
+    grants: list[list[str]] | None,
+    keep_old: bool = False,
+) -> None:
     """Save a new key before registering it, so that no registered key lacks a file."""
+    from dynamo.admin.key_changes import rotation_keeps_old
     from dynamo.server.security.keyring import new_pair, write_key
 
     path = out or Path(f"{name}.key")
     own = require_key(shell.connection)
     contact = choose_contact(shell.connection)
+    if grants is None and not path.exists():  # `write_key` refuses an existing file
+        keep_old = rotation_keeps_old(shell.connection, name, keep_old)
     pair = new_pair()
     # During a rotation, the operator's own key file may lack the server key of the new secret.
     node, timeout = {contact.name: contact.address}, shell.connection.query_timeout
@@ -124,7 +134,7 @@ def _create_key(shell: Shell, name: str, out: Path | None, grants: list[list[str
     server, other = servers if len(servers) == 2 else (own.server, own.other_server)
     write_key(path, name, pair, server, other, own.ring)
     try:
-        access_key = register_key(shell.connection, contact, name, pair.public, grants)
+        access_key = register_key(shell.connection, contact, name, pair.public, grants, keep_old)
     except Refused:
         path.unlink()
         raise
@@ -214,14 +224,23 @@ def _grants_text(allow: list[list[str]]) -> str:
     metavar="FILE",
     help="File for the new private key. Default: NAME.new.key.",
 )
-def rotate(shell: Shell, name: str, out: Path | None) -> None:
+@click.option(
+    "--keep-old", is_flag=True, help="If NAME already has two keys, replace the newer one."
+)
+@YES
+def rotate(
+    shell: Shell, name: str, out: Path | None, keep_old: bool = False, yes: bool = False
+) -> None:
     """Create a second key for NAME with the same permissions.
 
     Both keys are valid until `revoke --old`, so you can deploy the new one without downtime.
     Before you revoke the old key, restart every client or node that uses it, because a running
     process keeps the key with which it connected. A node loads its key from node.key_file.
+
+    If NAME already has two keys, one is revoked, after a warning. That is the older one, unless it
+    is the only one that the nodes have seen in use. A key that a running member uses is kept.
     """
-    _create_key(shell, name, out or Path(f"{name}.new.key"), None)
+    _create_key(shell, name, out or Path(f"{name}.new.key"), None, keep_old)
 
 
 @command(
@@ -232,13 +251,20 @@ def rotate(shell: Shell, name: str, out: Path | None) -> None:
 )
 @NAME
 @click.option("--old", is_flag=True, help="Revoke only the key replaced by `rotate`.")
-def revoke(shell: Shell, name: str, old: bool) -> None:
+@YES
+def revoke(shell: Shell, name: str, old: bool, yes: bool = False) -> None:
     """Revoke the access key of NAME.
 
     A node removed from the ring keeps its key so that its quarantined keys can be restored. Use
     this command to revoke that access too. The node then cannot report writes that only it has, so
     run `dynamo quarantine` first if its disk may return.
+
+    Refuses to lock out every member. If keys would lose their quorum, it warns, and asks at a
+    terminal.
     """
+    from dynamo.admin.key_changes import check_revocation
+
+    check_revocation(shell.connection, name, old)
     access_key = revoke_key(shell.connection, name, old)
     if shell.json:
         shell.emit(access_key)
@@ -298,6 +324,8 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     shell.print(f"Replaced {secret}: copy it to every node, then start the nodes.")
     for file in clients:
         shell.print(f"Updated {file}: redeploy it to its client.")
+    update_others = suggest.command("keys update", secret, "KEY")
+    shell.notify(f"Any other client key file stops working until you run: {update_others}")
 
 
 list_.name = "list"

@@ -127,13 +127,14 @@ def stop(shell: Shell, config: Path, force: bool) -> int:
 @click.argument("name", metavar="NODE")
 @click.option("--off", is_flag=True, help="End the drain and accept client requests again.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done without doing it.")
-def drain(shell: Shell, name: str, off: bool, dry_run: bool) -> int:
+@click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+def drain(shell: Shell, name: str, off: bool, dry_run: bool, yes: bool = False) -> int:
     """Stop NODE from accepting client requests, and deliver its hints.
 
     Returns when the only remaining hints are for nodes that are down. The node remains a member and
     keeps its replicas. To decommission it, use `dynamo cluster leave`.
 
-    Warns, but still drains the node, if no other node of its site accepts client requests. To check
+    Warns if no other node of its site accepts client requests, and asks at a terminal. To check
     first, use `dynamo health --without NODE`.
     """
     from dynamo.cli.nodes.draining import drain as run

@@ -89,8 +89,6 @@ def rollback(
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
-    if {prefix, *keys} & {"", b""}:
-        raise click.UsageError("--key and --prefix must not be empty")
     if source == "-" and sys.stdin.isatty():
         raise Refused("stdin is a terminal: specify a SOURCE, or pipe an export into it")
     if not isinstance(prefix, str | bytes | None):

@@ -1,0 +1,134 @@
+"""Writes the files of `dynamo config init` without harming a ring that already exists."""
+
+from __future__ import annotations
+
+import os
+import tomllib
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dynamo.admin import suggest
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk, unsafe
+from dynamo.fsync import write_synced, write_user_file
+from dynamo.net.tcp_probe import OPEN, probe_ports
+from dynamo.ownership import check_links
+from dynamo.storage.engines import engine_of
+from dynamo.textfile import EncodingError, read_text
+
+if TYPE_CHECKING:
+    from dynamo.server.config import Settings
+
+PROBE_S = 1.0
+
+
+class _ExistingNode(NamedTuple):
+    """What an existing configuration file says about its node."""
+
+    file: Path
+    sections: dict[str, Any]
+    name: str
+    has_data: bool  # on this machine
+    members: set[tuple[str, str, int]]  # the name, zone and weight of each
+    addresses: list[str]
+
+
+@contextmanager
+def removing_on_failure(directory: Path, key_files: list[Path]) -> Iterator[None]:
+    """Remove newly generated key files if the block fails, and the directory if it is empty."""
+    try:
+        yield
+    except BaseException:
+        for file in key_files:
+            file.unlink()
+        with suppress(OSError):
+            directory.rmdir()
+        raise
+
+
+def validate(texts: dict[Path, str]) -> Settings:
+    """Load a draft of each file, and return the settings of the first. Raises ConfigError."""
+    from dynamo.server.config import ConfigError, load
+
+    settings = []
+    for file, text in texts.items():
+        draft = file.with_name(f"{file.name}.{os.urandom(4).hex()}.draft")
+        try:
+            write_synced(draft, text)
+            settings.append(load(draft, {}, make=False))
+        except ConfigError as error:
+            raise ConfigError(str(error).replace(draft.name, file.name)) from None
+        finally:
+            draft.unlink(missing_ok=True)
+    return settings[0]
+
+
+def write_all(texts: dict[Path, str]) -> None:
+    """Write all files. After a failure, put back those that were written."""
+    with ExitStack() as undo:
+        for file, text in texts.items():
+            if not os.path.lexists(file):
+                undo.callback(file.unlink, missing_ok=True)
+            elif file.is_file():
+                check_links(file)
+                undo.callback(file.write_bytes, file.read_bytes())
+            write_user_file(file, text)
+        undo.pop_all()
+
+
+def check_existing_ring(connection: AdminConnection, texts: dict[Path, str], new: Settings) -> None:
+    """Refuse another member list for a ring that exists, and report other changed settings.
+
+    New nodes would compute other replicas from that list, and take partitions without their data.
+    """
+    members = {(x.name, x.zone, x.weight) for x in new.members}
+    names, directory = {x.name for x in new.members}, next(iter(texts)).parent
+    nodes = [x for x in _existing_nodes(directory) if x.file in texts or x.name in names]
+    if others := [node for node in nodes if node.members != members]:
+        _refuse_if_in_use(others)
+    for node in nodes:
+        is_changed = node.file in texts and node.sections != tomllib.loads(texts[node.file])
+        if node.has_data and is_changed:
+            effect = f"this changes the settings of {node.name}, which may then fail to rejoin"
+            way_back = "To undo it, repeat the original `config init` and any edits of its files"
+            connection.accept_risk(Risk(f"{effect} its ring", way_back))
+            return
+
+
+def _refuse_if_in_use(nodes: list[_ExistingNode]) -> None:
+    evidence = [f"{node.name} has data" for node in nodes if node.has_data]
+    if not evidence:
+        probes = probe_ports({x: x for node in nodes for x in node.addresses}, PROBE_S)
+        evidence = [f"{address} responds" for address, state in probes.items() if state == OPEN]
+    if evidence:
+        join = suggest.command("config init", join=nodes[0].file)
+        raise unsafe(
+            f"the ring of {nodes[0].file} exists ({evidence[0]}), and another list of members "
+            "would change its replicas without moving their data",
+            f"To add nodes, run `{join}`. For a new ring, choose another directory",
+        )
+
+
+def _existing_nodes(directory: Path) -> Iterator[_ExistingNode]:
+    """Read the files leniently, because their keys or secret may be on another machine."""
+    invalid = (tomllib.TOMLDecodeError, EncodingError, KeyError, TypeError, AttributeError)
+    for file in sorted(filter(Path.is_file, directory.glob("*.toml"))):
+        with suppress(OSError, *invalid):
+            sections = tomllib.loads(read_text(file))
+            node, listed = sections["node"], sections.get("members", [])
+            data_dir = file.resolve().parent / (node.get("data_dir") or node["name"])
+            yield _ExistingNode(
+                file,
+                sections,
+                str(node["name"]),
+                engine_of(data_dir) is not None,
+                {(x["name"], x.get("zone", ""), x.get("weight", 1)) for x in listed},
+                [x["client"] for x in (node, *listed) if _has_port(x.get("client", ""))],
+            )
+
+
+def _has_port(address: str) -> bool:
+    host, _, port = address.rpartition(":")
+    return bool(host) and port.isdecimal() and int(port) < 1 << 16
