@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 
 import dynamo.sim
+from dynamo.core.admin.preview import Preview
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS
 from dynamo.core.cluster.items import IN, OUT
+from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import SWITCHED, full_key
 from dynamo.sim.admin import operators
 from dynamo.sim.admin.operators import StepRunner
@@ -118,7 +120,11 @@ def test_operators_force_a_removal_that_needs_it_only_after_a_move_to_fewer_repl
     with two_sites(3) as ring:
         world = ring.world
         lose(ring, "n4")
-        commit(world, "n1", verb="replicas", site="us", replicas=2)
+        with pytest.raises(Refusal, match="without a quorum"):
+            commit(world, "n1", verb="replicas", site="us", replicas=2)
+        with pytest.MonkeyPatch.context() as patch:  # a node before 0.9.0 accepts the commit
+            patch.setattr(Preview, "outage", lambda self: "")
+            commit(world, "n1", verb="replicas", site="us", replicas=2)
         ring.wait(lambda: world.table.ownerships[0].phase == SWITCHED)
         assert "n4" in world.table.ownerships[0].next
         commit(world, "n1", verb="remove", node="n4")
