@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo.admin.changes import ContactNode, choose_contact, send_change
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.errors import Refused
+from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.client.drivers.sockets import read_key
 from dynamo.core.base import reports
 from dynamo.net.key_files import ClientKey
@@ -29,6 +29,8 @@ def list_access_keys(connection: AdminConnection) -> list[reports.AccessKey]:
     reply = connection.transport.status(
         {contact.name: contact.address}, reports.ACCESS_KEYS, connection.query_timeout
     ).get(contact.name)
+    if reply is None:
+        raise Unhealthy(f"{contact.name} did not list the access keys in time", hint="Try again")
     return reply["keys"] if reply else []
 
 

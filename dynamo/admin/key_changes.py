@@ -11,6 +11,7 @@ from dynamo.admin.access_keys import list_access_keys, require_key
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.drain import quorum_loss
+from dynamo.admin.errors import Unhealthy
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.survey import query_responding
 from dynamo.client.formatting import join_words
@@ -25,6 +26,8 @@ class _KeyUsage:
     def __init__(self, connection: AdminConnection) -> None:
         self.survey = collect_basic(connection).survey
         states = query_responding(connection, self.survey, reports.SECRET)
+        if not states:
+            raise Unhealthy("no node reported which access keys are in use", hint="Try again")
         self.by_member = {name: state["public"] for name, state in states.items() if state}
         self.by_clients = {x for state in states.values() for x in state.get("client_keys", ())}
 

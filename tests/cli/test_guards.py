@@ -78,6 +78,21 @@ class TestAccessKeys:
         succeed("keys revoke n3")
         ring.assert_serves()
 
+    @pytest.mark.parametrize("lost", ["keys", "secret"])
+    def test_no_key_is_revoked_if_its_check_gets_no_response(self, ring, monkeypatch, lost):
+        ring.create(shares_key=True)
+        succeed("keys rotate nodes")
+        before, status = publics("nodes"), AdminTransport.status
+
+        def lossy(self, nodes, what, *rest):
+            return {} if what == lost else status(self, nodes, what, *rest)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(AdminTransport, "status", lossy)
+            for line in "keys revoke nodes --old", "keys rotate nodes --out third.key":
+                assert run(line).code == UNHEALTHY
+        assert publics("nodes") == before
+
     def test_a_repeated_rotation_keeps_the_key_that_a_client_uses(self, ring):
         ring.create()
         succeed("keys new app --allow write")

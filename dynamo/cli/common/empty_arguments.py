@@ -13,6 +13,7 @@ import click
 from click.core import ParameterSource
 
 from dynamo.admin.consequences import empty_argument
+from dynamo.admin.suggest import READ_ONLY
 
 TYPED_WORDS = "dynamo.typed_words"  # in `Context.meta`: the arguments before their conversion
 # The commands that delete or overwrite in bulk, change the ring, or grant access.
@@ -20,7 +21,6 @@ CHECKED = (
     *("bucket clear", "bucket set", "cluster", "config init", "import", "keys", "node drain"),
     *("rollback", "secret"),
 )
-READ_ONLY = ("cluster plan", "keys list", "secret status")
 CHECKED_FLAGS = ("abort", "resume", "restore", "purge")  # with these, any command is checked
 # The optional parameters that select a ring, or a part of one.
 SELECTORS = ("url", "bucket", "into", "key_group", "prefix", "keys", "node", "plan", "task")
