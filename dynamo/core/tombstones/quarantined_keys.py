@@ -83,6 +83,9 @@ class QuarantinedKeys:
         self._due_ms: int | None = 0
         self._reinstated = 0  # keys of the current partition
         self._reinstate_due_ms = 0
+        # Where a restore or purge continues. A scan from the start would read past every row that
+        # it has deleted.
+        self._resolve_at = b""
 
     # --- quarantined keys
 
@@ -309,8 +312,10 @@ class QuarantinedKeys:
             )
         done = self._resolve_batch(offer=what == "offer")
         self._count = max(0, self._count - done)
-        self._restart_scan(0)
-        more = next(iter(self._store.scan(ASIDE, limit=1)), None) is not None
+        if not list(self._store.scan(ASIDE, self._resolve_at, limit=1)):
+            self._resolve_at = b""  # rows may have been added before it since an interrupt
+        more = bool(self._resolve_at or list(self._store.scan(ASIDE, limit=1)))
+        self._restart_scan(self._cluster.turn.now_ms + RECHECK_MS if more else 0)
         return {"node": me, "keys": done, "more": more}
 
     def _may_have_only_copies(self) -> bool:
@@ -329,7 +334,8 @@ class QuarantinedKeys:
     def _resolve_batch(self, offer: bool) -> int:
         """Restore (if `offer`) or purge the next batch, and count the keys that `page` lists."""
         budget, done = RowBudget(self._store, BATCH_KEYS), 0
-        for storage_key, record in budget.scan(ASIDE):
+        for storage_key, record in budget.scan(ASIDE, self._resolve_at):
+            self._resolve_at = storage_key + b"\0"
             done += bool(dvv.values_of(self._uncovered(storage_key, record, budget)))
             clock = clock_of(storage_key, record) if offer else []
             if clock:

@@ -240,3 +240,49 @@ def test_rewriting_slows_down_but_continues_while_compactions_are_behind(monkeyp
         assert len(list(store.scan(target))) in (4, 5)  # "earlier" takes a step, but does not move
     hand.run(BACKLOG_PAUSE_MS)
     assert [hand.values(first, key) for key in LIVE] == [[key] for key in LIVE]
+
+
+def recovered_ring(monkeypatch) -> ManualRing:
+    """Return a ring in which n1 has a complete quarantine, and resolves one key per request."""
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 1)
+    monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
+    hand = withdrawn_ring()
+    assert_recovers(hand)
+    assert hand.nodes["n1"].quarantined_keys.count == len(DELETED) + 1
+    return hand
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("action", ["offer", "forget"])
+def test_only_the_first_and_last_batch_scan_the_quarantine_from_its_start(monkeypatch, action):
+    hand = recovered_ring(monkeypatch)
+    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    assert quarantined.change({"do": action})["more"]
+    starts, real_scan = [], store.scan
+
+    def scan(space, start=b"", *args, **options):
+        if space == ASIDE:
+            starts.append(start)
+        return real_scan(space, start, *args, **options)
+
+    monkeypatch.setattr(store, "scan", scan)
+    for _ in DELETED[1:]:
+        assert quarantined.change({"do": action})["more"]
+        hand.run(50)
+    assert min(starts) > b""
+    assert quarantined.count == 1
+    assert not quarantined.change({"do": action})["more"]
+    assert not list(store.scan(ASIDE))
+
+
+@pytest.mark.thorough
+def test_a_purge_after_an_interrupted_one_includes_rows_that_were_added_meanwhile(monkeypatch):
+    hand = recovered_ring(monkeypatch)
+    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    rows = list(store.scan(ASIDE))
+    for _ in range(3):
+        quarantined.change({"do": "forget"})
+    quarantine_row(store, *rows[0])
+    results = [quarantined.change({"do": "forget"})["more"] for _ in rows[2:]]
+    assert results == [True] * (len(rows) - 3) + [False]
+    assert not list(store.scan(ASIDE))
