@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Iterable
+from difflib import get_close_matches
+
+from dynamo.admin import suggest
 from dynamo.admin.changes import ContactNode, choose_contact, send_change
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unhealthy
-from dynamo.client.drivers.sockets import read_key
+from dynamo.client.drivers.sockets import key_path, read_key
+from dynamo.client.errors import AccessDenied
+from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.net.key_files import ClientKey
 
@@ -37,6 +44,37 @@ def list_access_keys(connection: AdminConnection) -> list[reports.AccessKey]:
 def revoked_names(connection: AdminConnection) -> set[str]:
     """Return the names whose access keys are revoked."""
     return {key["name"] for key in list_access_keys(connection) if not key["publics"]}
+
+
+def missing_admission(
+    connection: AdminConnection, contact: ContactNode, names: Iterable[str]
+) -> Refused | None:
+    """Return the error for those of these nodes that are unknown because they have no valid key."""
+    unjoined = [name for name, member in contact.members.items() if member["status"] == "out"]
+    # The contact itself corrects a misspelled name.
+    unknown = [x for x in names if x not in contact.members and not get_close_matches(x, unjoined)]
+    if not unknown:
+        return None
+    from dynamo.core.cluster.access import ANY_NODE
+
+    try:
+        keys = {x["name"]: x["allow"] for x in list_access_keys(connection) if x["publics"]}
+    except (AccessDenied, Unhealthy):
+        return None
+    missing = [name for name in unknown if name not in keys]
+    if not keys or not missing or any([*ANY_NODE] in allow for allow in keys.values()):
+        return None
+    directory = os.path.dirname(key_path(connection.options().key))
+    files = [os.path.join(directory, f"{name}.key") for name in missing]
+    files = [file if os.path.exists(file) else os.path.basename(file) for file in files]
+    listed = join_words(map(repr, missing))
+    return Refused(
+        f"unknown node {listed}: its access key has not been admitted"
+        if len(missing) == 1
+        else f"unknown nodes {listed}: their access keys have not been admitted",
+        then=suggest.command("keys admit", *files),
+        code="not_found",
+    )
 
 
 def register_key(

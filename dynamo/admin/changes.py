@@ -104,23 +104,27 @@ def choose_contact(connection: AdminConnection) -> ContactNode:
 
 
 def await_discovery(
-    connection: AdminConnection, name: str, progress: ProgressCallback = ignore_progress
+    connection: AdminConnection,
+    contact: ContactNode,
+    names: Collection[str],
+    timeout: float | None = None,
+    progress: ProgressCallback = ignore_progress,
 ) -> ContactNode:
-    """Like `choose_contact`, but wait until the ring has discovered the node `name`.
+    """Wait until the ring has discovered these nodes, and return an up-to-date contact.
 
-    Scripts often run `join` right after starting the node. `progress` is called once, if there is
-    anything to wait for. If the node remains unknown, the contact refuses the change.
+    Scripts often run `join` right after starting a node. The default `timeout` is at most
+    DISCOVERY_S. If a node remains unknown, the contact refuses the change.
     """
-    contact = choose_contact(connection)
 
     def is_discovered() -> bool:
         nonlocal contact
         contact = choose_contact(connection)
-        return contact.knows(name)
+        count = sum(map(contact.knows, names))
+        progress(ProgressReport("nodes discovered", count, len(names)))
+        return count == len(names)
 
-    if not contact.knows(name):
-        progress(ProgressReport("nodes discovered", 0, 1))
-        timeout = min(connection.timeout or DISCOVERY_S, DISCOVERY_S)
+    if not all(map(contact.knows, names)):
+        timeout = timeout or min(connection.timeout or DISCOVERY_S, DISCOVERY_S)
         wait_until(is_discovered, timeout, DISCOVERY_POLL_S)
     return contact
 

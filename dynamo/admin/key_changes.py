@@ -1,4 +1,4 @@
-"""Checks whom the revocation or a repeated rotation of an access key would lock out.
+"""Checks whom a change of access keys would lock out, or admit again.
 
 Nodes report the key that they use, and those with which clients have connected. A node that does
 not respond, or runs an earlier release, is left out.
@@ -6,18 +6,20 @@ not respond, or runs an earlier release, is left out.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from dynamo.admin import suggest
 from dynamo.admin.access_keys import list_access_keys, require_key
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.drain import quorum_loss
-from dynamo.admin.errors import Unhealthy
+from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.survey import query_responding
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
 from dynamo.core.cluster.access import ANY_NODE
-from dynamo.core.cluster.items import ADMIN, NODE
+from dynamo.core.cluster.items import ADMIN, NAME, NODE
 
 
 class _KeyUsage:
@@ -41,6 +43,36 @@ def _valid_keys(connection: AdminConnection) -> dict[str, reports.AccessKey]:
 
 def _has_role(key: reports.AccessKey, role: str) -> bool:
     return any(grant[0] == role for grant in key["allow"])
+
+
+def check_admission(
+    connection: AdminConnection, nodes: Sequence[tuple[str, str]]
+) -> dict[str, reports.AccessKey]:
+    """Check the names and public keys of nodes to admit, and return those already admitted."""
+    keys = {key["name"]: key for key in list_access_keys(connection)}
+    publics = {name: key["publics"] for name, key in keys.items() if key["publics"]}
+    admitted = {}
+    for name, public in nodes:
+        if not NAME.fullmatch(name):
+            raise Refused(f"{name!r} is not a valid name for an access key")
+        if name in keys and public in keys[name]["publics"] and _has_role(keys[name], NODE):
+            admitted[name] = keys[name]
+        elif name in keys and keys[name]["publics"]:
+            rotate = suggest.command("keys rotate", name)
+            raise Refused(f"{name} already has an access key", then=rotate, code="already_exists")
+        elif publics.setdefault(name, [public]) != [public]:
+            raise Refused(f"two files have different keys for {name}", code="already_exists")
+        elif holders := [x for x in publics if x != name and public in publics[x]]:
+            raise Refused(
+                f"{holders[0]} already has the access key of {name}: each holder needs its own",
+                code="already_exists",
+            )
+    for name in dict(nodes):
+        if name in keys and not keys[name]["publics"]:
+            effect = f"a key of {name} was revoked. If this is that key, every copy will work again"
+            undo = f"To undo it, run: {suggest.command('keys revoke', name)}"
+            connection.accept_risk(Risk(effect, undo))
+    return admitted
 
 
 def check_revocation(connection: AdminConnection, name: str, only_old: bool) -> None:

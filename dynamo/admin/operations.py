@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dynamo.admin import changes, suggest
+from dynamo.admin.access_keys import missing_admission
 from dynamo.admin.backup import BACKUP_S, back_up_nodes
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.drain import DRAIN_S, await_hint_delivery, check_drain, drain_target, set_draining
@@ -208,10 +209,11 @@ class RingOperations:
         _check_flags(if_needed=if_needed)
         connection = self._connection
         with connection.suggestions():
+            contact = changes.choose_contact(connection)
             if new_node:
-                contact = changes.await_discovery(connection, new_node)
-            else:
-                contact = changes.choose_contact(connection)
+                contact = changes.await_discovery(connection, contact, [new_node])
+                if refusal := missing_admission(connection, contact, [new_node]):
+                    raise refusal
             changes.stage_change(connection, contact, change, if_needed)
 
     def clear(self, name: str | None = None) -> None:

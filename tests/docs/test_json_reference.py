@@ -306,6 +306,7 @@ def test_real_output_matches_the_reference(
         maintain(run)
         run("config init --join ring/n1.toml")
         run("keys admit ring/n4.key")
+        run("keys admit ring/n1.key ring/n4.key")
         with monkeypatch.context() as patch:
             patch.setenv("DYNAMO_NODE_METRICS", f"127.0.0.1:{client + 4}")
             patch.setenv("DYNAMO_TUNING_TRANSFER_BYTES_PER_S", "1024")

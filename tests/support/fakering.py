@@ -125,6 +125,9 @@ class FakeRing:
             "ring": {"version": 37, "r": 2, "w": 2},
         }
 
+    def _keys(self, name: str) -> dict[str, Any]:
+        return {"keys": []}
+
     def _members(self, name: str) -> dict[str, Any]:
         members = [
             {

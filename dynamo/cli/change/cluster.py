@@ -10,12 +10,15 @@ from collections.abc import Sequence
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.access_keys import missing_admission
 from dynamo.admin.changes import (
+    CHANGE_S,
     REPLICAS_MAX,
     SCATTER_WIDTH_MAX,
     ContactNode,
     abandoned_nodes,
     await_discovery,
+    check_change,
     check_known,
     check_plan,
     check_site,
@@ -33,6 +36,7 @@ from dynamo.admin.changes import (
     staged_for,
 )
 from dynamo.admin.errors import Refused
+from dynamo.admin.progress import ignore_progress
 from dynamo.admin.tasks import running_task
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run, confirm, print_staged
@@ -58,6 +62,10 @@ DISCARD = click.option(
 IF_NEEDED = click.option(
     "--if-needed", is_flag=True, help="Succeed without a change if there is nothing to do."
 )
+DISCOVERY_HELP = {
+    "timeout": "How long to wait for the ring to discover a new node. Default: 5s. It also "
+    f"limits the wait for each response, to at most {CHANGE_S:g}s."
+}
 PLAN_DIGITS_MIN = 4
 
 
@@ -89,14 +97,16 @@ def cluster() -> None:
 
 
 @command(
-    short_help="Stage adding a node to the ring",
+    short_help="Stage adding nodes to the ring",
     examples="""
     dynamo cluster join n4
+    dynamo cluster join n4 n5 --timeout 2m    wait for both to start
     dynamo cluster join n4 --weight 2    a machine twice as large
     dynamo cluster join n4 --site us     in another data centre
     """,
+    common_help=DISCOVERY_HELP,
 )
-@NODE
+@click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
 @click.option(
     "--weight", type=WEIGHT, help="The node's share of data, relative to other nodes. Default: 1."
 )
@@ -109,21 +119,33 @@ def cluster() -> None:
 @IF_NEEDED
 @DRY_RUN
 def join(
-    shell: Shell, node: str, weight: int | None, site: str | None, if_needed: bool, dry_run: bool
+    shell: Shell,
+    nodes: tuple[str, ...],
+    weight: int | None,
+    site: str | None,
+    if_needed: bool,
+    dry_run: bool,
 ) -> None:
-    """Stage adding NODE to the ring.
+    """Stage adding each NODE to the ring.
 
-    First start the node with a file from `dynamo config init --join`, or with `dynamo node start
-    --join`. If it has only just started, the command waits for the ring to discover it.
+    First start the nodes with files from `dynamo config init --join`, or with `dynamo node start
+    --join`. If they have only just started, the command waits for the ring to discover them.
+
+    The options apply to every NODE. All nodes are checked before any is staged.
     """
-    contact = _contact_for_join(shell, node, dry_run)
-    _stage(
-        shell,
-        contact,
-        membership_change("join", node, weight=weight, site=site),
-        if_needed,
-        dry_run,
-    )
+    contact = _contact_for_join(shell, nodes, dry_run)
+    changes = [membership_change("join", node, weight=weight, site=site) for node in nodes]
+    if len(changes) == 1:
+        _stage(shell, contact, changes[0], if_needed, dry_run)
+        return
+    if site:
+        site_names(shell.connection, contact)  # waits until the members' versions are known
+    for change in changes:
+        if not dry_run:
+            body = {**change, "if_needed": if_needed}
+            check_change(shell.connection, contact, reports.STAGE, body)
+        check_known(contact, change["node"])  # an older contact cannot check the change
+    _stage_all(shell, contact, changes, if_needed, dry_run)
 
 
 @command(
@@ -202,6 +224,7 @@ def remove(
     dynamo cluster replace n2 n6         n6 takes over the partitions of n2
     dynamo cluster replace n2 --by n6    the same
     """,
+    common_help=DISCOVERY_HELP,
 )
 @NODE
 @click.argument("newcomer", metavar="[NEWCOMER]", default="")
@@ -227,14 +250,14 @@ def replace(
     """Stage replacing NODE with NEWCOMER. No other node's ownership changes.
 
     If NODE is up, it hands off its data. If it is permanently down, the data is copied from the
-    other replicas.
+    other replicas. Like `join`, the command waits for the ring to discover NEWCOMER.
     """
     if bool(newcomer) == bool(by):
         raise click.UsageError(
             "specify exactly one replacement: "
             f"{suggest.command('cluster replace', node, 'NEWCOMER')}"
         )
-    contact = _contact_for_join(shell, newcomer or by, dry_run)
+    contact = _contact_for_join(shell, [newcomer or by], dry_run)
     if force or discard:
         _preview(shell, contact, node, force, discard, yes or dry_run)
     change = membership_change("replace", node, by=newcomer or by, force=force, discard=discard)
@@ -285,15 +308,7 @@ def replicas(shell: Shell, counts: tuple[str, ...], if_needed: bool, dry_run: bo
     for site, count in by_site.items():
         if site and (count or not if_needed):  # a retired site may be gone
             check_site(dict.fromkeys(filter(None, known)), site)
-    if dry_run:
-        if if_needed and _reported_done(shell, contact, changes):
-            return
-        for change in changes:
-            check_dry_run(shell, contact, reports.STAGE, {**change, "if_needed": if_needed})
-        described = join_words(map(describe_change, changes))
-        shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
-        return
-    _print_staged(shell, [stage_change(shell.connection, contact, x, if_needed) for x in changes])
+    _stage_all(shell, contact, changes, if_needed, dry_run)
 
 
 def _parse_count(text: str) -> tuple[str | None, int]:
@@ -341,11 +356,22 @@ def scatter_width(
     _stage(shell, choose_contact(shell.connection), change, if_needed, dry_run)
 
 
-def _contact_for_join(shell: Shell, node: str, dry_run: bool) -> ContactNode:
-    if dry_run or not node:
-        return choose_contact(shell.connection)
-    message = f"Waiting for the ring to discover {escaped(node)}."
-    return await_discovery(shell.connection, node, lambda _: shell.notify(message))
+def _contact_for_join(shell: Shell, nodes: Sequence[str], dry_run: bool) -> ContactNode:
+    """Choose a contact, and wait for it to discover the new nodes."""
+    connection, names = shell.connection, list(dict.fromkeys(filter(None, nodes)))
+    timeout = shell.timeout
+    shell.timeout = timeout and min(timeout, CHANGE_S)  # a query waits this long for a dead member
+    contact = choose_contact(connection)
+    if not dry_run and (unknown := [x for x in names if not contact.knows(x)]):
+        shell.notify(f"Waiting for the ring to discover {escaped(join_words(unknown))}.")
+        if timeout and (refusal := missing_admission(connection, contact, names)):
+            shell.notify(f"Warning: {refusal}. In another terminal, run: {refusal.then}")
+        with shell.progress_callback() as display:
+            progress = display if timeout else ignore_progress
+            contact = await_discovery(connection, contact, names, timeout, progress)
+    if refusal := missing_admission(connection, contact, names):
+        raise refusal
+    return contact
 
 
 def _preview(
@@ -386,6 +412,25 @@ def _stage(
         shell.print_result({"would_stage": change}, f"Would stage: {describe_change(change)}.", "")
         return
     _print_staged(shell, [stage_change(shell.connection, contact, change, if_needed)])
+
+
+def _stage_all(
+    shell: Shell,
+    contact: ContactNode,
+    changes: list[reports.StagedChange],
+    if_needed: bool,
+    dry_run: bool,
+) -> None:
+    """Like `_stage`, for several changes. A dry run prints them as a JSON array."""
+    if dry_run:
+        if if_needed and _reported_done(shell, contact, changes):
+            return
+        for change in changes:
+            check_dry_run(shell, contact, reports.STAGE, {**change, "if_needed": if_needed})
+        described = join_words(map(describe_change, changes))
+        shell.print_result({"would_stage": changes}, f"Would stage: {described}.", "")
+        return
+    _print_staged(shell, [stage_change(shell.connection, contact, x, if_needed) for x in changes])
 
 
 def _reported_done(shell: Shell, contact: ContactNode, changes: list[reports.StagedChange]) -> bool:

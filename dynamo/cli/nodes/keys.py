@@ -13,7 +13,6 @@ from dynamo.admin.access_keys import (
     register_key,
     require_key,
     revoke_key,
-    revoked_names,
 )
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.errors import Refused
@@ -147,31 +146,53 @@ def _create_key(
     shell.print(f"Wrote {path}. Share it only with {name}, and set DYNAMO_KEY to its path there.")
 
 
-@command(examples="dynamo keys admit ring/n4.key")
-@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
-def admit(shell: Shell, file: Path) -> None:
-    """Authorise the node whose key is in FILE.
-
-    `dynamo config init --join` generates the key file. The node can then connect to the ring; use
-    `dynamo cluster join` to assign partitions to it.
-
-    The ring does not remember revoked keys. If FILE has one, every copy of it works again.
+@command(
+    examples="""
+    dynamo keys admit ring/n4.key
+    dynamo keys admit ring/n4.key ring/n5.key
     """
+)
+@click.argument(
+    "files", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="FILE..."
+)
+@click.option(
+    "--if-needed",
+    is_flag=True,
+    help="Skip a key that is already admitted. This is the default for several files.",
+)
+@YES
+def admit(shell: Shell, files: tuple[Path, ...], if_needed: bool, yes: bool) -> None:
+    """Authorise the node whose key is in each FILE.
+
+    `dynamo config init --join` generates the key files. The nodes can then connect to the ring; use
+    `dynamo cluster join` to assign partitions to them. All files are checked first.
+
+    The ring remembers only the names of revoked keys. If FILE has a revoked key, every copy of it
+    works again. For such a name, the command therefore warns, and asks at a terminal.
+    """
+    from dynamo.admin.key_changes import check_admission
     from dynamo.server.security.keyring import read_key as read_node_key
 
-    name, pair = read_node_key(file)
+    nodes = [(name, pair.public) for name, pair in map(read_node_key, files)]
     contact = choose_contact(shell.connection)
-    was_revoked = name in revoked_names(shell.connection)
-    access_key = register_key(shell.connection, contact, name, pair.public, [["node", "", ""]])
-    if shell.json:
-        shell.emit(access_key)
-    else:
-        shell.print(f"{escaped(name)} is now authorised to connect to the ring.")
-    if was_revoked:
-        shell.notify(
-            f"An earlier key of {name} was revoked. If {file} has that key, every copy of it now "
-            f"works again. To undo this, run {suggest.command('keys revoke', name)}"
+    admitted = check_admission(shell.connection, nodes)
+    if admitted and len(files) == 1 and not if_needed:
+        raise Refused(
+            f"the access key of {nodes[0][0]} is already admitted",
+            hint="With --if-needed, this is not an error",
+            code="already_exists",
         )
+    access_keys = []
+    for name, public in dict(nodes).items():
+        access_keys.append(
+            admitted.get(name)
+            or register_key(shell.connection, contact, name, public, [["node", "", ""]])
+        )
+        if not shell.json:
+            when = "already" if name in admitted else "now"
+            shell.print(f"{escaped(name)} is {when} authorised to connect to the ring.")
+    if shell.json:
+        shell.emit(access_keys[0] if len(files) == 1 else {"keys": access_keys})
 
 
 # --- list -----------------------------------------------------------------------------------------
@@ -192,15 +213,15 @@ def list_(shell: Shell) -> None:
         shell.notify(f"To list the keys of a bucket: {suggest.command('scan')}")
         return
     rows = [(escaped(x["name"]), _key_state(x), _grants_text(x["allow"])) for x in access_keys]
-    shell.print(show.table(("NAME", "KEY", "PERMISSIONS"), rows))
+    shell.print(show.table(("NAME", "STATUS", "PERMISSIONS"), rows))
 
 
 def _key_state(key: reports.AccessKey) -> Any:
     if not key["publics"]:
         return show.text(("revoked", "red"))
     if len(key["publics"]) > 1:
-        return show.text(("two: the old key is still valid", "yellow"))
-    return "one"
+        return show.text(("rotating: the old key is still valid", "yellow"))
+    return "valid"
 
 
 def _grants_text(allow: list[list[str]]) -> str:
@@ -304,16 +325,19 @@ def update(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     examples="""
     dynamo keys renew ring/cluster.secret ring/admin.key shop.key    with all nodes stopped
     """,
+    short_help="Replace the secret of a stopped ring (if it is running, use `dynamo secret`)",
     common_help=NO_RING,
 )
 @click.argument("secret", type=click.Path(path_type=Path), metavar="SECRET")
 @click.argument("clients", nargs=-1, type=click.Path(path_type=Path), metavar="[KEY]...")
 def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
-    """Replace the cluster secret in the file SECRET, for example after a compromise.
+    """Replace the secret of a stopped ring. For a running ring, use `dynamo secret`.
 
-    Stop all nodes first, and copy the new file to each before restarting them. The client key files
-    given as KEY are updated; all other client key files stop working. For a running ring, use
-    `dynamo secret`.
+    Writes a new secret to the file SECRET, for example after a compromise. Stop all nodes first,
+    and copy the new file to each before restarting them. The client key files given as KEY are
+    updated; all other client key files stop working.
+
+    This replaces no access key. To do that, use `dynamo keys rotate`.
     """
     from dynamo.server.security.keyring import replace_ring_secret
 
