@@ -173,6 +173,10 @@ def test_a_ycsb_file_has_the_defaults_of_ycsb() -> None:
     assert (workload.chooser, workload.value_bytes, workload.scan_max) == ("uniform", 1_000, 1_000)
 
 
+def test_go_ycsb_names_the_core_workload_differently() -> None:
+    assert ycsb.parse("w", PROPERTIES + "workload=core") == ycsb.parse("w", PROPERTIES)
+
+
 def test_only_the_ycsb_workloads_use_its_distributions() -> None:
     assert [name for name in workloads.names() if workloads.load(name).ycsb] == list("abcdef")
     own = workloads.parse("w", GOOD + '[keys]\nchooser = "scrambled"')

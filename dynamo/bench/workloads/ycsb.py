@@ -20,7 +20,8 @@ _MIX = {
     "scan": ("scanproportion", 0),
 }
 _CHOOSERS = {"uniform": "uniform", "zipfian": "scrambled", "latest": "latest", "hotspot": "hotspot"}
-_CLASSES = ("site.ycsb.workloads.CoreWorkload", "com.yahoo.ycsb.workloads.CoreWorkload")
+# The core workload's names in YCSB, in its older releases, and in go-ycsb.
+_CLASSES = ("site.ycsb.workloads.CoreWorkload", "com.yahoo.ycsb.workloads.CoreWorkload", "core")
 # Settings that describe what the benchmark always does.
 _IMPLIED = ("readallfields=true", "writeallfields=true", "dataintegrity=true", "insertstart=0")
 _ADVICE = {
