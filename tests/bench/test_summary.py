@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from pathlib import Path
 from typing import Any
@@ -132,8 +133,22 @@ def test_one_bad_repeat_of_three_is_not_hidden(tmp_path: Path) -> None:
     picture = plots.throughput(result)
     bars = picture.figure.axes[1].patches
     assert sum(bar.get_height() for bar in bars) == 67
-    top = max(max(line.get_ydata()) for line in plots.latency(result).figure.axes[0].get_lines())
+    lines = plots.latency(result).figure.axes[0].get_lines()
+    top = max(ms for line in lines for ms in line.get_ydata() if not math.isnan(ms))
     assert top == pytest.approx(2_000, rel=1e-3)
+
+
+@pytest.mark.parametrize(("few", "shown"), [(1, 1), (19, 2), (99, 3), (999, 4)])
+def test_no_percentile_is_drawn_above_a_higher_one(tmp_path: Path, few: int, shown: int) -> None:
+    """The second interval is fast, and has too few operations for some percentiles."""
+    intervals = (1.1, 1_000, 0.05), (1.3, few, 0.001), (1.6, 1_000, 0.05), (1.8, 1_000, 0.05)
+    rows = [("read", "ok", at, at, at + took) for at, n, took in intervals for _ in range(n)]
+    lines = plots.latency(result_of([rows], tmp_path)).figure.axes[0].get_lines()
+    assert [line.get_label() for line in lines] == ["p50", "p95", "p99", "p99.9", "max"]
+    interp = pytest.importorskip("numpy").interp
+    drawn = [float(interp(0.375, *line.get_data())) for line in lines]
+    visible = [ms for ms in drawn if not math.isnan(ms)]
+    assert visible == pytest.approx([1.0] * shown, rel=1e-2)
 
 
 # --- Verification -----------------------------------------------------------------------------

@@ -145,7 +145,10 @@ def _levels(result: Json, kind: str) -> list[dict[str, float]]:
     """Return each interval's percentiles, pooled over the repeats."""
     if not all("hdr" in series for series in _series(result, kind)):  # format 1
         columns = zip(*(_across(result, kind, name) for name in LEVELS), strict=True)
-        return [{n: median(v) for n, v in zip(LEVELS, row, strict=True) if v} for row in columns]
+        return [  # medians are comparable only over the same repeats as the maximum
+            {n: median(v) for n, v in zip(LEVELS, row, strict=True) if 0 < len(v) == len(row[-1])}
+            for row in columns
+        ]
     pooled = map(Latencies.decode, _across(result, kind, "hdr"))
     return [{n: ms for n, at in LEVELS.items() if (ms := each.resolved(at))} for each in pooled]
 
@@ -210,19 +213,18 @@ def latency(result: Json) -> Plot:
         axis = grid[row]
         percentiles = _levels(result, kind)
         for number, name in enumerate(LEVELS):
-            points = [
-                (t, ms[name]) for t, ms in zip(times, percentiles, strict=False) if name in ms
-            ]
-            if not points:
-                continue  # too few operations for this percentile
-            axis.plot(*zip(*points, strict=True), color=colour(number), label=NAMES[name])
+            if any(name in ms for ms in percentiles):
+                # NaN leaves a gap. A line across it could pass above a higher percentile.
+                values = [ms.get(name, math.nan) for ms in percentiles]
+                axis.plot(times, values, marker=".", color=colour(number), label=NAMES[name])
         plain_ms(axis, "response [ms]")
         axis.set_title(f"Response time of {kind} over time")
-    if grid[0].get_lines():
-        grid[0].legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+        if axis.get_lines():
+            axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
     grid[-1].set_xlabel("time since the end of warm-up [s]")
     draw_marks(grid, result)
-    return Plot("latency", f"Measured from when each operation was due. {FAILED}", figure)
+    gaps = "A percentile is omitted where an interval has too few operations: p95 needs 20."
+    return Plot("latency", f"Measured from when each operation was due. {gaps} {FAILED}", figure)
 
 
 def nines(result: Json) -> Plot:
