@@ -151,6 +151,26 @@ def test_no_percentile_is_drawn_above_a_higher_one(tmp_path: Path, few: int, sho
     assert visible == pytest.approx([1.0] * shown, rel=1e-2)
 
 
+def test_a_search_plots_the_latency_of_each_step_against_its_rate(tmp_path: Path) -> None:
+    steps = [
+        measurement(calm(count, took), rate=rate) | {"verdict": verdict}
+        for rate, count, took, verdict in [
+            (500, 100, 0.002, "pass"),
+            (1_000, 100, 0.08, "fail"),
+            (20, 0, 0, "inconclusive"),
+            (710, 100, 0.004, "pass"),
+        ]
+    ]
+    result = result_of([calm(100)], tmp_path) | {"steps": [], "verdict": "pass", "rate": 710}
+    result["config"]["p99_s"] = 0.02
+    assert "search" not in [plot.name for plot in plots.of_run(result)]
+    axis = plots.of_run(result | {"steps": steps})[0].figure.axes[0]
+    lines = {line.get_label(): line.get_xydata().tolist() for line in axis.get_lines()}
+    assert lines["read, p99"] == [[500, 2], [710, 4], [1_000, 80]]
+    assert lines["fail"] == [[1_000, 80]]
+    assert (lines["goal: 20 ms"][0][1], lines["result: 710 ops/s"][0][0]) == (20, 710)
+
+
 # --- Verification -----------------------------------------------------------------------------
 
 

@@ -72,6 +72,8 @@ def of_run(result: Json) -> list[Plot]:
     if "series" not in result["repeats"][0] or not _kinds(result):
         return []
     pictures = [throughput(result), latency(result), nines(result)]
+    if result.get("steps"):
+        pictures.insert(0, search(result))
     if result["config"].get("faults"):
         pictures.append(availability(result))
     if result["repeats"][0].get("balance"):
@@ -170,6 +172,41 @@ def draw_marks(axes: Sequence[Any], result: Json) -> None:
         )
     if marks:
         axes[0].set_title(axes[0].get_title(loc="left"), pad=12 + 11 * min(3, len(marks)))
+
+
+def search(result: Json) -> Plot:
+    """Latency against rate, for all steps of a search for the highest rate."""
+    figure, (axis,) = canvas(1, 4.2)
+    steps = sorted(result["steps"], key=lambda step: step["offered_s"])
+    kinds = dict.fromkeys(k for step in result["steps"][::-1] for k in step["ops"] if k != "all")
+    for number, kind in enumerate(kinds):
+        rows = [(step["offered_s"], step["ops"][kind]) for step in steps if kind in step["ops"]]
+        for name, line in (("p99_ms", "-"), ("p50_ms", "--")):
+            points = [(rate, row["response"][name]) for rate, row in rows]
+            axis.plot(*zip(*points, strict=True), marker=".", linestyle=line, color=colour(number),
+                      label=f"{kind}, {NAMES[name]}")  # fmt: skip
+    for verdict, marker in (("fail", "X"), ("inconclusive", "s")):
+        points = [
+            (step["offered_s"], max(row["response"]["p99_ms"] for row in step["ops"].values()))
+            for step in steps
+            if step["verdict"] == verdict and step["ops"]["all"]["due"]
+        ]
+        if points:
+            axis.plot(*zip(*points, strict=True), marker, color="black", fillstyle="none",
+                      markersize=9, label=verdict)  # fmt: skip
+    goal_ms = result["config"]["p99_s"] * 1000
+    axis.axhline(goal_ms, color="#b00020", linestyle=":", label=f"goal: {plain(goal_ms)} ms")
+    if result["verdict"] == "pass":
+        label = f"result: {plain(result['rate'])} ops/s"
+        axis.axvline(result["rate"], color="#555555", linestyle="-.", linewidth=1, label=label)
+    plain_ms(axis, "response [ms]")
+    axis.set_xlim(left=0)
+    axis.xaxis.set_major_formatter(plain)
+    axis.set_xlabel("offered rate [ops/s]")
+    axis.set_title("Latency against rate")
+    axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    text = "Each point is a step of the search. The other plots show only the last step."
+    return Plot("search", f"{text} {FAILED}", figure)
 
 
 def throughput(result: Json) -> Plot:
