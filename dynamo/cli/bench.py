@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,6 +13,8 @@ import click
 
 import dynamo
 from dynamo.admin import suggest
+from dynamo.admin.connection import AdminConnection, Topology
+from dynamo.admin.survey import Survey
 from dynamo.bench import goal
 from dynamo.bench.engine.loops import OPS_MAX
 from dynamo.bench.engine.pool import WorkerFailed
@@ -29,6 +31,8 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.client.formatting import duration_text, escaped, escaped_lines, plural
+from dynamo.core.base import reports
+from dynamo.core.quorum.levels import resolve_level
 from dynamo.datafiles import DataFileError, ReadOptions
 from dynamo.demo.signals import StopSignals
 
@@ -175,8 +179,11 @@ def _on_temporary_ring(shell: Shell, workload: Workload, settings: LoadSettings)
         with stop_signals.deferred():
             ring = stack.enter_context(dynamo.local(nodes=3, **PRODUCTION))
         stack.callback(stop_signals.closing)
+        with closing(AdminConnection(ring.url, None, key="")) as connection:
+            conditions = _ring_conditions(connection, connection.ring(), workload)
         with benchview.progress(shell.json) as progress:
-            return Benchmark(ring.url, workload, settings, key="").run(about, progress)
+            result = Benchmark(ring.url, workload, settings, key="").run(about, progress)
+        return result | {"ring": conditions}
 
 
 def _on_existing_ring(
@@ -198,6 +205,7 @@ def _on_existing_ring(
             "cannot be downgraded below 0.4.0, even once the keys are deleted."
         )
     confirm(shell, "yes", yes, "The benchmark can slow down other clients")
+    conditions = _ring_conditions(shell.connection, ring, workload)
     with StopSignals() as stop_signals, benchview.progress(shell.json) as progress:
         try:
             result = benchmark.run(about, progress)
@@ -212,4 +220,29 @@ def _on_existing_ring(
                 )
                 print(show.wrapped(escaped_lines(text), sys.stderr), file=sys.stderr)
     notes = [] if problem else [f"Cleanup: deleted all keys in bucket {benchmark.bucket}."]
-    return result | {"cleaned_up": not problem, "notes": notes}
+    return result | {"ring": conditions, "cleaned_up": not problem, "notes": notes}
+
+
+def _ring_conditions(connection: AdminConnection, ring: Topology, workload: Workload) -> Json:
+    """Return the quorums that the load uses, and each node's settings. None means unknown."""
+    options, survey = connection.options(), Survey(ring, {})
+    with suppress(dynamo.AccessDenied):
+        survey = Survey(ring, connection.query(reports.STATUS, ring.nodes))
+    site = next((site for site in ring.sites if site.name == options.site), None)
+    n = ring.of_site(site).n if site else ring.n
+    nodes = {}
+    for name in ring.nodes:
+        reply = survey.replies.get(name)
+        build = reply and reply.get("build")
+        nodes[name] = {
+            "durability": reply and reply.get("durability"),
+            "version": survey.version(name),
+            "compiled": build.endswith("-compiled") if build else None,
+        }
+    return {
+        "n": n,
+        "r": 1 if workload.any_replica else resolve_level(options.r, ring.r, n),
+        "w": resolve_level(options.w, ring.w, n),
+        "durable": options.durable,
+        "nodes": nodes,
+    }

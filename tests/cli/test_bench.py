@@ -14,8 +14,14 @@ import pytest
 
 import dynamo
 from bench.__main__ import main as suites
+from dynamo import sources
+from dynamo.admin.connection import AdminConnection, Topology
 from dynamo.bench import goal
+from dynamo.bench.results.report import _ring_notes
+from dynamo.bench.workloads.files import load
+from dynamo.cli.bench import _ring_conditions
 from dynamo.cli.common import exits
+from dynamo.core.base.messages import Site
 from dynamo.embedded.ring import Ring
 from tests.support.commands import Out, run_json, run_text
 
@@ -65,6 +71,41 @@ def test_passing_run_leaves_no_data_behind(
     assert contents(ring, "app") == {"user1": None}
 
 
+def test_the_report_states_the_quorums_durability_and_builds(capsys: Out, tmp_path: Path) -> None:
+    def report(url: str, workload: str = "a") -> str:
+        words = "bench", workload, "-y", "--url", url, *SHORT, "--rate=50", "--processes=1"
+        return " ".join(run_text(capsys, *words)[0].split())
+
+    with dynamo.local(nodes=3, durability="memory", auth=True, r=3) as ring:
+        text = report(f"{ring.url}&w=1")
+        assert "Ring: N=3, R=3, W=1, durability memory." in text
+        build = f"{dynamo.__version__} ({'compiled' if sources.compiled() else 'not compiled'})"
+        assert f"Build: nodes {build}; client {build}." in text
+        key = tmp_path / "load.key"
+        run_text(capsys, "keys", "new", "load", "--allow=write,delete", f"--out={key}",
+                 f"--url={ring.url}")  # fmt: skip
+        url = f"{ring.url.partition('?')[0]}?key={key}"
+        text = report(url, "get-any")
+        assert "Ring: N=3, R=1, W=2, durability unknown. Build: nodes unknown;" in text
+
+
+def test_the_conditions_are_those_of_the_site_and_of_each_node() -> None:
+    names = ["n1", "n2", "n3", "n4"]
+    sites = Site("eu", 1, "", ("n1",)), Site("us", 3, "", tuple(names[1:]))
+    ring = Topology("shop", 1, 1, 1, 0, 0, dict.fromkeys(names), [tuple(names)], sites)
+    connection = AdminConnection("dynamo://db?site=us&w=all&durable=true", None, key="")
+    new = {"version": "0.8.0", "build": "1a-compiled", "durability": "fsync"}
+    connection.query = lambda *_: {"n1": new, "n2": new, "n3": {"durability": "interval"}}
+    result = {"ring": _ring_conditions(connection, ring, load("a")), "client_compiled": True}
+    assert result["ring"]["nodes"]["n4"] == {"durability": None, "version": None, "compiled": None}
+    assert _ring_notes(result | {"versions": {"dynamo": "0.9.0"}}) == [
+        "Ring: N=3, R=2, W=3, durability fsync on n1 and n2, interval on n3, unknown on n4, "
+        "with durable=true on every write.",
+        "Build: nodes 0.8.0 (compiled) on n1 and n2, 0.1.0 (unknown whether compiled) on n3, "
+        "unknown on n4; client 0.9.0 (compiled).",
+    ]
+
+
 @pytest.mark.heavy
 def test_missed_latency_goal_is_reported_first_in_text_and_html(
     ring: Ring, capsys: Out, tmp_path: Path
@@ -102,6 +143,7 @@ def test_rate_search_without_a_url_starts_a_ring(
     monkeypatch.setattr(goal, "PROBES_MAX", 2)
     out, err = run_text(capsys, "bench", *SHORT)
     assert "production defaults" in err
+    assert "Ring: N=3, R=2, W=2, durability fsync." in out
     assert out.startswith("PASS: 80 ops/s is the highest rate")
 
 

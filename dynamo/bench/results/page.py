@@ -67,7 +67,7 @@ def _section(result: Json, report: Report, pictures: list[Plot]) -> Iterator[str
     yield "<ul>" + "".join(f"<li>{escape(note)}</li>" for note in report.notes) + "</ul>"
     for picture in pictures:
         yield f"<figure>{picture.svg()}<figcaption>{escape(picture.caption)}</figcaption></figure>"
-    names = ("machine", "versions", "peer_versions", "commit", "config")
+    names = ("ring", "machine", "versions", "peer_versions", "commit", "config")
     shown = json.dumps({name: result[name] for name in names if name in result}, indent=2)
     yield f"<details><summary>Conditions</summary><pre>{escape(shown)}</pre></details>"
 

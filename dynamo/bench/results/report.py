@@ -12,9 +12,11 @@ from dynamo.bench.engine.check import PROBLEMS
 from dynamo.bench.results.document import heading
 from dynamo.bench.results.hdr import LEVELS, rank
 from dynamo.bench.results.summary import Json, failed_of, flat
+from dynamo.client.formatting import join_words
 
 Verdict = tuple[bool | None, str]  # good, bad or a warning (None), and a sentence
 OTHERS_BUSY_MAX = 0.2  # cores
+COMPILED = {True: "compiled", False: "not compiled", None: "unknown whether compiled"}
 FAILURES = {
     "refused": "rejected as overload", "error": "returned an error", "timeout": "timed out",
     "maybe": "may have been applied", "unsent": "not sent because of the backlog",
@@ -46,10 +48,38 @@ def compose(
         lines += workload.get("warnings", ())
         lines.append(f"Workload {workload['name']}: {workload.get('does', workload['title'])}.")
     lines.append(f"Setup: {result['about']}.")
+    if "ring" in result:
+        lines += _ring_notes(result)
     if result.get("promise"):
         lines.append(f"Guarantee: {result['promise']}.")
     lines.append(f"This machine: {heading(result)}.")
     return Report(workload.get("title", result["bench"].capitalize()), shown, tables, lines)
+
+
+def _ring_notes(result: Json) -> list[str]:
+    """Describe the measured ring's quorums and durability, and the builds."""
+    ring = result["ring"]
+    durability = _by_node({x: node["durability"] or "unknown" for x, node in ring["nodes"].items()})
+    if ring["durable"]:
+        durability += ", with durable=true on every write"
+    nodes = _by_node({x: _build(y["version"], y["compiled"]) for x, y in ring["nodes"].items()})
+    client = _build(result["versions"]["dynamo"], result["client_compiled"])
+    return [
+        f"Ring: N={ring['n']}, R={ring['r']}, W={ring['w']}, durability {durability}.",
+        f"Build: nodes {nodes}; client {client}.",
+    ]
+
+
+def _build(version: str | None, is_compiled: bool | None) -> str:
+    return f"{version} ({COMPILED[is_compiled]})" if version else "unknown"
+
+
+def _by_node(values: Mapping[str, str]) -> str:
+    """Return the value that all nodes have, or else each value with its nodes."""
+    groups = {value: [x for x in values if values[x] == value] for value in values.values()}
+    if len(groups) == 1:
+        return next(iter(groups))
+    return ", ".join(f"{value} on {join_words(names)}" for value, names in groups.items())
 
 
 def digits(value: float) -> str:
