@@ -177,6 +177,10 @@ def test_go_ycsb_names_the_core_workload_differently() -> None:
     assert ycsb.parse("w", PROPERTIES + "workload=core") == ycsb.parse("w", PROPERTIES)
 
 
+def test_ycsb_booleans_ignore_case() -> None:
+    assert not ycsb.parse("w", "workload=core\nreadallfields=True").warnings
+
+
 def test_only_the_ycsb_workloads_use_its_distributions() -> None:
     assert [name for name in workloads.names() if workloads.load(name).ycsb] == list("abcdef")
     own = workloads.parse("w", GOOD + '[keys]\nchooser = "scrambled"')

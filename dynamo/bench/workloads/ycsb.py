@@ -71,7 +71,8 @@ def parse(name: str, text: str) -> Workload:
         return value
 
     def warnings() -> tuple[str, ...]:
-        left = [k + _ADVICE.get(k, "") for k, v in unused.items() if f"{k}={v}" not in _IMPLIED]
+        names = [k for k, v in unused.items() if f"{k}={v.lower()}" not in _IMPLIED]
+        left = [k + _ADVICE.get(k, "") for k in names]
         return (f"Unsupported YCSB properties have no effect: {', '.join(left)}.",) if left else ()
 
     choice("workload", _CLASSES)
