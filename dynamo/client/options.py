@@ -272,6 +272,11 @@ def _unknown(name: str, known: list[str]) -> ConfigurationError:
             f"{name} is an option only of dynamo.local(nodes=1).client(), and of web backends "
             "whose location is a directory"
         )
+    if name in ("host", "hosts", "port", "address", "seeds"):
+        return ConfigurationError(
+            f"unknown option {name!r}: addresses belong in the URL, as in "
+            "dynamo.connect('dynamo://HOST:PORT,HOST:PORT')"
+        )
     close = get_close_matches(name, known, 1, 0.5)
     guess = f"; did you mean {close[0]!r}?" if close else "."
     return ConfigurationError(f"unknown option {name!r}{guess} Options are: {', '.join(known)}")

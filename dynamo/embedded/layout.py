@@ -68,7 +68,9 @@ NODES = 3  # default size of a new ring
 def check(nodes: object, durability: object, options: dict[str, Any]) -> None:
     """Raise ConfigurationError if the options are invalid."""
     if type(nodes) is not int or not 1 <= nodes <= NODES_MAX:
-        raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {nodes!r}")
+        is_path = isinstance(nodes, str | Path) and not str(nodes).isdecimal()
+        hint = f"To keep the data in a directory, pass path={str(nodes)!r}" if is_path else None
+        raise ConfigurationError(f"nodes must be 1 to {NODES_MAX}, not {nodes!r}", hint=hint)
     if durability not in DURABILITIES:
         raise ConfigurationError(
             f"durability must be one of {', '.join(DURABILITIES)}, not {durability!r}"

@@ -174,3 +174,10 @@ def test_an_error_reads_as_a_sentence_with_its_hint() -> None:
 def test_a_huge_duration_is_a_configuration_error(seconds):
     with pytest.raises(dynamo.ConfigurationError, match="maximum duration"):
         seconds_ms("ttl", seconds)
+
+
+@pytest.mark.parametrize("name", ["host", "hosts", "port", "seeds"])
+def test_an_address_as_an_option_is_referred_to_the_url(name: str) -> None:
+    with pytest.raises(dynamo.ConfigurationError, match="dynamo://HOST:PORT") as error:
+        resolve(None, {}, {name: "db1"})
+    assert "did you mean" not in str(error.value)

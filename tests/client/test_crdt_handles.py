@@ -34,7 +34,7 @@ def test_a_counter(kv: dynamo.Client) -> None:
     hits.decrement(2)
     assert hits.value == 4
     assert kv["hits:home"] == 4
-    assert repr(hits) == "<counter 'hits:home' of bucket 'default'>"
+    assert repr(hits) == "<counter 'hits:home' of bucket 'default'; read it with .value>"
 
 
 def test_a_set(kv: dynamo.Client) -> None:

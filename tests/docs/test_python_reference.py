@@ -90,7 +90,7 @@ def functions() -> list[tuple[str, Any, Any]]:
             if (
                 is_ours
                 and function.__name__ == member
-                and "AsyncSet.__contains__" not in repr(value)
+                and not re.search(r"AsyncSet.__contains__|Results.__getitem__", repr(value))
             ):
                 calls.append((f"{name}.{member}", cls, function))
     return calls

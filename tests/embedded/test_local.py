@@ -239,6 +239,8 @@ def test_added_node_is_discovered_but_owns_no_partitions(tmp_path: Path) -> None
     ("arguments", "sentence"),
     [
         ({"nodes": 0}, "nodes must be 1 to 100, not 0"),
+        ({"nodes": "data"}, "not 'data'. To keep the data in a directory, pass path='data'"),
+        ({"nodes": Path("data")}, "pass path='data'"),
         ({"nodes": "3"}, "nodes must be 1 to 100, not '3'"),
         ({"durability": "sync"}, "must be one of fsync, interval, memory, not 'sync'"),
         ({"partition": 8}, "unknown option 'partition'; did you mean 'partitions'"),

@@ -357,6 +357,8 @@ class AsyncBucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This scans the bucket and deletes the versions it reads, so a write made after its key was
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
+
+        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`.
         """
         return await self._driver.run_batch(
             operations.delete_all(self._calls, prefix, rate, progress)

@@ -357,6 +357,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This scans the bucket and deletes the versions it reads, so a write made after its key was
         read survives. `rate` limits keys per second (None for no limit). `progress` is called with
         the running count. It is not atomic: after an error, call it again to delete the rest.
+
+        `prefix` is not a pattern: pass "user:", because "user:*" matches only a literal `*`.
         """
         return self._driver.run_batch(operations.delete_all(self._calls, prefix, rate, progress))
 
@@ -383,6 +385,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
 
             for entry in kv.scan("user:"):
                 print(entry.key, entry.value)
+
+        `prefix` is not a pattern, so `*` matches only itself.
 
         The scan is lazy, runs in hash order and uses bounded memory. Keys that are valid UTF-8 are
         returned as str. Each key that was acknowledged before the scan and is not deleted during it

@@ -67,7 +67,8 @@ class _Wire:
         return is_member
 
     def __repr__(self) -> str:
-        return f"<{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}>"
+        name = f"{cv.NAMES[self._kind]} {self._key!r} of bucket {self._view.name!r}"
+        return f"<{name}; read it with .value>"
 
 
 class _Handle(CrdtChanges[R], Generic[V, R]):

@@ -28,7 +28,8 @@ class _Scan(Generic[T]):
 
     def __repr__(self) -> str:
         state = "complete" if self.complete else f"{self.share:.0%} of the ring"
-        return f"<{type(self).__name__} of {self._bucket!r}, {state}>"
+        note = "; the prefix's * is not a wildcard" if self._walk.match.endswith(b"*") else ""
+        return f"<{type(self).__name__} of {self._bucket!r}, {state}{note}>"
 
     def __reduce__(self) -> Any:
         raise WrongType(

@@ -76,7 +76,7 @@ class CounterChanges(CrdtChanges[R]):
     __slots__ = ()
 
     def increment(self, by: int = 1) -> R:
-        """Add `by`."""
+        """Add `by`. This does not return the new total: read the handle's `value` for that."""
         if type(by) is not int:
             raise WrongType(f"a counter can only change by whole numbers, not {by!r:.40}")
         if abs(by) > cv.SUM_MAX:

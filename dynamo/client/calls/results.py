@@ -294,6 +294,15 @@ class Results:
         logger = None if self._unchecked is None else self._unchecked.mark_checked()
         return _results(type(self), self.found, self.missing, self._failed, logger)
 
+    if not TYPE_CHECKING:  # type checkers should still report indexing
+        __iter__ = None  # otherwise Python would iterate with `__getitem__`
+
+        def __getitem__(self, key: object) -> Any:
+            raise TypeError(
+                "'Results' object is not subscriptable: use results.found[key]. Keys without a "
+                "value are in results.missing, and errors are in results.failed"
+            )
+
     def __repr__(self) -> str:
         return (
             f"<Results {len(self.found)} found, {len(self.missing)} missing, "
