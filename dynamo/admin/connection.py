@@ -118,11 +118,15 @@ class AdminConnection:
         """Tell the caller of a risk. A subclass may raise Refused to cancel the operation."""
         log_risk(risk)
 
+    def resolved_url(self) -> str | None:
+        """Return the URL to pass to a client. A subclass may accept other forms of `url`."""
+        return self.url
+
     def options(self, **options: Any) -> Options:
         """Resolve and validate the connection options."""
         from dynamo.client.options import resolve
 
-        return resolve(self.url, os.environ, {"key": self.key} | options)
+        return resolve(self.resolved_url(), os.environ, {"key": self.key} | options)
 
     def client(self, **options: Any) -> Client:
         """A client of the ring, closed with this connection. It never switches rings."""
@@ -130,8 +134,9 @@ class AdminConnection:
 
         self._check_open()
         self._locate()
+        url = self.resolved_url()
         options = {"timeout": self.timeout, "key": self.key} | options
-        client = self._open.enter_context(connect(self.url, switch_ring=False, **options))
+        client = self._open.enter_context(connect(url, switch_ring=False, **options))
         if self._ring_id is not None:
             client._driver.engine.discovery.ring_id = self._ring_id
         return client
@@ -146,7 +151,8 @@ class AdminConnection:
         if self._transport is None:
             self._key_file = key_path(self.options().key)
             self._transport = AdminTransport(read_key(self.options().key))
-            self._transport.pin = self._pin = Pin(_wrong_ring)
+            tag = b"" if self._ring_id is None else self._ring_id.tag
+            self._transport.pin = self._pin = Pin(_wrong_ring, tag)
             self._transport.ignored_by = self._ignored_by
         elif self._key_file:  # a rotation of the ring's secret changes it
             with suppress(ConfigurationError):

@@ -163,14 +163,15 @@ def error_message(error: Exception) -> str:
 
 def _url(current: Invocation, other: object, is_read_only: bool) -> str | None:
     """Return the URL of the ring, or `other` if given, or None if the shell may select it."""
-    from dynamo.client.options import DEFAULT_URL
+    from dynamo.client.options import DEFAULT_URL, is_address
 
     exported = os.environ.get("DYNAMO_URL")
     address, _, query = (current.url or exported or DEFAULT_URL).partition("?")
     is_read_elsewhere = isinstance(current, _ApiCall) and current.url
     is_default = not (current.url or other) and exported is None
     is_explicit = is_read_elsewhere or not (is_read_only or is_default)
-    file = os.environ.get("DYNAMO_KEY")
+    # The directory of an embedded ring has its own access key, and takes no options.
+    file = os.environ.get("DYNAMO_KEY") if other or is_address(address) else None
     if is_explicit and file and not re.search(r"(^|&)key=", query):
         query += f"{'&' if query else ''}key={quote(os.fsencode(file))}"
     url = f"{other or address}{'?' if query else ''}{query}"

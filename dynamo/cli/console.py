@@ -55,8 +55,9 @@ def console(shell: Shell, port: int | None, interval: float | None) -> None:
     with listen(LOOPBACK, port or 0) as listener:
         shell.connection.ring()  # may discover a local ring and set its URL
         # A fixed URL, so that an outage starts no search for another ring.
-        url = shell.url or os.environ.get("DYNAMO_URL") or DEFAULT_URL
-        monitor = Monitor(AdminClient(AdminConnection(url, shell.timeout)), interval or INTERVAL_S)
+        url = shell.connection.resolved_url() or os.environ.get("DYNAMO_URL") or DEFAULT_URL
+        connection = AdminConnection(url, shell.timeout, shell.connection.key)
+        monitor = Monitor(AdminClient(connection), interval or INTERVAL_S)
         with monitor, serve_console(monitor, listener) as link:
             announce_and_wait(shell, link)
 

@@ -183,10 +183,11 @@ def gateway(
         counters = [WorkerMetrics(shared=True) for _ in range(workers)] if metrics else []
         if metrics:
             urls["metrics_url"] = sockets.enter_context(_metrics(metrics, open_metrics, counters))
+        url = shell.connection.resolved_url()
         _check_ring(shell, tokens)
         _announce(shell, urls, workers, is_exposed=not tls and not is_loopback(host))
         settings = GatewaySettings(
-            shell.url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
+            url, shell.timeout, tokens, hosts, tls, shell.always_available, keep_alive, redis
         )
         serves = [replace(settings, metrics=own).run for own in counters]
         run_workers(serves or [settings.run] * workers, listener, [redis.listener] if redis else [])

@@ -325,6 +325,11 @@ def for_view(options: Options, given: Mapping[str, Any]) -> Options:
 # --- URLs -------------------------------------------------------------------------------------
 
 
+def is_address(location: str) -> bool:
+    """Whether a location is a URL or host:port, even a mistyped one, rather than a directory."""
+    return "://" in location or ":" in location.partition("/")[0]
+
+
 def parse_url(url: str) -> Options:
     """Parse the options in a URL. Raises ConfigurationError if it is invalid."""
     if not isinstance(url, str):

@@ -2,7 +2,8 @@
 
 Start with `ring` (the public operations), then `lifecycle` (opening, sharing and closing) and
 `supervisor` (restarting crashed nodes). Tests and benchmarks run single nodes with `processes`.
-`read_cache` and `caching_driver` implement `client(cache=True)`.
+`read_cache` and `caching_driver` implement `client(cache=True)`. Commands find a running ring
+with `locate`.
 The package is not named `local`, because that would shadow the function.
 """
 

@@ -42,6 +42,7 @@ IN_NODE = ("engine", "interval_ms", "cache_bytes", "requests_per_s", "log", "log
 CORE_DEFAULTS = {item.name: item.default for item in fields(Config)}
 NODES_MAX = 100
 HOST = "127.0.0.1"
+CLUSTER = "local"
 
 
 class InUse(ConfigurationError):
@@ -132,7 +133,7 @@ def sections(durability: str, options: dict[str, Any]) -> dict[str, dict[str, An
             **{name: options[name] for name in IN_NODE if name in options},
         },
         "cluster": {
-            "name": "local",
+            "name": CLUSTER,
             "secret_file": "../cluster.secret",
             **{name: tuning.pop(name) for name in IN_CLUSTER if name in tuning},
         },
@@ -237,13 +238,18 @@ def load_layout(
     return entries
 
 
-def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
-    """Raise InUse if the ring running at `path` is unreachable or has other settings."""
+def check_network(path: Path, running: Mapping[str, Any]) -> None:
+    """Raise InUse if the ring running at `path` has another loopback interface."""
     if running["network"] != namespace("net"):
         raise InUse(
             f"{path} is in use in another container, whose ports cannot be reached from here: run "
             "a node that both can reach (`dynamo config init`), and connect to that"
         )
+
+
+def check_running(path: Path, running: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
+    """Raise InUse if the ring running at `path` is unreachable or has other settings."""
+    check_network(path, running)
     actual = {
         "nodes": len(running["nodes"]),
         "durability": running["durability"],

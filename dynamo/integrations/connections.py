@@ -24,6 +24,7 @@ from dynamo.client.options import (
     PER_VIEW,
     Options,
     for_view,
+    is_address,
     parse_url,
     resolve,
     take_cache_options,
@@ -66,7 +67,7 @@ class Location:
             self.bucket = bucket_name(store.name, default_bucket)
         elif isinstance(store, str | os.PathLike | None):
             self._target = target = os.fspath(store or os.environ.get("DYNAMO_URL") or DEFAULT_URL)
-            if _is_address(target):
+            if is_address(target):
                 parse_url(target)
                 if store:  # a bucket in DYNAMO_URL is meant for the application's own data
                     self.bucket = unquote(urlsplit(target).path[1:]) or default_bucket
@@ -76,7 +77,7 @@ class Location:
             )
         given = {name: value for name, value in (options or {}).items() if value is not None}
         cache, cache_bytes = take_cache_options(given)
-        is_directory = isinstance(self._target, str) and not _is_address(self._target)
+        is_directory = isinstance(self._target, str) and not is_address(self._target)
         if cache and not is_directory:
             raise ConfigurationError("cache=True needs a directory as the location")
         with_keywords(Options(), given)
@@ -126,7 +127,7 @@ class Location:
         return os.getpid(), target, frozenset(self._connection_options.items())
 
     def _connect(self, target: str, kind: type[Client | AsyncClient]) -> Any:
-        if _is_address(target):
+        if is_address(target):
             return kind(resolve(target, os.environ, self._connection_options))
         options = {"timeout": DIRECTORY_TIMEOUT_S, **self._connection_options}
         create = connect if kind is Client else connect_async
@@ -158,7 +159,7 @@ def joined(store: Any) -> Any:
         store = [store]
     if not isinstance(store, list | tuple):
         return store
-    if not all(isinstance(item, str) and _is_address(item) for item in store):
+    if not all(isinstance(item, str) and is_address(item) for item in store):
         if len(store) == 1:
             return store[0]
         raise ConfigurationError(f"expected a list of URLs or of host:port, not {store!r:.60}")
@@ -170,11 +171,6 @@ def joined(store: Any) -> Any:
     if len(paths) > 1 or len(queries) > 1:
         raise ConfigurationError(f"the URLs {urls} have different buckets or options")
     return urlunsplit(("dynamo", seeds, "".join(paths), "".join(queries), "")) if urls else None
-
-
-def _is_address(target: str) -> bool:
-    """Mistyped URLs count, so that they raise an error instead of creating a directory."""
-    return "://" in target or re.match(r"[^/]*:", target) is not None
 
 
 def _locked() -> Any:

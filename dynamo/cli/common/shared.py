@@ -29,7 +29,7 @@ from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import AdminError, Refused
 from dynamo.cli.common import empty_arguments, key_types, show
 from dynamo.cli.common.guesses import unknown_command
-from dynamo.client.errors import QuorumUnavailable
+from dynamo.client.errors import ConfigurationError, QuorumUnavailable
 from dynamo.client.formatting import escaped, escaped_output
 from dynamo.client.parsing import parse_duration, parse_level, parse_sites
 
@@ -56,7 +56,7 @@ class Shell:
 
     @property
     def url(self) -> str | None:
-        """The URL of the ring: as given, or as discovered."""
+        """The URL or directory of the ring: as given, or as discovered."""
         return self.connection.url
 
     @property
@@ -178,17 +178,27 @@ class Shell:
 
 
 class _DiscoveringConnection(AdminConnection):
-    """A connection that looks for a ring on this machine if no URL was given (see `nearby`)."""
+    """A connection that also finds rings on this machine, by directory or without any URL."""
 
     def __init__(self, shell: Shell, url: str | None, timeout: float | None) -> None:
         super().__init__(url, timeout)
         self._shell = shell
+        self._embedded_url: str | None = None
 
     def suggestions(self) -> AbstractContextManager[None]:
         return nullcontext()  # the running command is the target already
 
     def accept_risk(self, risk: Risk) -> None:
         self._shell.accept_risk(risk)
+
+    def resolved_url(self) -> str | None:
+        if self._embedded_url is None and (directory := ring_directory(self.url)):
+            from dynamo.embedded.locate import locate
+
+            if (ring := locate(directory)) is None:
+                raise _not_a_ring(directory)
+            self._embedded_url, self.key, self._ring_id = ring
+        return self._embedded_url or self.url
 
     def _locate(self, silent: bool = False) -> bool:
         if self.url is not None or os.environ.get("DYNAMO_URL"):
@@ -210,6 +220,24 @@ class _DiscoveringConnection(AdminConnection):
             f"To select this ring: export DYNAMO_URL={ring.url}"
         )
         return True
+
+
+def ring_directory(url: str | None) -> str:
+    """Return `url`, or else DYNAMO_URL, if it has the form of a directory. Otherwise return ""."""
+    from dynamo.client.options import is_address
+
+    location = url or os.environ.get("DYNAMO_URL", "")
+    return "" if is_address(location) or os.name != "posix" else location
+
+
+def _not_a_ring(location: str) -> ConfigurationError:
+    from dynamo.core.base.credentials import looks_like_a_secret
+
+    name = "the location" if looks_like_a_secret(location.partition("key=")[2]) else repr(location)
+    return ConfigurationError(
+        f"{name} is not a dynamo URL, nor the directory of an embedded ring",
+        hint="Write dynamo://host:port, or the path that the program passes to dynamo.local",
+    )
 
 
 def error_json(error: Exception) -> dict[str, Any]:
@@ -348,8 +376,9 @@ _COMMON = (
     click.Option(
         ["--url"],
         metavar="URL",
-        help="Ring to connect to: dynamo://host:port,host:port/bucket. Default: DYNAMO_URL, then "
-        "dynamo://127.0.0.1:7001, then a ring discovered on this machine.",
+        help="Ring to connect to: dynamo://host:port,host:port/bucket, or the directory of a "
+        "running embedded ring. Default: DYNAMO_URL, then dynamo://127.0.0.1:7001, then a ring "
+        "discovered on this machine.",
     ),
     click.Option(
         ["--timeout"],

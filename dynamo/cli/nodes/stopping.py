@@ -22,7 +22,7 @@ from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.node_advice import START, STOP, node_advice
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
-from dynamo.cli.common.shared import Shell
+from dynamo.cli.common.shared import Shell, ring_directory
 from dynamo.client.formatting import duration_text
 from dynamo.embedded.pidfile import ps_column
 from dynamo.net.launch import MANUAL, Launch
@@ -106,17 +106,19 @@ def _check(shell: Shell, settings: Settings) -> None:
     The check is skipped for a single-node ring, an unresponsive node or an unreachable ring. An
     access key is required first, because a secured ring would look unreachable without one.
     """
+    listed = [f"{member.host}:{member.client_port}" for member in settings.members]
+    # Ask the node itself first, because the file lists only the initial members.
+    own_url = f"dynamo://{','.join(dict.fromkeys([str(settings.client), *listed]))}"
+    url = own_url if shell.url is None else shell.url
+    if ring_directory(shell.url):  # one in DYNAMO_URL must not supply the access key
+        shell.connection.url = url
     if settings.key is not None and not shell.connection.options().key:
         raise Refused(
             f"{settings.name} requires an access key to check whether stopping it is safe",
             hint="Set DYNAMO_KEY to a key with the metrics role, or skip the check with --force",
             code="needs_key",
         )
-    if shell.url is None:
-        listed = [f"{member.host}:{member.client_port}" for member in settings.members]
-        # Ask the node itself first, because the file lists only the initial members.
-        seeds = dict.fromkeys([str(settings.client), *listed])
-        shell.connection.url = f"dynamo://{','.join(seeds)}"
+    shell.connection.url = url
     try:
         survey = collect_survey(shell.connection)
     except ConnectionError as error:
