@@ -198,7 +198,8 @@ def test_doctor_names_the_nodes_that_it_could_not_check(
     del replies["metrics"]["n2"]
     monkeypatch.setattr("dynamo.cli.monitor.doctor.collect_all", lambda _: check_input(replies))
     assert run_json(capsys, "doctor")["unchecked"] == {"disks": ["n2"], "descriptors": ["n2"]}
-    lines = [line.split()[:2] for line in run_text(capsys, "doctor")[0].splitlines()]
+    assert "2 of them without n2." in run_text(capsys, "doctor")[0]
+    lines = [line.split()[:2] for line in run_text(capsys, "doctor", "--all")[0].splitlines()]
     assert ["partial", "disks"] in lines
 
 

@@ -402,13 +402,29 @@ def test_doctor_notes_uncompiled_nodes_unless_the_ring_is_on_loopback(
     assert [name for name in NAMES if name in "".join(notes)] == uncompiled
 
 
+def test_doctor_counts_passed_checks_and_ends_with_the_worst_finding_and_its_whole_fix(
+    monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> None:
+    replies, url = healthy_replies(), f"dynamo://{'a-long-host-name' * 5}:7001"
+    replies["status"]["n1"]["door"] = "open"
+    kill_n3(replies)
+    monkeypatch.setattr("dynamo.cli.monitor.doctor.collect_all", lambda _: check_input(replies))
+    monkeypatch.setenv("COLUMNS", "80")
+    passed = run_json(capsys, "doctor", code=exits.UNHEALTHY)["passed"]
+    lines = run_text(capsys, "doctor", "--url", url, code=exits.UNHEALTHY)[0].splitlines()
+    assert len(lines) < 24
+    assert lines[0].startswith(f"{len(passed)} of {len(CHECKS)} checks passed")
+    assert [x.split()[1] for x in lines if x.startswith("PROBLEM")] == ["auth", "nodes"]
+    assert f"dynamo cluster remove n3 --url {url}" in "\n".join(lines[-6:])
+
+
 def test_doctor_shows_standard_names_and_keeps_those_of_its_json(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     replies = healthy_replies()
     replies["status"]["n1"]["door"] = "open"
     monkeypatch.setattr("dynamo.cli.monitor.doctor.collect_all", lambda _: check_input(replies))
-    text, _ = run_text(capsys, "doctor", code=exits.UNHEALTHY)
+    text, _ = run_text(capsys, "doctor", "--all", code=exits.UNHEALTHY)
     shown = {line.split()[1] for line in text.splitlines() if line.startswith(("ok", "PROBLEM"))}
     report = run_json(capsys, "doctor", code=exits.UNHEALTHY)
     assert {*report["checks"]} - shown == {

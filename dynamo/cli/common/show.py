@@ -106,9 +106,12 @@ def draw(what: object, stderr: bool = False) -> None:
 def wrapped(text: str, stream: IO[str]) -> str:
     """Escape control characters, and break lines between words to fit a terminal."""
     text = escaped_output(text)
-    if not stream.isatty():
-        return text
-    width = max(20, shutil.get_terminal_size().columns)
+    return filled(text, shutil.get_terminal_size().columns) if stream.isatty() else text
+
+
+def filled(text: str, width: int) -> str:
+    """Break lines between words to fit `width`, but never inside a suggested command."""
+    width = max(20, width)
     for command in sorted(suggest.recent, key=len, reverse=True):
         text = text.replace(command, command.replace(" ", "\0"))
     lines = []

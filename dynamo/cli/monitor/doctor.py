@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.admin.health.checks import CHECKS, findings
+import click
+
+from dynamo.admin.health.checks import CHECKS, Check, findings
 from dynamo.admin.health.collect import collect_all
 from dynamo.admin.health.deployment_checks import uncompiled_nodes
-from dynamo.admin.health.findings import CheckInput, Finding
+from dynamo.admin.health.findings import LEVELS, CheckInput, Finding
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import join_words, plural
+from dynamo.client.formatting import escaped, join_words, plural
 
 COMPILATION_ADVICE = (
     "Compiled nodes need less CPU for each request; see `dynamo docs upgrade#rolling-upgrade`"
@@ -20,10 +22,12 @@ COMPILATION_ADVICE = (
 @command(
     examples="""
     dynamo doctor
+    dynamo doctor --all                also list the checks that passed
     dynamo doctor --json | jq '.findings[].fix'
     """
 )
-def doctor(shell: Shell) -> int:
+@click.option("--all", "show_all", is_flag=True, help="List the checks that passed, too.")
+def doctor(shell: Shell, show_all: bool = False) -> int:
     """Check nodes, clocks, replicas, disks and backlogs, and suggest fixes.
 
     Unlike `dynamo health`, also warns of problems that have no effect yet. Changes nothing. Exits
@@ -46,34 +50,59 @@ def doctor(shell: Shell) -> int:
         notes = {"uncompiled": uncompiled_nodes(inputs.survey)}
         shell.emit(head | {"checks": checks, "passed": passed} | coverage | notes)
     else:
-        _print(shell, inputs, by_check)
+        _print_passed(shell, inputs, [x for x in CHECKS if not by_check[x.name]], show_all)
+        _print_findings(shell, inputs, by_check)
+        shell.print()
+        _print_summary(shell, inputs, len(problems))
     return exits.UNHEALTHY if problems else exits.OK
 
 
-def _print(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]]) -> None:
+def _print_passed(shell: Shell, inputs: CheckInput, passed: list[Check], show_all: bool) -> None:
+    """List or count the checks that have no findings."""
+    if show_all:
+        for check in passed:
+            mark = ("partial", "yellow") if check.unchecked(inputs) else ("ok", "green")
+            _print_row(shell, mark, check.label, (check.passed_text(inputs), "dim"))
+        return
+    text = f"{len(passed)} of {len(CHECKS)} checks passed"
+    if partial := [names for check in passed if (names := check.unchecked(inputs))]:
+        unchecked = [name for name in inputs.survey.ring.nodes if any(name in x for x in partial)]
+        text += f", {len(partial)} of them without {join_words(unchecked)}"
+    shell.print(show.text(f"{text}. Add --all to list them."))
+
+
+def _print_findings(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]]) -> None:
+    """Print the most serious findings last, so that they stay on the screen."""
+    if names := uncompiled_nodes(inputs.survey):
+        verb = "is" if len(names) == 1 else "are"
+        note = f"{join_words(names)} {verb} not compiled. {COMPILATION_ADVICE}"
+        _print_row(shell, ("note", "cyan"), "build", note)
+    rows = [(check.label, finding) for check in CHECKS for finding in by_check[check.name]]
+    rows.sort(key=lambda row: (not row[1].transient, LEVELS.index(row[1].level)))
+    for label, finding in rows:
+        mark = ("transient", "yellow") if finding.transient else ("PROBLEM", "bold red")
+        means = f"; {finding.effect}" if finding.effect else ""
+        _print_row(shell, mark, label, finding.message + means)
+        if not finding.transient:
+            # A table would break or truncate the commands, which must be copied whole.
+            shell.print(show.filled(f"  Fix: {escaped(finding.fix)}", show.columns()))
+
+
+def _print_row(
+    shell: Shell, mark: tuple[str, str], label: str, text: str | tuple[str, str]
+) -> None:
     from rich.table import Table
 
     grid = Table.grid(padding=(0, 2, 0, 0))
     grid.add_column(no_wrap=True)
-    grid.add_column(no_wrap=True)
-    for check in CHECKS:
-        if not by_check[check.name]:
-            mark = ("partial", "yellow") if check.unchecked(inputs) else ("ok", "green")
-            text = check.passed_text(inputs)
-            grid.add_row(show.text(mark), check.label, show.text((text, "dim")))
-        for finding in by_check[check.name]:
-            mark = ("transient", "yellow") if finding.transient else ("PROBLEM", "bold red")
-            means = f"; {finding.effect}" if finding.effect else ""
-            grid.add_row(show.text(mark), check.label, show.text(finding.message, means))
-            if not finding.transient:
-                grid.add_row("", "", show.text(("Fix: ", "bold"), finding.fix))
-    if names := uncompiled_nodes(inputs.survey):
-        verb = "is" if len(names) == 1 else "are"
-        note = f"{join_words(names)} {verb} not compiled. {COMPILATION_ADVICE}"
-        grid.add_row(show.text(("note", "cyan")), "build", show.text(note))
+    grid.add_column(overflow="fold")
+    label_width = max(len(check.label) for check in CHECKS)
+    head = show.text((mark[0].ljust(len("transient")), mark[1]), f"  {label:{label_width}}")
+    grid.add_row(head, show.text(text))
     shell.print(grid)
-    shell.print()
-    count = sum(not finding.transient for each in by_check.values() for finding in each)
+
+
+def _print_summary(shell: Shell, inputs: CheckInput, count: int) -> None:
     nodes = inputs.survey.ring.nodes
     text = f"{plural(count, 'finding')}." if count else "No problems found."
     if inputs.survey.silent:
