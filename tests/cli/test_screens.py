@@ -90,6 +90,22 @@ def test_status_does_not_truncate_names_addresses_or_hints(capsys):
     assert f"120,400 → {LONG[1]}" in " ".join(" ".join(lines).split())
 
 
+def test_status_shows_the_free_disk_space_of_the_nodes_that_report_it(ring, monkeypatch, capsys):
+    assert "FREE" not in " ".join(screen(capsys, "status"))
+    disk = {"size_bytes": 200 << 30, "free_bytes": 120 << 30, "room_bytes": 100 << 30}
+    reports = {
+        "n1": {"disk": disk | {"growth": None, "compaction_error": ""}},
+        "n2": {"disk": None},
+    }
+    status = ring._status
+    monkeypatch.setattr(ring, "_status", lambda name: status(name) | reports.get(name, {}))
+    monkeypatch.setattr(ring.nodes["n3"], "hints", {})
+    monkeypatch.setattr(ring.nodes[LONG[0]], "hints", {})
+    cells = rows(screen(capsys, "status"))
+    assert cells[0][-3:] == ["120", "GiB", "–"]
+    assert cells[1][-2:] == cells[2][-2:] == ["–", "–"]
+
+
 def test_status_says_when_key_counts_include_tombstones(ring, monkeypatch, capsys):
     note = "KEYS includes deleted keys whose tombstones have not been purged yet."
     assert note not in screen(capsys, "status")

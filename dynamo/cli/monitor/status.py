@@ -66,7 +66,8 @@ def status(shell: Shell) -> None:
 
     KEYS counts the keys stored on a node, including deleted and expired ones until they are purged.
     PRIMARY is the share of keys for which the node is the first replica, and REPLICA the share that
-    it stores. HINTS HELD counts the writes that it holds for each unavailable node.
+    it stores. FREE is the free space on the disk of its data directory. HINTS HELD counts the
+    writes that it holds for each unavailable node.
 
     A primary is not a leader: if it fails, clients use the next replica. In a ring with no more
     nodes than replicas, one node is the primary of every key.
@@ -239,13 +240,18 @@ def _node_table(survey: Survey, membership: Membership) -> Any:
         if name not in survey.ring.nodes
     ]
     columns = ["NODE", "ADDRESS", "STATE", ">UPTIME", ">KEYS", ">PRIMARY", ">REPLICA", "HINTS HELD"]
+    disks = {name: disk for name, reply in survey.replies.items() if (disk := reply.get("disk"))}
+    if disks:
+        free = {name: size_text(disk["free_bytes"]) for name, disk in disks.items()}
+        columns.insert(-1, ">FREE")
+        rows = [(*row[:-1], free.get(row[0], "–"), row[-1]) for row in rows]
     if any(membership.zone(row[0]) for row in rows):
         columns.insert(2, "ZONE")
         rows = [(*row[:2], show.text(membership.zone(row[0]) or "–"), *row[2:]) for row in rows]
     if survey.ring.is_multi_site:
         columns.insert(0, "SITE")
         rows = [(survey.ring.site_of(row[0]) or "–", *row) for row in rows]
-    return show.table(columns, rows, spare=("UPTIME", "REPLICA", "PRIMARY"))
+    return show.table(columns, rows, spare=("PRIMARY", "UPTIME", "REPLICA", "FREE"))
 
 
 def _member_row(
