@@ -32,7 +32,6 @@ from dynamo.bulk.records import EXPIRED
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
 from dynamo.client.formatting import key_text
-from dynamo.core.base import groups
 from dynamo.datafiles import (
     DataFileError,
     ReadOptions,
@@ -58,7 +57,6 @@ class ImportResult(NamedTuple):
     interrupted: bool
     error: str  # why the import stopped, or ""
     resume_at: RecordPosition
-    newer_bucket: bytes | None  # one whose newer data was kept, which a rollback would replace
 
 
 @contextmanager
@@ -151,7 +149,6 @@ class ImportJob:
         if not interrupted:
             self._reader.find_duplicates()
         self._add_file_warnings()
-        newer_key = None if importer.same_cluster is False or is_copy else importer.outdated
         return ImportResult(
             written=importer.outcomes[WRITTEN],
             present=importer.outcomes[PRESENT],
@@ -159,7 +156,6 @@ class ImportJob:
             interrupted=interrupted,
             error=failure,
             resume_at=importer.resume_at or self.start,
-            newer_bucket=newer_key and groups.split(newer_key).bucket,
         )
 
     def _store_items(

@@ -99,7 +99,6 @@ class Importer:
         self.skips, self.warnings = RecordProblems(), RecordProblems()
         self.lines = 0
         self.same_cluster: bool | None = None  # whether contexts are from this cluster, once known
-        self.outdated: bytes | None = None  # a key whose newer data was kept
 
     @property
     def next_line(self) -> int | None:
@@ -301,8 +300,6 @@ class Importer:
 
     def _warn(self, item: ImportItem, reason: str) -> None:
         self.warnings.add(reason, *item.position)
-        if not item.record.plain:
-            self.outdated = item.record.full
 
     def _put(self, item: ImportItem, payload: bytes) -> Flow[None]:
         """Write one sibling, with the line's context if that is from this cluster."""

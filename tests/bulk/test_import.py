@@ -238,7 +238,7 @@ def test_keys_with_newer_data_are_counted_as_not_restored(kv, capsys):
     kv.counter("hits").increment()
     _, report = run_text(capsys, "import", "f")
     assert "0 written, 1 already present, 3 not restored" in report
-    assert f"dynamo rollback f -b {kv.name}" in report
+    assert "rollback" not in report, "it would discard the later writes"
 
 
 def test_groups_survive_export_and_import(kv, capsys):

@@ -89,6 +89,12 @@ def test_an_item_that_dynamodb_would_keep_is_kept(kv, load, options):
     assert {key: kv.ttl(key) for key in contents(kv)} == dict.fromkeys("0123456")
 
 
+def test_skipped_keys_need_no_action_only_if_all_of_them_have_expired(load):
+    expired = {"key": {"S": "a"}, "value": {"N": "1"}, "ttl": {"N": str(int(time.time()) - 60)}}
+    assert "need no action" in load([expired], "--key key", exits.FAILED)
+    assert "need no action" not in load([expired, {"value": {"N": "1"}}], "--key key", exits.FAILED)
+
+
 @pytest.mark.parametrize("number", ["NaN", "Infinity"])
 def test_dynamodb_numbers_are_finite(load, number):
     item = {"pk": {"S": "a"}, "n": {"N": number}}

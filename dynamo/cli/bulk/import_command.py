@@ -10,7 +10,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
 from dynamo.bulk import records
 from dynamo.bulk.import_items import ImportItem, RecordPosition, RecordProblems
@@ -236,10 +235,6 @@ def _store(shell: Shell, file: str, job: ImportJob) -> int:
     if stopped:
         fields["resume"] = resume
     _report(shell, file, job, fields, summary)
-    if result.newer_bucket is not None:
-        bucket = result.newer_bucket.decode(errors="surrogateescape")
-        undo = suggest.command("rollback", file, bucket=bucket)
-        shell.notify(f"Import keeps newer data. To replace it with the saved values: {undo}")
     if result.interrupted:
         shell.notify("Writes that were in flight are not counted, but may have been stored.")
     if stopped:
@@ -262,6 +257,8 @@ def _report(shell: Shell, file: str, job: ImportJob, fields: dict[str, Any], sum
     skipped = f", {job.skips.counts.total():,} skipped" if job.skips.counts else ""
     shell.notify(f"{counted}{origin}: {summary}{skipped}.")
     _list_problems(shell, job.skips, job.source.format)
+    if job.skips.counts.keys() == {records.EXPIRED} and not fields.get("stopped"):
+        shell.notify("Only expired keys were skipped. They need no action, despite exit code 1.")
     if job.warnings.counts:
         shell.notify("Warnings:")
         _list_problems(shell, job.warnings, job.source.format)
