@@ -34,8 +34,9 @@ STARTUP_MS = 30_000
 # The finding and fix for a node whose data is missing.
 STARTED_EMPTY = "started with an empty data directory, but is known to have stored data"
 STARTED_EMPTY_FIX = (
-    "if its disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
-    "other nodes will restore its data"
+    "if its disk is not mounted, stop the node, mount the disk and restart it. If you replaced or "
+    "emptied the disk, this is expected and needs no action: the other nodes restore its data, "
+    "and this message ends within an hour"
 )
 
 StatusReplies = dict[str, reports.Status]

@@ -159,8 +159,8 @@ def test_node_started_with_empty_data_directory_is_reported_until_restored(
     ring.extra_status["n2"] |= {"began_empty": True}
     sentence = (
         "n2 started with an empty data directory, but is known to have stored data: if its "
-        "disk is not mounted, stop the node, mount the disk and restart it; otherwise, the "
-        "other nodes will restore its data"
+        "disk is not mounted, stop the node, mount the disk and restart it. If you replaced or "
+        "emptied the disk, this is expected and needs no action"
     )
     assert sentence in run_text(capsys, "status")
     output = run_text(capsys, "doctor", code=exits.UNHEALTHY)

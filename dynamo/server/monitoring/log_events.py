@@ -68,8 +68,8 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "began empty": (
         WARNING,
         "the data directory is empty, but this node had data before. If its disk is not mounted, "
-        "stop the node, mount the disk and restart. Otherwise, the other replicas will restore "
-        "the data",
+        "stop the node, mount the disk and restart. If you replaced or emptied the disk, this is "
+        "expected and needs no action: the other replicas restore the data",
         "node",
     ),
     "runs twice": (
