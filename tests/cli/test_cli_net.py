@@ -164,7 +164,8 @@ def test_bucket_properties_can_be_set_and_reset(capsys: Out) -> None:
     run_text(capsys, "bucket", "set", "a\x1b[2J", "--w", "1")
     listed = run_json(capsys, "bucket", "list")["buckets"]
     assert [held["bucket"] for held in listed] == ["a\x1b[2J", "sessions", {"b64": "/wAb"}]
-    out, _ = run_text(capsys, "bucket", "list")
+    out, err = run_text(capsys, "bucket", "list")
+    assert "--all" in err
     assert re.search(r"^a\\x1b\[2J +siblings +– +– +1 +–$", out, re.M)
     for name in ("sessions", "b64:/wAb", "a\x1b[2J"):
         run_text(capsys, "bucket", "set", name, "--default", "all")

@@ -164,12 +164,12 @@ def list_(shell: Shell, with_data: bool = False) -> None:
     if shell.json:
         shell.emit({"buckets": [properties_json(one) for one in buckets]})
         return
-    if not buckets:
+    if buckets:
+        rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
+        shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
+    else:
         shell.print("No bucket has properties: all use the ring defaults.")
-        shell.notify("Add --all to list the buckets that hold data.")
-        return
-    rows = [(_name(one), *(property_text(one, field) for field in NAMES)) for one in buckets]
-    shell.print(show.table(("BUCKET", *(field.upper() for field in NAMES)), rows))
+    shell.notify("Buckets without properties are not listed. Add --all to list all that hold data.")
 
 
 def _list_usage(shell: Shell) -> None:
