@@ -110,3 +110,9 @@ def test_node_stop_takes_no_access_key_from_a_directory_in_the_environment(ring,
         pytest.skip("only a node with an access key asks for one")
     monkeypatch.setenv("DYNAMO_URL", "missing")
     assert main(["node", "stop", "-c", str(ring.path / "n1" / "node.toml")]) == exits.REFUSED
+
+
+def test_a_backup_names_its_directory_and_says_that_it_stays_on_the_nodes(ring, capsys, tmp_path):
+    out, err = run_text(capsys, "backup", "list", "--url", ring.url)
+    assert f"directory {tmp_path / 'list'} on each node's own machine" in err
+    assert "--fetch" in out

@@ -15,6 +15,7 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import (
     duration_text,
+    escaped,
     join_words,
     key_json,
     key_text,
@@ -100,6 +101,9 @@ def backup(
     if shell.json:
         shell.emit(_backup_json(into, result))
         return exits.UNHEALTHY if result.errors else exits.OK
+    if result.backups:
+        where = "this machine" if fetch else "each node's own machine"
+        shell.notify(f"Took a backup into the directory {escaped(str(into))} on {where}.")
     _print_backups(shell, result.backups)
     if result.errors:
         _print_errors(shell, result.errors, fetch)
@@ -188,7 +192,10 @@ def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
         transferred, reused = size_text(result.transferred_bytes), size_text(result.reused_bytes)
         shell.print(f"Transferred {transferred}, and reused {reused} from earlier backups.")
     else:
-        shell.print(f"{count} backed up. Each backup is on its node's machine.")
+        shell.print(
+            f"{count} backed up. Each backup is on its node's machine, and is lost with it."
+        )
+        shell.print("Copy the backups elsewhere, or use --fetch to collect them on this machine.")
         # Only releases that verify their backups describe their losses.
         if unverified := [note["node"] for note in notes if "lost_ms" not in note]:
             shell.print(
