@@ -171,3 +171,12 @@ class TestCommands:
         assert json.loads(out.splitlines()[-1])["export_end"]["incomplete"]
         summary = run_json(capsys, "salvage", "saved", "--into", "new", code=exits.UNHEALTHY)
         assert len(summary["damaged_files"]) == 1
+
+
+@pytest.mark.thorough
+@pytest.mark.net
+def test_a_partial_export_counts_the_partitions_that_it_could_not_read(capsys):
+    with dynamo.local(nodes=2, n=1, r=1, w=1, partitions=4, durability="memory") as ring:
+        ring.kill("n2")
+        _, err = run_text(capsys, "export", "--r", "1", "--timeout", "1", "--url", ring.url)
+    assert "INCOMPLETE: 2 of 4 partitions could not be read" in err

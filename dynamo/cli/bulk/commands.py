@@ -283,6 +283,11 @@ def _end_export(shell: Shell, job: ExportJob, file: str, walk: ScanWalk) -> None
     shell.notify(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
     if text := _describe_skipped(walk.missing, walk.lost):
         shell.notify(text)
+    if walk.lost:
+        shell.notify(
+            f"INCOMPLETE: {walk.lost:,} of {walk.partitions:,} partitions could not be read. "
+            "Repeat the export if a skipped node returns."
+        )
     if not totals.keys:
         shell.notify("Warning: the export is empty.")
     for gap in job.gaps:
