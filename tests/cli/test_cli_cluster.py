@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 
 from dynamo.admin import tasks
+from dynamo.cli.change.planview import _moves
 from dynamo.cli.change.tasks import _next_command
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
@@ -649,6 +650,13 @@ def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, c
     assert marks.ljust(64) == "".join(
         "^" if {*goal} != {*current} else " " for goal, current in goals
     )
+
+
+def test_plan_gives_no_duration_if_copying_is_not_what_takes_time() -> None:
+    plan: Any = {"moves": 768, "arcs": 1024, "partitions": 1024, "bytes": 3 << 20}
+    plan["nodes"] = [{"replicas_after": 3072}]
+    assert "copying" not in _moves(plan | {"seconds": 0.1})
+    assert "5.0 s of copying" in _moves(plan | {"seconds": 5.0})
 
 
 def test_idle_ring_with_zones_is_shown_as_balanced(

@@ -153,8 +153,10 @@ def _moves(plan: reports.Plan) -> str:
         return f"{text}; they contain no data yet."
     limit = plan.get("limit_bytes_per_s")
     at = f" of {size_text(limit)}/s per node" if limit else " of each node"
-    took = f"about {duration_text(plan['seconds'])}" if plan["seconds"] >= 1 else "less than 1 s"
+    copying = ""
+    if plan["seconds"] >= 1:
+        copying = f", and {duration_text(plan['seconds'])} of copying at the limit{at}"
     return (
-        f"{text}: about {size_text(plan['bytes'])}, {took} of copying at the limit{at}, plus "
-        "coordination time for each partition."
+        f"{text}: about {size_text(plan['bytes'])}{copying}. Each partition also takes time to "
+        "hand over, however small it is, and longer under load."
     )
