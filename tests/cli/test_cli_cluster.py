@@ -5,6 +5,7 @@ Most tests use a fake ring (see `fakering`). The last one uses real nodes.
 
 from __future__ import annotations
 
+import colorsys
 import io
 import json
 import re
@@ -657,6 +658,19 @@ def test_plan_gives_no_duration_if_copying_is_not_what_takes_time() -> None:
     plan["nodes"] = [{"replicas_after": 3072}]
     assert "copying" not in _moves(plan | {"seconds": 0.1})
     assert "5.0 s of copying" in _moves(plan | {"seconds": 5.0})
+
+
+def test_ring_draws_only_a_dead_node_in_red_and_none_in_green(
+    ring: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in {"FORCE_COLOR": "1", "COLORTERM": "truecolor", "TERM": "xterm"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.delenv("NO_COLOR", raising=False)
+    ring.nodes["n3"].state = "down"
+    signs = re.findall(r"48;2;(\d+);(\d+);(\d+)m ?(\d)", command_text(capsys, "ring"))
+    hues = {sign: 360 * colorsys.rgb_to_hsv(*map(int, rgb))[0] for *rgb, sign in signs}
+    assert [sign for sign, hue in hues.items() if not 20 < hue < 340] == ["3"]
+    assert [sign for sign, hue in hues.items() if 70 < hue < 170] == []
 
 
 def test_idle_ring_with_zones_is_shown_as_balanced(

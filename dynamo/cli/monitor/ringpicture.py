@@ -21,10 +21,12 @@ from dynamo.client.formatting import plural
 
 SIGNS = "123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ"
 # Bright enough for black signs on them, and apart from each other also with red-green blindness.
+# None is red or green, which would suggest a state.
 COLOURS = (
-    *("#56a3d9", "#f2a541", "#5bb872", "#e06666", "#a98bdb", "#c9a27a"),
-    *("#e891c3", "#d3d04f", "#4fc4c0", "#9aa5b1", "#7d8cf0", "#f08a5d"),
+    *("#56a3d9", "#f2a541", "#a98bdb", "#9fe0f0", "#c9a27a", "#e8a9dc"),
+    *("#e6d84f", "#9aa5b1", "#7d8cf0", "#f3ddb0", "#3fb8cc", "#d5ccf5"),
 )
+DOWN_COLOUR = "#e06666"  # in the terminal; the image hatches a node that is down
 # How often the colours were used up -> by how much of what the next round differs.
 _SHADES = (("", 0.0), ("#000000", 0.28), ("#ffffff", 0.45))
 CELLS_MAX = 1024
@@ -168,22 +170,26 @@ def _node_table(diagram: RingDiagram) -> Any:
     for node in diagram.nodes.values():
         state = node.state.upper() if node.state == "down" else node.state
         transition = (f", {node.transition}" if node.transition else "", "bold cyan")
-        cells: list[Any] = [show.text((f" {node.sign} ", _on(node.colour))), node.name]
+        cells: list[Any] = [show.text((f" {node.sign} ", _on(node))), node.name]
         cells += [node.zone or "–"] if zones else []
         cells += [
             show.text((state, show.STATE_STYLES[node.state]), transition),
             f"{100 * node.primary:.1f} %",
             f"{100 * node.replica:.1f} %",
             f"{100 * node.balance:.0f} %" if node.balance is not None else "–",
-            show.text((_bar(node.replica / largest), node.colour)),
+            show.text((_bar(node.replica / largest), _shown_colour(node))),
         ]
         rows.append(cells)
     columns = ["", "NODE", *(["ZONE"] if zones else []), "STATE", ">PRIMARY", ">REPLICA"]
     return show.table([*columns, ">OF TARGET", ""], rows)
 
 
-def _on(colour: str) -> str:
-    return f"black on {colour}"
+def _shown_colour(node: NodeShare) -> str:
+    return DOWN_COLOUR if node.state == "down" else node.colour
+
+
+def _on(node: NodeShare) -> str:
+    return f"black on {_shown_colour(node)}"
 
 
 def _bar(part: float, columns: int = 16) -> str:
@@ -205,7 +211,7 @@ def _draw_partitions(shell: Shell, diagram: RingDiagram) -> None:
         parts: list[str | tuple[str, str]] = [(f"{cells[start]:>6,}  ", "dim")]
         for partition in cells[start : start + row]:
             node = diagram.owner(partition)
-            parts.append((node.sign, _on(node.colour)) if node else ".")
+            parts.append((node.sign, _on(node)) if node else ".")
         shell.print(show.text(*parts))
         marks = "".join(
             "^" if start + at in diagram.moving else " "
