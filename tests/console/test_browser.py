@@ -147,6 +147,10 @@ def test_a_lagging_node_a_cut_link_a_killed_node_and_a_lost_ring_are_named(page,
     expect(findings).to_contain_text("n5 is down")
     command = f"dynamo cluster remove n5 --url {ring.url}"
     expect(findings.get_by_text(command, exact=True)).to_have_count(1)
+    url = findings.get_by_title(ring.url).last
+    assert url.evaluate("url => url.clientWidth < url.scrollWidth / 2")
+    findings.get_by_text(command, exact=True).click()
+    assert page.evaluate("getSelection().toString()") == command
     expect(page.locator(".ring path.bad")).to_have_text("n5")
 
     follow(page, "Events")

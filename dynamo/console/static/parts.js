@@ -13,6 +13,7 @@ export const LEVELS = {
 const RESUME = "shows|lists|keeps|exports|returns|compares|generates|for|after|and|or|on|to|if";
 const COMMAND = new RegExp(
   `(\\bdynamo (?:'[^']*'|"[^"]*"|[^'"])+?)(?=[,;.:](?: (?!-)|$)| (?:${RESUME}) (?!-)|$)`);
+const URL_VALUE = /(?<= --url )((?:'[^']*'|"[^"]*"|[^\s'"])+)/;
 
 export const color = (index) => `c${index % COLORS}`;
 export const badge = (kind, text) => h("span.badge", { class: kind }, text);
@@ -48,10 +49,16 @@ export function table(label, columns, rows) {
       h("tbody", rows.map((row) => h("tr", row.map((cell, i) => h("td", align(i), cell)))))));
 }
 
+/** A command. Its URL is shown shortened, but is copied whole. */
+function command(text) {
+  return h("code", text.split(URL_VALUE).map((part, i) =>
+    (i % 2 ? h("span.url", { title: part }, part) : part)));
+}
+
 /** Advice, with its commands set as code. */
 export function nextStep(text, label = "Next") {
   return h("p", h("span.muted", `${label}: `),
-    text.split(COMMAND).map((part, i) => (i % 2 ? h("code", part) : part)));
+    text.split(COMMAND).map((part, i) => (i % 2 ? command(part) : part)));
 }
 
 export function findingList(findings) {
