@@ -81,6 +81,8 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 NO_SECRET = RingSecret("", "")
 
 COLD_START_VARIABLE = "DYNAMO_COLD_START"  # set by `dynamo.local` (see `cold_start`)
+# Set by the systemd unit. Unlike DYNAMO_NODE_DRAIN_MS, it does not override the file.
+DEFAULT_DRAIN_VARIABLE = "DYNAMO_DEFAULT_DRAIN_MS"
 
 
 class ConfigError(Exception):
@@ -243,7 +245,7 @@ def load(
     secret is left empty, so the result can be inspected but not run. `insecure` allows non-loopback
     addresses without authentication. `open_metrics` allows that for the HTTP port only.
     """
-    parsed, listed = _sections(read_file(path, environ), environ)
+    parsed, listed = _sections(_with_default_drain(read_file(path, environ), environ), environ)
     node, cluster = parsed["node"], parsed["cluster"]
     cluster.seeds = list(join) or cluster.seeds
     ring = _members(listed, cluster.seeds)
@@ -260,7 +262,7 @@ def load(
             _check_unauthenticated(node, cluster, me, ring)
         ring_keys = _ring_keys(listed, cluster.admin_key, node.name, key, base / node.key_file)
     except ValueError as error:
-        raise ConfigError(str(error)) from None
+        raise ConfigError(str(error)) from error
     # With authentication, the secret must be copied. Otherwise each machine would create its own.
     data_dir, may_make = base / (node.data_dir or node.name), make and bool(ring) and key is None
     identity, label, secret = _identity(cluster, base / cluster.secret_file, data_dir, may_make)
@@ -325,6 +327,25 @@ def read_file(path: Path, environ: Mapping[str, str]) -> dict[str, Any]:
     if os.path.exists(key := secret.parent / f"{ALL_NODES}.key"):
         node["key_file"] = str(key)
     return {"node": node, "cluster": {"secret_file": str(secret)}}
+
+
+def _with_default_drain(raw: dict[str, Any], environ: Mapping[str, str]) -> dict[str, Any]:
+    text, node = environ.get(DEFAULT_DRAIN_VARIABLE), raw.get("node", {})
+    if not text or not isinstance(node, dict):
+        return raw
+    default = _from_text(DEFAULT_DRAIN_VARIABLE, text, NodeSection, "drain_ms")
+    return raw | {"node": {"drain_ms": default} | node}
+
+
+def read_sections(path: Path) -> dict[str, Any]:
+    """Return a valid file's settings as written, without reading its access key or secret."""
+    raw: dict[str, Any] = {name: {} for name in _SECTIONS} | _parse(path)
+    parsed, listed = _sections(raw, {})
+    ring = _members(listed, parsed["cluster"].seeds)
+    _check_node(parsed["node"], *_own_addresses(parsed["node"], ring), ring)
+    _metrics_address(parsed["node"], (), True)
+    _core_config(parsed["cluster"], parsed["tuning"], len(ring))
+    return raw
 
 
 def _sections(

@@ -29,6 +29,7 @@ class Lifecycle:
         self._due_ms = 0
         self._alone_due_ms = -1
         self._drain_began_ms = -1
+        self.drain_ms = settings.drain_ms
         self.stopped = False
         self.moved = False  # the node has a new IP address, and must bind its ports again
 
@@ -37,7 +38,7 @@ class Lifecycle:
         if self._drain_began_ms >= 0 or self._node.cluster.closed:
             self.stopped = True
         else:
-            if self._settings.drain_ms:
+            if self.drain_ms:
                 log.info("draining before shutdown")
             self._drain_began_ms = now_ms
             self._node.cluster.drain(True)
@@ -86,7 +87,7 @@ class Lifecycle:
         node, elapsed_ms = self._node, now_ms - self._drain_began_ms
         if elapsed_ms < node.shutdown.timeout_ms and not node.shutdown.is_complete(now_ms):
             return False
-        if elapsed_ms >= self._settings.drain_ms:
+        if elapsed_ms >= self.drain_ms:
             return True
         if elapsed_ms < DRAIN_MS_MIN or node.operations.pending:
             return False

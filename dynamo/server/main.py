@@ -112,6 +112,7 @@ UNFINISHED = ".tmp"
 ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
 CORRUPTION_RESTARTS_MAX = 3
 CHECK_FILES_MS = 200
+CLOSE_MS = 60_000  # the time to close the store after a drain
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -572,6 +573,8 @@ def _stop(lifecycle: Lifecycle, attempt: _Attempt, descriptor: int) -> None:
     if _stop_requested(descriptor):
         attempt.is_stopping = True
         lifecycle.stop(monotonic_ms())
+        # The drain may be longer than the unit's TimeoutStopSec.
+        _notify_systemd(f"EXTEND_TIMEOUT_USEC={(lifecycle.drain_ms + CLOSE_MS) * 1000}")
 
 
 def _stop_requested(descriptor: int) -> bool:

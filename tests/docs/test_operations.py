@@ -21,6 +21,7 @@ from dynamo.embedded.processes import free_ports
 from dynamo.gateway import metrics as gateway_metrics
 from dynamo.server import main
 from dynamo.server.backups import last_backup
+from dynamo.server.config import load
 from dynamo.server.monitoring.exposition import aged, format_metrics
 from dynamo.server.monitoring.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.monitoring.timing import OUTCOMES, RequestStats
@@ -176,6 +177,23 @@ def test_unit_restarts_on_failure_but_not_on_configuration_errors() -> None:
     assert "node start -c" in service["ExecStart"]
 
 
+@pytest.mark.parametrize(
+    ("line", "variables", "drain_ms"),
+    [
+        ("", {}, 20_000),
+        ("drain_ms = 0", {}, 0),
+        ("drain_ms = 90_000", {}, 90_000),
+        ("drain_ms = 90_000", {"DYNAMO_NODE_DRAIN_MS": "5"}, 5),
+    ],
+)
+def test_the_unit_drains_its_node_unless_that_is_configured(tmp_path, line, variables, drain_ms):
+    write_settings(tmp_path, free_ports(4), False, "")
+    file = tmp_path / "n1.toml"
+    file.write_text(file.read_text().replace("[node]\n", f"[node]\n{line}\n"))
+    environment = dict(re.findall(r"(?m)^Environment=(\w+)=(.*)", UNIT.read_text("utf-8")))
+    assert load(file, environment | variables).drain_ms == drain_ms
+
+
 def test_the_unit_and_the_alerts_come_with_the_package() -> None:
     data = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["setuptools"]
     given = [
@@ -204,6 +222,7 @@ def test_node_notifies_systemd_when_ready_and_stopping(
         manager.bind(str(tmp_path / "notify"))
         manager.settimeout(60)
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+        monkeypatch.setenv("DYNAMO_NODE_DRAIN_MS", "90000")
         write_settings(tmp_path, free_ports(4), False, "")
         command = [sys.executable, "-m", "dynamo", "node", "start", "-c", "n1.toml"]
         with subprocess.Popen(command, cwd=tmp_path) as node:
@@ -211,4 +230,5 @@ def test_node_notifies_systemd_when_ready_and_stopping(
                 assert manager.recv(100) == b"READY=1"
             finally:
                 node.terminate()
+        assert manager.recv(100) == b"EXTEND_TIMEOUT_USEC=150000000"
         assert manager.recv(100) == b"STOPPING=1"
