@@ -178,6 +178,11 @@ def test_commands_of_root_leave_only_files_of_the_service(engine: str, home: Pat
     assert run("restore", saved / "n1", "-c", config) == 0
     assert foreign(home.parent / "elsewhere") == []
 
+    # A new process, in which the check of the backup starts RocksDB's background threads.
+    assert run("config", "init", home / "copy", "--from-backup", saved) == 0
+    subprocess.run([*DYNAMO, "restore", saved, "-c", home / "copy/n1.toml"], check=True)
+    assert foreign(home / "copy") == []
+
 
 def test_another_user_may_use_a_shared_directory_without_data(home: Path, monkeypatch) -> None:
     monkeypatch.setattr(ownership, "file_uid", lambda: OTHER)

@@ -35,6 +35,7 @@ from dynamo.server.backups.manifest import (
     read_restored,
 )
 from dynamo.server.config import ConfigError, Settings, is_fileless
+from dynamo.server.security.initial_keys import MissingNodeKey
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import StoreError
 from dynamo.storage.engines import AUTO, ROCKSDB, TITLES, choose_engine, engine_of, has_rocksdb
@@ -270,4 +271,35 @@ def load_settings(file: Path, backup: Path = Path("BACKUP")) -> Settings:
             f"there is no configuration file {file}: specify the node's file with -c FILE. If it "
             f"is lost, first copy {saved} to its place"
         )
-    return load(file, os.environ, make=False, insecure=True)  # no port is opened
+    try:
+        return load(file, os.environ, make=False, insecure=True)  # no port is opened
+    except ConfigError as error:
+        if not isinstance(error.__cause__, MissingNodeKey):
+            raise
+        raise ConfigError(
+            f"{error}. Backups contain no private access keys, and a node needs a valid one to "
+            f"rejoin its original ring. Put the file back, or {new_ring_advice(backup)}"
+        ) from None
+
+
+def new_ring_advice(backup: Path) -> str:
+    """Return a clause on how to restore a backup without the access keys of its ring."""
+    whole = backup.parent if (backup / MANIFEST).exists() else backup
+    return (
+        "restore all nodes into a separate ring, for which applications need new access keys: "
+        f"`dynamo config init DIR --from-backup {quote(str(whole))} --secure`"
+    )
+
+
+def part_of(backup: Path, name: str) -> Path:
+    """Return a node's part of a whole backup. Any other directory is taken to be the part."""
+    parts = sorted(path.parent.name for path in backup.glob(f"*/{MANIFEST}"))
+    if (backup / MANIFEST).exists() or not parts:
+        return backup
+    if not (backup / name).is_dir():
+        raise BackupError(
+            f"{backup} has parts of {', '.join(parts)}, but none of {name}. Use another backup. If "
+            f"{name} was a member at the time, you can instead start it without data, after the "
+            "other nodes"
+        )
+    return backup / name

@@ -17,7 +17,7 @@ import msgspec
 
 from dynamo.admin import suggest
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport, Pin
-from dynamo.backups.restore import has_moved, ring_label
+from dynamo.backups.restore import has_moved, new_ring_advice, ring_label
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.formatting import join_words
 from dynamo.client.options import resolve
@@ -35,10 +35,6 @@ from dynamo.storage.offline import read_space
 
 PROBE_TIMEOUT_S = 1.0
 PEERS_MAX, KEY_FILES_MAX = 16, 100
-NEW_KEYS = (
-    "restore all nodes into a separate ring with the same node names, from "
-    "`dynamo config init DIR --secure`"
-)
 
 
 class AccessFindings(NamedTuple):
@@ -71,10 +67,11 @@ def check_access(
     if publics and settings.key.public not in publics:
         warnings.append(
             f"the access key of {settings.name} is not in the backup, so nodes restored from it "
-            f"will reject this node. Put back the key file that it had then, or {NEW_KEYS}"
+            "will reject this node. Put back the key file that it had then, or "
+            f"{new_ring_advice(backup)}"
         )
     clients = client_keys(file)
-    warnings += _check_clients(settings, secret, publics, clients)
+    warnings += _check_clients(backup, settings, secret, publics, clients)
     notes = ["the backup has the access keys of its time: issue or revoke again any changed since"]
     if not clients and secret == _read_secret(backup / SECRET):
         notes.append(
@@ -171,7 +168,11 @@ def client_keys(file: Path) -> dict[str, ClientKey]:
 
 
 def _check_clients(
-    settings: Settings, secret: RingSecret, publics: set[str], clients: dict[str, ClientKey]
+    backup: Path,
+    settings: Settings,
+    secret: RingSecret,
+    publics: set[str],
+    clients: dict[str, ClientKey],
 ) -> list[str]:
     """Check client keys against the server key, and the access keys `publics` if they are known."""
     warnings, server = [], server_keys(secret.keys())[0]
@@ -186,7 +187,7 @@ def _check_clients(
         warnings.append(
             f"the restored ring will reject {join_words(unknown)}: the backup has no such access "
             "key. Run `dynamo keys new` with an admin key from before the backup. If none is "
-            f"left, {NEW_KEYS}"
+            f"left, {new_ring_advice(backup)}"
         )
     return warnings
 

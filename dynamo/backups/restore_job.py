@@ -80,7 +80,8 @@ class RestoreJob:
         `force` accepts a corrupt backup, and `allow_duplicate` a node that is running elsewhere.
         """
         backup, settings = self.backup, self.settings
-        _, self.keys, self.problems, unchecked = check_node(backup, progress)
+        with acting_as(self._owner):  # this starts RocksDB's threads, which later write files
+            _, self.keys, self.problems, unchecked = check_node(backup, progress)
         if unchecked:  # not even `force` may treat it as corrupt
             raise Refused(f"{backup} could not be checked, and was not restored: {unchecked[0]}")
         if self.problems:

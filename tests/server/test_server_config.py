@@ -278,7 +278,7 @@ def test_secure_init_creates_a_key_for_each_node_and_an_admin(tmp_path: Path) ->
         ('"n1.key"', '"n2.key"', "n2.key is the key of n2, but this node is n1"),
         ('"n1.key"', '"n1.toml"', "may be read or written by others"),
         ('"n1.key"', '"cluster.secret"', "is not a key file"),
-        ('"n1.key"', '"none.key"', "cannot read the secret file"),
+        ('"n1.key"', '"none.key"', "cannot read the access key of n1"),
         ("admin_key = ", "# ", "cluster.admin_key must be a public key, 40 characters long"),
     ],
 )

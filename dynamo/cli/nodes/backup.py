@@ -114,7 +114,7 @@ def backup(
         if keep:
             shell.print("No complete backup was deleted.")
         return exits.UNHEALTHY
-    shell.notify(f"\nTo restore a node: {suggest.command('restore', into / 'NODE', c='FILE')}")
+    shell.notify(f"\nTo restore a node: {suggest.command('restore', into, c='FILE')}")
     return exits.OK
 
 

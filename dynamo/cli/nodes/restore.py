@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dynamo.admin.errors import Refused
-from dynamo.admin.node_advice import START, STOP, next_step
+from dynamo.admin.node_advice import STOP, next_step
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
 from dynamo.cli.nodes.node import CONFIG
@@ -33,7 +33,7 @@ UNDONE_DELETES = (
 @command(
     ring=False,
     examples="""
-    dynamo restore /backup/monday/n2 -c ring/n2.toml
+    dynamo restore /backup/monday -c ring/n2.toml
     """,
 )
 @click.argument("backup", metavar="BACKUP", type=click.Path(path_type=Path))
@@ -56,7 +56,7 @@ def restore(
 ) -> int:
     """Restore the data directory of a stopped node from its backup.
 
-    BACKUP is the node's subdirectory of a directory from `dynamo backup`. This command recovers a
+    BACKUP is a directory from `dynamo backup`, or the node's part of it. This command recovers a
     lost disk or ring. It does not undo writes, because the other replicas keep the newer values:
     use `dynamo rollback` for that. It can undo deletes that were made after the backup.
 
@@ -68,19 +68,18 @@ def restore(
     any data that only the backup had. To recover a lost ring, restore every node. An existing data
     directory is kept next to the new one.
 
-    To clone a ring, for example for staging or a drill, restore every node using the new ring's
-    configuration files and secret before you start any of them. The clone and the original cannot
-    connect to each other.
+    A node needs its access key to rejoin the original ring, and backups do not contain it. Without
+    the keys, or for staging or a drill, configure a separate ring with `dynamo config init
+    --from-backup`, and restore every node before you start any. The two rings cannot connect.
     """
-    from dynamo.backups.restore import load_settings
+    from dynamo.backups.restore import load_settings, part_of
     from dynamo.backups.restore_job import RestoreJob
     from dynamo.server.backups.manifest import BackupError
-    from dynamo.server.startup.launch_detection import usual_launch
 
     try:
-        job = RestoreJob(backup, load_settings(config, backup), config)
-        _check_stopped(job.settings, config)
-        launch = usual_launch(job.settings, config, os.environ)  # before its record is replaced
+        settings = load_settings(config, backup)
+        job = RestoreJob(part_of(backup, settings.name), settings, config)
+        _check_stopped(settings, config)
         with shell.progress_callback() as progress:
             job.prepare(force, progress, allow_duplicate)
             kept = None if dry_run else job.run(progress)
@@ -96,7 +95,7 @@ def restore(
     if kept:
         shell.print(f"The previous data directory was moved to {kept}.")
     if not dry_run:
-        shell.notify(f"\nNext: {next_step(START, job.settings.name, launch)}")
+        shell.notify(f"\nOnce every node that needs it is restored, start {settings.name}.")
     return exits.OK
 
 

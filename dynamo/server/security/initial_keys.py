@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address
 from pathlib import Path
 
+from dynamo.core.base.credentials import looks_like_a_secret
 from dynamo.core.cluster.access import ANY_NODE
 from dynamo.core.cluster.items import ADMIN, DELETE, NODE, PUBLIC_CHARS, WRITE, AccessKeyRecord
 from dynamo.core.cluster.ring import Member
@@ -18,6 +19,10 @@ from dynamo.server.security.keyring import check_library, read_key
 INITIAL_ADMIN = "admin"  # the name of a ring's initial admin key
 ALL_NODES = "nodes"  # the name of the key that `dynamo keys init` creates for all nodes
 _ALL_ROLES = tuple((role, "", "") for role in (ADMIN, WRITE, DELETE))
+
+
+class MissingNodeKey(ValueError):
+    """The file that `node.key_file` names does not exist."""
 
 
 def is_loopback(host: str) -> bool:
@@ -31,6 +36,8 @@ def is_loopback(host: str) -> bool:
 def read_node_key(me: str, path: Path) -> KeyPair:
     """Read a node's key file and check that it belongs to that node."""
     check_library()
+    if _is_missing(path) and not looks_like_a_secret(str(path)):
+        raise MissingNodeKey(f"cannot read the access key of {me}: there is no file {path}")
     name, key = read_key(path)
     if name not in (me, ALL_NODES):
         raise ValueError(
@@ -38,6 +45,14 @@ def read_node_key(me: str, path: Path) -> KeyPair:
             "key"
         )
     return key
+
+
+def _is_missing(path: Path) -> bool:
+    try:
+        path.stat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return False
 
 
 def shared_keys(path: Path) -> dict[str, AccessKeyRecord]:
