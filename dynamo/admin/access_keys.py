@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 
 from dynamo.admin import suggest
@@ -107,3 +107,8 @@ def revoke_key(connection: AdminConnection, name: str, only_old: bool) -> report
     """Revoke a name's keys, or only the one that a rotation has replaced."""
     body = {"name": name, "do": "revoke old" if only_old else "revoke"}
     return send_change(connection, choose_contact(connection), reports.CHANGE_KEY, body)
+
+
+def grants_text(allow: Iterable[Sequence[str]]) -> str:
+    """Format grants in --allow syntax, such as "read, write:carts:2026-"."""
+    return ", ".join(":".join(part for part in grant if part) for grant in allow)

@@ -113,7 +113,7 @@ def bench(
         shell.notify(escaped(warning))
     settings = replace(settings, log=str(out / oplog.FOLDER) if out else "")
     try:
-        if url := shell.url or os.environ.get("DYNAMO_URL"):
+        if url := shell.connection.resolved_url() or os.environ.get("DYNAMO_URL"):
             result = _on_existing_ring(shell, url, workload, settings, yes)
         else:
             result = _on_temporary_ring(shell, workload, settings)

@@ -418,8 +418,7 @@ def test_init_with_join_inherits_the_cluster_settings(
     output = json.loads(capsys.readouterr().out)
     assert output["files"] == ["ring/n4.toml", "ring/n5.toml"]
     assert output["next"][2:] == [
-        "dynamo cluster join n4",
-        "dynamo cluster join n5",
+        "dynamo cluster join n4 n5",
         "dynamo cluster plan",
         "dynamo cluster commit",
     ]

@@ -21,7 +21,7 @@ def _workstation(tmp_path, monkeypatch, capsys):
     assert main(["config", "init", "prod", "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]) == 0
     printed = capsys.readouterr().out
     assert "dynamo docs three-hosts" in printed
-    assert printed.count("systemctl enable --now") == 3
+    assert "dynamo-hosts.sh start prod/n1.toml prod/n2.toml prod/n3.toml" in printed
     assert "node start" not in printed
 
 
@@ -34,16 +34,16 @@ def test_the_printed_steps_are_those_of_the_runbook(capsys):
     procedure = commands(section(DOCS / "operating/change-the-ring.md", "Add a node"))
     init, *shown = (x.text.strip() for x in procedure if not x.text.startswith("dynamo health"))
     printed = next_steps(capsys, *shlex.split(init)[3:])
-    assert printed == [command.removesuffix(" --yes --wait") for command in shown]
+    printed.remove("dynamo cluster plan")  # the commit shows it too
+    assert printed == [command.removesuffix(" --wait") for command in shown]
 
 
 @pytest.mark.parametrize("directory", ["prod", "other", "it's here", "a:b", "./-x"])
 def test_a_host_gets_a_configuration_that_loads(capsys, tmp_path, directory):
-    _, copy, start, *_ = next_steps(capsys, directory, "--join", "prod/n1.toml", "--hosts", "db4")
-    assert not [x for x in shlex.split(copy)[2:-1] if ":" in x.partition("/")[0] or x[0] == "-"]
-    script = f"{copy}\n{start.replace('systemctl', 'true')}"
+    add, *_ = next_steps(capsys, directory, "--join", "prod/n1.toml", "--hosts", "db4")
     environment = shell_environment(tmp_path / "bin", None)
-    subprocess.run(["sh", "-ec", script], env=environment, check=True)
+    (tmp_path / "bin/systemctl").write_text("#!/bin/sh\n")
+    subprocess.run(["sh", "-c", add.replace(" add ", " start ")], env=environment, check=True)
     on_host = load(Path("hosts/db4/var/lib/dynamo/n4.toml"), {}, make=False)
     assert on_host.cluster == load(Path("prod/n1.toml"), {}, make=False).cluster
     assert on_host.key

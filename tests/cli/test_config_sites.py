@@ -22,8 +22,7 @@ def test_joining_nodes_inherit_the_first_site_and_unpinned_quorums(capsys: Out) 
     files = run_json(capsys, "config", "init", "ring", "--nodes", "2", "--site", "eu")["files"]
     report = run_json(capsys, "config", "init", "--join", files[0], "--nodes", "2", "--site", "us")
     assert report["next"][2:] == [
-        "dynamo cluster join n3 --site us",
-        "dynamo cluster join n4 --site us",
+        "dynamo cluster join n3 n4 --site us",
         "dynamo cluster replicas us=3",
         "dynamo cluster plan",
         "dynamo cluster commit",

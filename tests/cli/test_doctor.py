@@ -190,7 +190,7 @@ def transfer(why: str) -> dict[str, Any]:
          lambda replies: replies["clocks"]["n2"].update(s=997.0)),
         ("copies", "share 1 zone (a)", "2 more zones",
          lambda replies: [x.update(zone="a") for x in replies["members"]["n1"]["members"]]),
-        ("copies", "n1 is in no zone", "restart it, then run dynamo cluster plan",
+        ("copies", "n1 is in no zone", "--members NODE --zone ZONE, restart it",
          lambda replies: replies["members"]["n1"]["members"][0].update(zone="")),
         ("hints", "for n3 (2.0 KiB), pending for 10m 0s, though n3 is up", "disk of n3",
          lambda replies: replies["hints"].update(n1=hint("n3", 600_000))),

@@ -305,6 +305,7 @@ def test_real_output_matches_the_reference(
         monitor(run)
         maintain(run)
         run("config init --join ring/n1.toml")
+        run("config init --join ring/n1.toml --members n3")
         run("keys admit ring/n4.key")
         run("keys admit ring/n1.key ring/n4.key")
         with monkeypatch.context() as patch:

@@ -132,9 +132,9 @@ def _placement(inputs: CheckInput, scope: str) -> Iterator[Finding]:
         yield Finding(
             f"{join_words(nowhere)} {'is' if len(nowhere) == 1 else 'are'} in no zone, unlike "
             "the other nodes: replicas may share a failure domain",
-            'in the configuration of each node, set zone = "..." in [node] and replace any '
-            "[[members]] with seeds in [cluster], restart it, then run "
-            f"{suggest.command('cluster plan')}",
+            "give each node a zone with "
+            f"{suggest.command('config init', join='FILE', members='NODE', zone='ZONE')}, restart "
+            f"it with that file, then run {suggest.command('cluster plan')}",
             nodes=tuple(nowhere),
         )
     elif zones and len(zones) < min(ring.n, count):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import Topology
@@ -30,7 +30,7 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
             + ("another site" if inputs.survey.ring.is_multi_site else "grown"),
             "on these nodes, remove [[members]], founders and bootstrap_expect, add "
             f"[{seeds}] to seeds in [cluster], keep any zone in [node], and restart them one at "
-            "a time",
+            f"a time. {_rewrite_advice(exposed)}",
             "if they lose their disks while the others are unreachable, they may start an empty "
             "ring and report existing keys as missing",
             nodes=exposed,
@@ -47,11 +47,16 @@ def bootstrap(inputs: CheckInput) -> Iterator[Finding]:
                 f"{name} is configured as the only initial member, but the ring has grown",
                 f"in the configuration of {name}, replace [[members]] or the founders with "
                 f"seeds = [{seeds}] in [cluster], and restart it. Also add these seeds to nodes "
-                f"that list only {name}",
+                f"that list only {name}. {_rewrite_advice([name])}",
                 f"if {name} loses its disk, it may start as an empty ring and report existing keys "
                 "as missing",
                 nodes=(name,),
             )
+
+
+def _rewrite_advice(names: Iterable[str]) -> str:
+    command = suggest.command("config init", join="FILE", members=",".join(names))
+    return f"To write such files from the FILE of another node, run {command}"
 
 
 def _other_rings(survey: Survey) -> Iterator[Finding]:

@@ -16,7 +16,6 @@ from dynamo.client.formatting import join_words, plural
 from dynamo.core.base.credentials import looks_like_a_secret
 
 if TYPE_CHECKING:
-    from dynamo.backups.layout import BackupLayout
     from dynamo.server.config import Settings
 
 MADE_MAX = 100
@@ -283,6 +282,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     dynamo config init ring --hosts db1,db2,db3 --nodes-per-host 4   three large machines
     dynamo config init --join ring/n1.toml   one more node: ring/n4.toml
     dynamo config init --join ring/n1.toml --nodes 3 --site us   three nodes for the site us
+    dynamo config init --join ring/n1.toml --members n3 --hosts 10.0.0.4   rebuild n3 there
     dynamo config init staging --from-backup saved   a separate ring for restoring a backup
     """,
     common_help=NO_RING,
@@ -296,11 +296,17 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
     "the directory of FILE.",
 )
 @click.option(
+    "--members",
+    metavar="NODE,NODE",
+    help="With --join, write the files of these existing members again, to rebuild or move them. "
+    "They keep their access keys and settings, and get seeds instead of [[members]].",
+)
+@click.option(
     "--from-backup",
     type=click.Path(path_type=Path),
     metavar="BACKUP",
     help="Configure a separate ring into which this backup can be restored. It gets the backup's "
-    "node names, partitions, n and first site.",
+    "node names and settings, but a new secret, access keys, directories and addresses.",
 )
 @click.option(
     "--nodes",
@@ -324,10 +330,8 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
 @click.option(
     "--durability",
     type=click.Choice(["fsync", "interval", "memory"]),
-    default="fsync",
-    show_default=True,
     help="When writes reach the disk: before they are acknowledged (fsync), within a second "
-    "(interval), or never (memory).",
+    "(interval), or never (memory). Default: fsync.",
 )
 @click.option(
     "--engine",
@@ -338,7 +342,7 @@ def _differences(good: dict[Path, Settings]) -> Iterator[str]:
 @click.option(
     "--zone",
     default="",
-    help="Zone of the new nodes; requires --join. Replicas are spread across zones where possible.",
+    help="Zone of the nodes; requires --join. Replicas are spread across zones where possible.",
 )
 @click.option(
     "--site",
@@ -370,15 +374,19 @@ def init(
     nodes: int | None,
     nodes_per_host: int | None,
     yes: bool = False,
+    members: str | None = None,
     **wanted: Any,
 ) -> None:
     """Create configuration files for a new ring or for joining nodes.
 
     The files are written to DIR, by default the working directory. A single node gets dynamo.toml,
-    which `dynamo node start` reads by default. Use --join to add nodes to an existing ring, with
-    the ports, metrics and engine of the given file. Data directories are placed next to the files.
-    The command starts no nodes and overwrites nothing without --force. Even then, it refuses to
-    change the members of a ring that has data on this machine, or responds.
+    which `dynamo node start` reads by default. Data directories are placed next to the files. The
+    command starts no nodes and overwrites nothing without --force. Even then, it refuses to change
+    the members of a ring that has data on this machine, or responds.
+
+    With --join or --from-backup, a node takes the existing settings, with its own directory and
+    addresses. The output names those that it does not take, such as faults or a weaker durability.
+    With --members, each previous file is kept under another name.
 
     If a new ring has several hosts and any of them has several nodes, each host becomes a zone, so
     that the replicas of a key are on different hosts. A joining node gets the zone of the other
@@ -393,39 +401,48 @@ def init(
         except ValueError as error:
             raise click.BadParameter(str(error), param_hint="--site") from None
     places = _hosts(hosts, nodes, nodes_per_host)
-    if from_backup is not None:
-        if join or nodes or wanted["site"]:
-            raise click.UsageError("--from-backup cannot be used with --join, --nodes or --site")
-        wanted["layout"], places = _layout_and_hosts(from_backup, places if hosts else [])
-    if join is None:
-        if zone:
-            raise click.UsageError(
-                '--zone requires --join. For initial members, add zone = "a" to their '
-                "[[members]] entries in every configuration file before the first start"
-            )
-        wanted["limits_width"] = (nodes_per_host or 1) > 1
-        write(shell, directory or Path("."), force, places, secure, **wanted)
-    else:
+    if from_backup is not None and (join or nodes or wanted["site"]):
+        raise click.UsageError("--from-backup cannot be used with --join, --nodes or --site")
+    if join is not None:
         if secure:
             raise click.UsageError(
                 "--secure cannot be used with --join: a joining node inherits the ring's "
                 "security settings"
             )
         del wanted["name"]
-        write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
-
-
-def _layout_and_hosts(backup: Path, hosts: list[str]) -> tuple[BackupLayout, list[str]]:
-    """Read a backup's layout, and return it with the host of each of its nodes."""
-    from dynamo.backups.layout import read_layout
-
-    layout = read_layout(backup)
-    if hosts and len(hosts) != len(layout.names):
+        if members is None:
+            write_joiners(shell, directory, join, force, places, zone=zone, **wanted)
+        elif directory or nodes or wanted.pop("site"):
+            raise click.UsageError("--members cannot be used with DIR, --nodes or --site")
+        else:
+            _write_members(shell, join, members, places if hosts else [], zone=zone, **wanted)
+    elif members is not None:
+        raise click.UsageError("--members requires --join")
+    elif zone:
         raise click.UsageError(
-            f"--hosts places {plural(len(hosts), 'node')}, but the ring of {backup} has "
-            f"{join_words(layout.names)}: list a host for each. A host can be repeated"
+            '--zone requires --join. For initial members, add zone = "a" to their '
+            "[[members]] entries in every configuration file before the first start"
         )
-    return layout, hosts or [LOOPBACK] * len(layout.names)
+    elif from_backup is not None:
+        from dynamo.cli.nodes.config_copy import write_copy
+
+        del wanted["site"]
+        places = places if hosts else []
+        write_copy(shell, directory or Path("."), from_backup, force, places, secure, **wanted)
+    else:
+        wanted["limits_width"] = (nodes_per_host or 1) > 1
+        write(shell, directory or Path("."), force, places, secure, **wanted)
+
+
+def _write_members(shell: Shell, join: Path, members: str, hosts: list[str], **wanted: Any) -> None:
+    from dynamo.cli.nodes.config_members import write_members
+
+    names = [name.strip() for name in members.split(",")]
+    if len({*names}) < len(names) or not all(name and "/" not in name for name in names):
+        raise click.UsageError(f"--members must be distinct node names, not {members!r:.50}")
+    if hosts and len(hosts) != len(names):
+        raise click.UsageError("with --members, list a host for each. A host can be repeated")
+    write_members(shell, join, names, hosts, **wanted)
 
 
 def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:

@@ -5,37 +5,32 @@ from __future__ import annotations
 import json
 import os
 import re
-import shlex
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
 import click
 
 from dynamo.admin import suggest
 from dynamo.admin.errors import Refused
-from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.nearby import is_free
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes import config_overwrite
+from dynamo.cli.nodes import config_overwrite, config_steps
+from dynamo.cli.nodes.config_inheritance import for_new_node, setting_line
+from dynamo.cli.nodes.config_steps import ADMIN_FILE, MemberAddresses
 from dynamo.cli.nodes.host_zones import initial_zones, joining_zone, layout_warnings
 from dynamo.cli.nodes.stored_settings import read_stored
 from dynamo.client.formatting import join_words
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.hosts import host_zone
 from dynamo.fsync import make_directory
-from dynamo.server.security.initial_keys import INITIAL_ADMIN, is_loopback
+from dynamo.server.config import ConfigError, Settings, load, read_sections
+from dynamo.server.security.initial_keys import is_loopback
 from dynamo.server.security.key_generation import join_keys, key_line, new_ring_keys
-from dynamo.storage.engines import AUTO
 from dynamo.textfile import EncodingError, read_text
-
-if TYPE_CHECKING:
-    from dynamo.backups.layout import BackupLayout
-    from dynamo.core.cluster.ring import Member
-    from dynamo.server.config import Settings
 
 HOST = "127.0.0.1"
 COPIES = 3
@@ -43,12 +38,9 @@ SCATTER_WIDTH = 4  # for --nodes-per-host; measured in docs/reference/performanc
 DEFAULT_PORT, DEFAULT_PEER_PORT = 7001, 7101
 
 SEEDS = 5
-SERVICE_DIRECTORY = "/var/lib/dynamo"  # where the systemd unit expects a node's files
-ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 _SECRET_TO_BE = "shared by all nodes; generated on first start"
 _ZONE_COMMENT = "replicas are spread across zones where possible"
 _NO_METRICS = '# metrics = "127.0.0.1:9101"'
-MemberAddresses = dict[str, str]  # name, client and peer of a node
 
 _HEAD = """\
 # Node {name} {what} the ring {cluster!r}; written by `dynamo config init`.
@@ -57,28 +49,28 @@ _HEAD = """\
 
 [node]
 name = "{name}"
-data_dir = "{name}"  # relative to this file
+{data_dir}  # absolute, or relative to this file
 client = "{client}"
 peer = "{peer}"
 {metrics}  # /healthz and /metrics over HTTP; each node needs its own port
 # When writes reach the disk. fsync: before the response; interval: within a second; memory: never.
 durability = "{durability}"
-{engine}{key}{zone}
+{others}{key}{zone}
 [cluster]
 name = "{cluster}"
 """
 _FOUNDER = """\
 secret_file = "cluster.secret"  # {secret}
 {admin}{first_site}n = {n}  # initial replication factor; change it with `dynamo cluster replicas`
-r = 0  # replicas that must respond to a read; 0 means a quorum
-w = 0  # replicas that must acknowledge a write; 0 means a quorum
+r = {r}  # replicas that must respond to a read; 0 means a quorum
+w = {w}  # replicas that must acknowledge a write; 0 means a quorum
 {partitions}
 # The initial members. Use the same list in every file. To add nodes to the running ring:
 # dynamo config init --join {file}
 # Replicas are spread across zones. Set a member's zone = "a" only before the first start.
-{members}"""
+{members}{tuning}"""
 _JOINER = """\
-secret_file = {secret}  # the ring's shared secret, required to connect to other nodes
+{secret}  # the ring's shared secret, required to connect to other nodes
 # Peer addresses used to discover the ring. One reachable seed is enough.
 seeds = {seeds}
 # These settings must match the rest of the ring.
@@ -92,7 +84,17 @@ _MEMBER = """\
 name = "{name}"
 client = "{client}"
 peer = "{peer}"
-{key}{zone}"""
+{key}{zone}{weight}"""
+
+
+class NodeFile(NamedTuple):
+    """A file to write, and its `[node]` section."""
+
+    path: Path
+    addresses: MemberAddresses
+    settings: Mapping[str, Any]  # those that differ between rings, such as data_dir
+    key_file: str
+    zone: str = ""
 
 
 def write(
@@ -102,19 +104,46 @@ def write(
     hosts: list[str],
     secure: bool,
     name: str,
-    durability: str,
+    durability: str | None,
     client_port: int | None,
     peer_port: int | None,
     site: str | None = None,
     engine: str | None = None,
     limits_width: bool = False,
-    layout: BackupLayout | None = None,
 ) -> None:
     """Write and validate the configuration of a new ring, then print the next steps."""
-    members = _members(hosts, 1, client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT)
-    files = _files_of(directory, members, layout)
-    members = [*files.values()]
-    n = layout.n if layout else COPIES  # also where there are fewer nodes: the ring may grow
+    members = new_members(hosts, 1, client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT)
+    stems = [member["name"] for member in members] if len(members) > 1 else ["dynamo"]
+    files = {directory / f"{stem}.toml": x for stem, x in zip(stems, members, strict=True)}
+    chosen = {x: value for x, value in (("durability", durability), ("engine", engine)) if value}
+    # n is COPIES even if there are fewer nodes, because the ring may grow.
+    ring = NewRing(
+        name, COPIES, site or DEFAULT_SITE, {x["name"]: {"node": chosen} for x in members}
+    )
+    settings = write_ring(shell, files, ring, force, secure)
+    width = SCATTER_WIDTH if limits_width and len(hosts) > SCATTER_WIDTH + 1 else 0
+    warnings = layout_warnings(settings.members, ring.n)
+    config_steps.print_new_ring(shell, directory, files, bool(settings.key), width, warnings)
+    warn_of_ports(shell, members)
+
+
+class NewRing(NamedTuple):
+    """The settings of a ring that its initial members create."""
+
+    name: str
+    n: int
+    first_site: str
+    sections: Mapping[str, Mapping[str, Any]]  # each member's further settings
+    partitions: int = 0  # 0 for the default
+    weights: Mapping[str, int] = {}
+
+
+def write_ring(
+    shell: Shell, files: dict[Path, MemberAddresses], ring: NewRing, force: bool, secure: bool
+) -> Settings:
+    """Write the files of a ring's initial members, and return the first one's settings."""
+    members, directory = [*files.values()], next(iter(files)).parent
+    hosts = [_host(member["client"]) for member in members]
     _refuse_existing(list(files), force)
     make_directory(directory, 0o777)
     keys = None
@@ -123,56 +152,40 @@ def write(
     publics = keys.nodes if keys else {}
     zones = _previous_zones(files) or initial_zones(hosts)
     listed = "\n".join(
-        _MEMBER.format(**member, key=_key_of(publics.get(member["name"])), zone=_zone_line(zone))
+        _MEMBER.format(
+            **member,
+            key=_key_of(publics.get(member["name"])),
+            zone=_zone_line(zone),
+            weight=f"weight = {x}\n" if (x := ring.weights.get(member["name"], 1)) != 1 else "",
+        )
         for member, zone in zip(members, zones, strict=True)
     )
     texts = {}
     for file, member in files.items():
-        texts[file] = (_HEAD + _FOUNDER).format(
-            **member,
-            what="of",
+        sections = ring.sections[member["name"]]
+        node = NodeFile(file, member, sections["node"], f"{member['name']}.key" if keys else "")
+        texts[file] = _head(node, "of", ring.name) + _FOUNDER.format(
             file=file.name,
-            cluster=name,
-            durability=durability,
-            engine=f'engine = "{engine}"\n' if engine else "",
-            metrics=_NO_METRICS,
-            zone="",
-            key=key_line(member["name"]) if keys else "",
             secret="shared by all nodes" if keys else _SECRET_TO_BE,
             admin=f'admin_key = "{keys.admin}"  # {ADMIN_FILE} can issue other access keys\n'
             if keys
             else "",
-            first_site=_first_site_line(layout.first_site if layout else site or DEFAULT_SITE),
-            n=n,
-            partitions=f"partitions = {layout.partitions}\n" if layout else "",
+            first_site=_first_site_line(ring.first_site),
+            n=ring.n,
+            r=sections.get("cluster", {}).get("r", 0),
+            w=sections.get("cluster", {}).get("w", 0),
+            partitions=f"partitions = {ring.partitions}\n" if ring.partitions else "",
             members=listed,
+            tuning=_tuning(sections),
         )
-    settings = _save(shell, texts, keys.new_files if keys else [])
-    if layout:
-        _print_restore_step(shell, files)
-    else:
-        width = SCATTER_WIDTH if limits_width and len(hosts) > SCATTER_WIDTH + 1 else 0
-        warnings = layout_warnings(settings.members, n)
-        _print_result(shell, directory, files, keys is not None, width, warnings)
-    _warn_of_ports(shell, members)
+    return _save(shell, texts, keys.new_files if keys else [])
 
 
-def _files_of(
-    directory: Path, members: list[MemberAddresses], layout: BackupLayout | None
-) -> dict[Path, MemberAddresses]:
-    """Return the member for each file to write. A backup's layout determines their names."""
-    if layout:
-        members = [x | {"name": name} for x, name in zip(members, layout.names, strict=True)]
-    elif len(members) == 1:
-        return {directory / "dynamo.toml": members[0]}
-    return {directory / f"{member['name']}.toml": member for member in members}
-
-
-def _members(
+def new_members(
     hosts: list[str], number: int, client_port: int, peer_port: int
 ) -> list[MemberAddresses]:
     """Number nodes from `number`, assigning consecutive ports on each host."""
-    ranks = _ranks(hosts)
+    ranks = host_ranks(hosts)
     if abs(client_port - peer_port) <= max(ranks):
         raise click.UsageError(
             f"{len(hosts)} client ports starting at {client_port} overlap {len(hosts)} peer ports "
@@ -188,7 +201,7 @@ def _members(
     ]
 
 
-def _ranks(hosts: list[str]) -> list[int]:
+def host_ranks(hosts: list[str]) -> list[int]:
     """Count the earlier occurrences of each host, in any spelling."""
     names = [host_zone(host) for host in hosts]
     return [names[:at].count(name) for at, name in enumerate(names)]
@@ -233,70 +246,64 @@ def write_joiners(
     join: Path,
     force: bool,
     hosts: list[str],
-    durability: str,
     client_port: int | None,
     peer_port: int | None,
     zone: str,
     site: str | None = None,
-    engine: str | None = None,
+    **chosen: str | None,
 ) -> None:
     """Write configuration files for nodes that join the ring configured in `join`."""
-    from dynamo.server.config import load
-
     known = load(join, {}, make=False)
-    stored = read_stored(known)
+    stored, sections = read_stored(known), read_sections(join)
     known = replace(known, config=stored.config)
     directory = directory or join.parent
     names, clients, peers = _taken(known, {join.parent, directory}, hosts)
     number = 1 + max((int(x[1:]) for x in names if re.fullmatch(r"n[0-9]{1,6}", x)), default=0)
     client_port = client_port or max(clients, default=_first_port(known, "client_port") - 1) + 1
     peer_port = peer_port or max(peers, default=_first_port(known, "peer_port") - 1) + 1
-    engine = engine or (known.engine if known.engine != AUTO else None)
-    members = _members(hosts, number, client_port, peer_port)
+    members = new_members(hosts, number, client_port, peer_port)
     files = {directory / f"{member['name']}.toml": member for member in members}
     _refuse_existing(list(files), force)
-    joiners = [*_joiners_beside(join, known)]
-    others = [*(str(x.peer) for x in joiners), *(member["peer"] for member in members)]
-    neighbours = [
-        *{x.name: x for x in (*known.members, *(x.me for x in (*joiners, known)))}.values()
-    ]
-    zones = {x["name"]: zone or joining_zone(_host(x["peer"]), neighbours) for x in members}
-    make_directory(directory, 0o777)
-    key_files = join_keys(directory, [member["name"] for member in members]) if known.key else []
+    nodes = (*known.members, *(x.me for x in (*_joiners_beside(join, known), known)))
+    neighbours = [*{x.name: x for x in nodes}.values()]
+    seeds = [*known_peers(join, known), *(member["peer"] for member in members)]
+    secret = join.parent / sections["cluster"].get("secret_file", "cluster.secret")
+    sections["cluster"]["secret_file"] = os.path.relpath(secret, directory)
+    inherited = {x["name"]: for_new_node(sections["node"], x).overridden(chosen) for x in members}
     texts = {}
     for file, member in files.items():
-        texts[file] = (_HEAD + _JOINER).format(
-            **member,
-            what="joining",
-            file=file.name,
-            cluster=known.cluster.name,
-            durability=durability,
-            engine=f'engine = "{engine}"\n' if engine else "",
-            metrics=_metrics_line(known, join, member),
-            zone=f"zone = {json.dumps(zones[member['name']])}  # {_ZONE_COMMENT}\n"
-            + (f"# Its site is set when it joins: --site {site}\n" if site else ""),
-            key=key_line(member["name"]) if known.key else "",
-            **_of_ring(known, join, directory, [x for x in others if x != member["peer"]]),
-        )
-    _save(shell, texts, key_files)
+        name, peer = member["name"], member["peer"]
+        own_zone = zone or joining_zone(_host(peer), neighbours)
+        key_file = f"{name}.key" if known.key else ""
+        node = NodeFile(file, member, inherited[name].settings, key_file, own_zone)
+        texts[file] = joiner_text(node, known, sections, [x for x in seeds if x != peer], site)
+    url = other_ring_url(join, known)
+    make_directory(directory, 0o777)
+    _save(shell, texts, join_keys(directory, [*inherited]) if known.key else [])
     is_local = is_loopback(known.me.host)
     if is_local and known.members and known.key is None and not known.data_dir.exists():
         load(join, {})  # creates the secret, so that all nodes can start in any order
-    url = _other_ring_url([known.me, *known.members, *(x.me for x in joiners)])
-    changes = [suggest.command("cluster join", x["name"], site=site, url=url) for x in members]
+    changes = [suggest.command("cluster join", *inherited, site=site, url=url)]
     if site not in (None, known.config.first_site) and f"f/{site}".encode() not in stored.rows:
         changes.append(suggest.command("cluster replicas", f"{site}={known.config.n}", url=url))
-    _print_joiners(shell, files, known.key is not None, changes, url)
+    notes = config_steps.inheritance_notes(inherited, join)
+    config_steps.print_joiners(shell, files, known.key is not None, changes, url, notes)
     if site not in (None, known.config.first_site) and not is_local:
         shell.notify(
-            "\nThen run `dynamo doctor`, and replace [[members]] in the first site's files as it "
-            "shows. Otherwise, that site may start as an empty ring after losing its machines."
+            "\nThen run `dynamo doctor`, and change the first site's files as it shows. Otherwise, "
+            "that site may start as an empty ring after losing its machines."
         )
-    _warn_of_ports(shell, members)
+    warn_of_ports(shell, members)
 
 
-def _other_ring_url(nodes: list[Member]) -> str | None:
-    """Return the URL of these nodes if DYNAMO_URL names none of them, as for a staging ring."""
+def known_peers(join: Path, known: Settings) -> list[str]:
+    """Return the peer addresses of the node of `join`, its seeds, and the joiners next to it."""
+    return [str(known.peer), *known.seeds, *(str(x.peer) for x in _joiners_beside(join, known))]
+
+
+def other_ring_url(join: Path, known: Settings) -> str | None:
+    """Return the ring's URL if DYNAMO_URL names none of its nodes, as for a staging ring."""
+    nodes = [known.me, *known.members, *(x.me for x in _joiners_beside(join, known))]
     addresses = dict.fromkeys(f"{x.host}:{x.client_port}" for x in nodes)
     named = os.environ.get("DYNAMO_URL", "").removeprefix("dynamo://")
     if not named or not addresses.keys().isdisjoint(re.split("[,/?]", named)):
@@ -307,17 +314,6 @@ def _other_ring_url(nodes: list[Member]) -> str | None:
 def _first_port(known: Settings, kind: str) -> int:
     """The lowest client or peer port on an existing node's host, where a new host starts too."""
     return min(int(getattr(x, kind)) for x in (known.me, *known.members) if x.host == known.me.host)
-
-
-def _metrics_line(known: Settings, join: Path, member: MemberAddresses) -> str:
-    """Give a joining node a metrics port at the same distance from its client port."""
-    if known.metrics is None:
-        return _NO_METRICS
-    host, _, client_port = member["client"].rpartition(":")
-    port = known.metrics.port - known.me.client_port + int(client_port)
-    host = host if known.metrics.host == known.me.host else known.metrics.host
-    is_open = tomllib.loads(read_text(join))["node"].get("open_metrics")
-    return "open_metrics = true\n" * bool(is_open) + f'metrics = "{host}:{port}"'
 
 
 def _taken(
@@ -358,8 +354,6 @@ def _port(address: object) -> str:
 
 def _joiners_beside(join: Path, known: Settings) -> Iterator[Settings]:
     """Yield the settings of the same ring's joining nodes that are configured nearby."""
-    from dynamo.server.config import ConfigError, load
-
     for file in sorted(join.parent.glob("*.toml")):
         with suppress(ConfigError):
             other = load(file, {}, make=False)
@@ -367,43 +361,55 @@ def _joiners_beside(join: Path, known: Settings) -> Iterator[Settings]:
                 yield other
 
 
-def _of_ring(known: Settings, join: Path, directory: Path, others: list[str]) -> dict[str, Any]:
-    """Return the settings that a joining node inherits from an existing node."""
-    raw = tomllib.loads(read_text(join))
-    secret = join.parent / raw.get("cluster", {}).get("secret_file", "cluster.secret")
-    pairs = [f"{key} = {value}" for key, value in raw.get("tuning", {}).items()]
-    peers = list(dict.fromkeys([str(known.peer), *known.seeds, *others]))
-    rank = dict(zip(peers, _ranks([*map(_host, peers)]), strict=True))
-    return {
-        "secret": json.dumps(os.path.relpath(secret, directory)),
-        "seeds": json.dumps(sorted(peers, key=rank.__getitem__)[:SEEDS]),  # on different hosts
-        "first_site": _first_site_line(known.config.first_site),
-        "n": known.config.n,
-        "r": known.config.r,
-        "w": known.config.w,
-        "partitions": known.config.partitions,
-        "tuning": "\n".join(["", "[tuning]", *pairs, ""]) if pairs else "",
-    }
-
-
-def _print_joiners(
-    shell: Shell,
-    files: dict[Path, MemberAddresses],
-    keys: bool,
-    changes: list[str],
-    url: str | None,
-) -> None:
-    commands = [suggest.command("keys admit", f.with_suffix(".key"), url=url) for f in files]
-    commands = [*(commands if keys else []), *_starts(files)]
-    commands += [*changes, *(suggest.command(f"cluster {x}", url=url) for x in ("plan", "commit"))]
-    if shell.json:
-        shell.emit({"files": [str(file) for file in files], "next": commands})
-        return
-    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
-    _print_steps(shell, "Next, with the ring running:", files, commands)
+def joiner_text(
+    node: NodeFile,
+    known: Settings,
+    sections: Mapping[str, Any],
+    seeds: list[str],
+    site: str | None = None,
+) -> str:
+    """Return a file for the ring of `known`, with the secret file and tuning of `sections`."""
+    seeds = list(dict.fromkeys(seeds))
+    rank = dict(zip(seeds, host_ranks([*map(_host, seeds)]), strict=True))
+    zone = f"{setting_line('zone', node.zone)}  # {_ZONE_COMMENT}\n"
+    zone += f"# Its site is set when it joins: --site {site}\n" if site else ""
+    return _head(node, "joining", known.cluster.name, zone) + _JOINER.format(
+        secret=setting_line(
+            "secret_file", sections["cluster"].get("secret_file", "cluster.secret")
+        ),
+        seeds=json.dumps(sorted(seeds, key=rank.__getitem__)[:SEEDS]),  # on different hosts
+        first_site=_first_site_line(known.config.first_site),
+        n=known.config.n,
+        r=known.config.r,
+        w=known.config.w,
+        partitions=known.config.partitions,
+        tuning=_tuning(sections),
+    )
 
 
 # --- both -----------------------------------------------------------------------------------------
+
+
+def _head(node: NodeFile, what: str, cluster: str, zone: str = "") -> str:
+    others = dict(node.settings)
+    metrics = others.pop("metrics", "")
+    return _HEAD.format(
+        **node.addresses,
+        what=what,
+        file=node.path.name,
+        cluster=cluster,
+        data_dir=setting_line("data_dir", others.pop("data_dir", node.addresses["name"])),
+        metrics=setting_line("metrics", metrics) if metrics else _NO_METRICS,
+        durability=others.pop("durability", "fsync"),
+        others="".join(f"{setting_line(*setting)}\n" for setting in others.items()),
+        key=key_line(node.addresses["name"], node.key_file) if node.key_file else "",
+        zone=zone,
+    )
+
+
+def _tuning(sections: Mapping[str, Any]) -> str:
+    lines = [setting_line(*setting) for setting in sections.get("tuning", {}).items()]
+    return "\n".join(["", "[tuning]", *lines, ""]) if lines else ""
 
 
 def _refuse_existing(files: list[Path], force: bool) -> None:
@@ -426,99 +432,7 @@ def _save(shell: Shell, texts: dict[Path, str], key_files: list[Path]) -> Settin
     return settings
 
 
-def _print_result(
-    shell: Shell,
-    directory: Path,
-    files: dict[Path, MemberAddresses],
-    keys: bool,
-    scatter_width: int,
-    warnings: list[str],
-) -> None:
-    clients = [member["client"] for member in files.values()]
-    commands = [*_starts(files)]
-    if keys:
-        commands.append(f"export DYNAMO_KEY={shell_word(str(directory / ADMIN_FILE))}")
-    # Without a URL commands ask the first node alone, and look for others once it is down.
-    url = f"dynamo://{','.join(clients)}"
-    if clients != [f"{HOST}:{DEFAULT_PORT}"] or "DYNAMO_URL" in os.environ:
-        commands.append(f"export DYNAMO_URL={shell_word(url)}")
-    commands.append("dynamo health --wait 30s")
-    if scatter_width:
-        commands.append(f"dynamo cluster scatter-width {scatter_width}")
-        commands.append("dynamo cluster commit --yes --wait")
-    commands += ["dynamo put greeting hello", "dynamo explain greeting"]
-    if shell.json:
-        result = {"files": [str(file) for file in files], "url": url, "next": commands}
-        shell.emit(result | ({"warnings": warnings} if warnings else {}))
-        return
-    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
-    if keys:
-        shell.print(f"{directory / ADMIN_FILE} grants full access to the ring: keep it private.")
-    _print_steps(shell, "Next:", files, commands)
-    for warning in warnings:
-        shell.notify(f"\nWarning: {warning}")
-
-
-def _print_restore_step(shell: Shell, files: dict[Path, MemberAddresses]) -> None:
-    """Print no command that starts a node, which would create an empty ring before the restore."""
-    from dynamo.backups.restore_job import COPY_PROCEDURE
-
-    url = f"dynamo://{','.join(member['client'] for member in files.values())}"
-    runbook = f"dynamo docs {COPY_PROCEDURE}"
-    if shell.json:
-        shell.emit({"files": [str(file) for file in files], "url": url, "next": [runbook]})
-        return
-    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
-    shell.print(f"The new ring's URL is {url}")
-    shell.print(f"\nNext, restore every node before you start any of them:\n  {runbook}")
-
-
-def _starts(files: dict[Path, MemberAddresses]) -> Iterator[str]:
-    """Yield the commands that start each node: by hand here, or under systemd on its host."""
-    for file, member in files.items():
-        if host := _remote_host(member):
-            yield from _start_on_host(file, host)
-        else:
-            start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
-            yield f"{start} 2> {shell_word(str(file.with_suffix('.log')))} &"
-
-
-def _remote_host(member: MemberAddresses) -> str | None:
-    host = member["client"].rpartition(":")[0]
-    return None if host.startswith("127.") or host == "localhost" else host
-
-
-def _start_on_host(file: Path, host: str) -> Iterator[str]:
-    """Yield the commands of the three-host guide, which copy a node's files and enable its unit."""
-    settings = tomllib.loads(read_text(file))
-    secret = Path(settings["cluster"]["secret_file"])
-    needed = (file.name, settings["node"].get("key_file"), secret)
-    paths = [os.path.normpath(file.parent / name) for name in needed if name]
-    # scp would take a relative path with a colon for a host, or with a leading dash for an option.
-    paths = [os.path.join(".", x) if ":" in x or x.startswith("-") else x for x in paths]
-    login = f"root@{host}"
-    yield shlex.join(["scp", "-p", *paths, f"{login}:{SERVICE_DIRECTORY}"])
-    steps = [f"chown -R dynamo: {SERVICE_DIRECTORY}", f"systemctl enable --now dynamo@{file.stem}"]
-    if secret.parent != Path():  # on the host, it is next to the configuration file
-        edit = r's|^(secret_file = ")[^"]*/|\1|'
-        steps.insert(0, shlex.join(["sed", "-Ei", edit, f"{SERVICE_DIRECTORY}/{file.name}"]))
-    yield shlex.join(["ssh", login, " && ".join(steps)])
-
-
-def _print_steps(
-    shell: Shell, heading: str, files: dict[Path, MemberAddresses], commands: list[str]
-) -> None:
-    if any(map(_remote_host, files.values())):
-        shell.print(
-            "\nFirst install dynamo and its systemd unit on each host: dynamo docs three-hosts\n"
-            "To run the nodes in containers instead: dynamo docs containers"
-        )
-    shell.print(f"\n{heading}")
-    for line in commands:
-        shell.print(f"  {line}")
-
-
-def _warn_of_ports(shell: Shell, members: list[MemberAddresses]) -> None:
+def warn_of_ports(shell: Shell, members: list[MemberAddresses]) -> None:
     addresses = [member[port] for port in ("client", "peer") for member in members]
     ports = [int(_port(address)) for address in addresses if address.startswith("127.")]
     taken = [port for port in ports if not is_free(port)]

@@ -6,6 +6,7 @@ import os
 import tomllib
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import count, filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -76,6 +77,16 @@ def write_all(texts: dict[Path, str]) -> None:
                 undo.callback(file.write_bytes, file.read_bytes())
             write_user_file(file, text)
         undo.pop_all()
+
+
+def write_all_and_keep(texts: dict[Path, str]) -> list[Path]:
+    """Like `write_all`, but first copy each existing file. Return the copies."""
+    copies = {}
+    for file in filter(Path.exists, texts):
+        names = (file.with_name(f"{file.name}.before-{number}") for number in count(1))
+        copies[next(filterfalse(os.path.lexists, names))] = read_text(file)
+    write_all(copies | texts)
+    return [*copies]
 
 
 def check_existing_ring(connection: AdminConnection, texts: dict[Path, str], new: Settings) -> None:

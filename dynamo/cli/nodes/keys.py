@@ -9,6 +9,7 @@ import click
 
 from dynamo.admin import suggest
 from dynamo.admin.access_keys import (
+    grants_text,
     list_access_keys,
     register_key,
     require_key,
@@ -212,7 +213,9 @@ def list_(shell: Shell) -> None:
         shell.print("No access keys: any client that can reach a node has full access.")
         shell.notify(f"To list the keys of a bucket: {suggest.command('scan')}")
         return
-    rows = [(escaped(x["name"]), _key_state(x), _grants_text(x["allow"])) for x in access_keys]
+    rows = [
+        (escaped(x["name"]), _key_state(x), escaped(grants_text(x["allow"]))) for x in access_keys
+    ]
     shell.print(show.table(("NAME", "STATUS", "PERMISSIONS"), rows))
 
 
@@ -222,11 +225,6 @@ def _key_state(key: reports.AccessKey) -> Any:
     if len(key["publics"]) > 1:
         return show.text(("rotating: the old key is still valid", "yellow"))
     return "valid"
-
-
-def _grants_text(allow: list[list[str]]) -> str:
-    """Format grants in --allow syntax, such as "read, write:carts:2026-"."""
-    return ", ".join(escaped(":".join(part for part in grant if part)) for grant in allow)
 
 
 # --- rotate, revoke -------------------------------------------------------------------------------

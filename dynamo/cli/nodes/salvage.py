@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from dynamo.backups.keys import SalvageTotals
+from dynamo.backups.layout import absent_members
 from dynamo.backups.salvage import UnreadableData, salvage_store
 from dynamo.backups.stores import find_stores
 from dynamo.bulk.records import key_field, key_label
@@ -17,7 +18,7 @@ from dynamo.bulk.salvage import salvage_keys
 from dynamo.bulk.streams import open_stdout
 from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell, command
-from dynamo.client.formatting import key_json, key_text, plural, size_text
+from dynamo.client.formatting import join_words, key_json, key_text, plural, size_text
 from dynamo.core.base import spaces
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import split_key
@@ -96,6 +97,12 @@ def salvage(
         _print_summary(shell, totals, missing, into)
         if into is not None:
             _print_next_step(shell, directory)
+        elif absent := absent_members(directory):
+            shell.notify(
+                f"Warning: {directory} has no directory named after the ring's "
+                f"{'members' if absent[1:] else 'member'} {join_words(absent)}. Keys that only "
+                "the absent nodes have are missing."
+            )
     return exits.UNHEALTHY if missing.any or totals.corrupt_keys else exits.OK
 
 

@@ -78,9 +78,9 @@ def _key(directory: Path, name: str, server: str, new_files: list[Path], ring: s
     return read_key(path)[1].public
 
 
-def key_line(name: str) -> str:
+def key_line(name: str, file: str = "") -> str:
     """Return the key_file setting for a [node] section."""
     return (
         f"# This node's access key. The ring accepts only registered keys: dynamo keys list\n"
-        f"key_file = {json.dumps(f'{name}.key')}\n"
+        f"key_file = {json.dumps(file or f'{name}.key', ensure_ascii=False)}\n"
     )

@@ -1,0 +1,182 @@
+"""Prints what `dynamo config init` has written, and the commands to run next."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
+
+from dynamo.admin import suggest
+from dynamo.admin.suggest import shell_word
+from dynamo.cli.common.shared import Shell
+from dynamo.cli.nodes.config_inheritance import Inherited, setting_line
+from dynamo.client.formatting import escaped, join_words
+from dynamo.client.options import DEFAULT_URL
+from dynamo.server.security.initial_keys import INITIAL_ADMIN
+
+if TYPE_CHECKING:
+    from dynamo.backups.layout import BackupLayout
+
+ADMIN_FILE = f"{INITIAL_ADMIN}.key"
+HOSTS_SCRIPT = "dynamo-hosts.sh"
+
+MemberAddresses = dict[str, str]  # name, client and peer of a node
+Files = dict[Path, MemberAddresses]
+
+
+def inheritance_notes(nodes: Mapping[str, Inherited], source: object) -> list[str]:
+    """Describe the unusual data directories of some nodes, and the settings that they lack."""
+    notes = [
+        f"{name} keeps its data in {node.settings['data_dir']}."
+        for name, node in nodes.items()
+        if node.settings.get("data_dir", name) != name
+    ]
+    omitted = {setting_line(*x): None for node in nodes.values() for x in node.omitted.items()}
+    if omitted:
+        notes.append(f"Not copied from {source}: {', '.join(omitted)}.")
+    return notes
+
+
+def print_new_ring(
+    shell: Shell, directory: Path, files: Files, keys: bool, scatter_width: int, warnings: list[str]
+) -> None:
+    """Print the steps that start a ring, and store a first key in it."""
+    commands, url = [*_starts(files)], _url_of(files)
+    if keys:
+        commands.append(f"export DYNAMO_KEY={shell_word(str(directory / ADMIN_FILE))}")
+    # Without a URL commands ask the first node alone, and look for others once it is down.
+    if url != DEFAULT_URL or "DYNAMO_URL" in os.environ:
+        commands.append(f"export DYNAMO_URL={shell_word(url)}")
+    commands.append("dynamo health --wait 30s")
+    if scatter_width:
+        commands.append(f"dynamo cluster scatter-width {scatter_width}")
+        commands.append("dynamo cluster commit --yes --wait")
+    commands += ["dynamo put greeting hello", "dynamo explain greeting"]
+    if shell.json:
+        _emit(shell, files, commands, url=url, warnings=warnings)
+        return
+    private = f"{directory / ADMIN_FILE} grants full access to the ring: keep it private."
+    _print_steps(shell, files, [private] if keys else [], "Next:", commands)
+    for warning in warnings:
+        shell.notify(f"\nWarning: {warning}")
+
+
+def print_copy(
+    shell: Shell, files: Files, layout: BackupLayout, keys: bool, notes: list[str]
+) -> None:
+    """Print no command that starts a node, which would create an empty ring before the restore."""
+    from dynamo.backups.restore_job import COPY_PROCEDURE
+
+    directory, url = next(iter(files)).parent, _url_of(files)
+    notes = [*notes, *_key_notes(layout, directory, keys)]
+    if _has_remote_host(files):
+        key = f"?key={quote(os.fsencode(directory / ADMIN_FILE))}"
+        commands = [_script("restore", layout.directory, directory)]
+        commands.append(f"dynamo health --wait 10m --url {shell_word(url + key)}")
+    else:
+        commands = [suggest.command("restore", layout.directory, c=file) for file in files]
+        commands.append(f"dynamo docs {COPY_PROCEDURE}")
+    if shell.json:
+        _emit(shell, files, commands, url=url, notes=notes)
+        return
+    notes.append(f"The new ring's URL is {url}")
+    _print_steps(shell, files, notes, "Next, restore every node before any starts:", commands)
+
+
+def _key_notes(layout: BackupLayout, directory: Path, keys: bool) -> Iterator[str]:
+    from dynamo.admin.access_keys import grants_text
+
+    if keys:
+        yield (
+            "This is a separate ring, so applications need new access keys. Create them with "
+            f"`dynamo keys new` and {directory / ADMIN_FILE} once the ring is running."
+        )
+        for name, key in sorted(layout.client_keys.items()):
+            yield f"The original ring had the access key {name}: {grants_text(key.allow)}."
+    elif layout.has_keys:
+        yield "Unlike the original, this ring has no access keys. To require them, add --secure."
+
+
+def print_joiners(
+    shell: Shell, files: Files, keys: bool, changes: list[str], url: str | None, notes: list[str]
+) -> None:
+    """Print the steps that add new nodes, and how they differ for a replacement."""
+    if is_remote := keys and _has_remote_host(files):
+        commands = [_script("add", *files, url=url)]
+    else:
+        admit = suggest.command("keys admit", *(x.with_suffix(".key") for x in files), url=url)
+        commands = [*([admit] if keys else []), *_starts(files)]
+    commands += [*changes, *(suggest.command(f"cluster {x}", url=url) for x in ("plan", "commit"))]
+    if shell.json:
+        _emit(shell, files, commands, notes=notes)
+        return
+    names = [member["name"] for member in files.values()]
+    _print_steps(shell, files, notes, f"To add {join_words(names)} to the running ring:", commands)
+    shell.print("\nTo replace a member, run this instead of `cluster join`:")
+    for name in names:
+        shell.print(f"  {suggest.command('cluster replace', 'MEMBER', name, url=url)}")
+    if is_remote:
+        shell.print("If that member is down, also add --skip health to the first command.")
+
+
+def print_members(shell: Shell, files: Files, url: str | None, notes: list[str]) -> None:
+    """Print the steps for existing members, which need no change of the ring."""
+    commands = [*_starts(files), suggest.command("health", wait="4h", url=url)]
+    if shell.json:
+        _emit(shell, files, commands, notes=notes)
+        return
+    heading = "To start from these files (a node without data copies it from the other members):"
+    _print_steps(shell, files, notes, heading, commands)
+
+
+def _emit(shell: Shell, files: Files, commands: list[str], **optional: Any) -> None:
+    present = {name: value for name, value in optional.items() if value}
+    shell.emit({"files": [str(file) for file in files], "next": commands, **present})
+
+
+def _url_of(files: Files) -> str:
+    return f"dynamo://{','.join(member['client'] for member in files.values())}"
+
+
+def _script(action: str, *arguments: Path, **options: object) -> str:
+    """Return a command line of the script. Like a command, it names the ring that it changes."""
+    like = "keys admit" if action == "add" else "restore"
+    rest = suggest.command(like, *arguments, **options).removeprefix(f"dynamo {like}")
+    return suggest.unbroken(f"{HOSTS_SCRIPT} {action}{rest}")
+
+
+def _starts(files: Files) -> Iterator[str]:
+    """Yield the commands that start each node: by hand here, or under systemd on its host."""
+    if remote := [file for file, member in files.items() if _is_remote(member)]:
+        yield _script("start", *remote)
+    for file in files:
+        if file not in remote:
+            start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)
+            yield f"{start} 2> {shell_word(str(file.with_suffix('.log')))} &"
+
+
+def _is_remote(member: MemberAddresses) -> bool:
+    host = member["client"].rpartition(":")[0]
+    return not host.startswith("127.") and host != "localhost"
+
+
+def _has_remote_host(files: Files) -> bool:
+    return any(map(_is_remote, files.values()))
+
+
+def _print_steps(
+    shell: Shell, files: Files, notes: Iterable[str], heading: str, commands: Sequence[str]
+) -> None:
+    shell.print(f"Wrote {join_words(str(file) for file in files)}.")
+    for note in notes:
+        shell.print(escaped(note))
+    if _has_remote_host(files):
+        shell.print(
+            "\nFirst install dynamo and its systemd unit on each host: dynamo docs three-hosts\n"
+            "To run the nodes in containers instead: dynamo docs containers"
+        )
+    shell.print(f"\n{heading}")
+    for line in commands:
+        shell.print(f"  {line}")
