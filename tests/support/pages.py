@@ -199,7 +199,7 @@ def type_in(shown: list[Block], folder: Path, site: Path | None = None) -> str:
 def shell_environment(folder: Path, site: Path | None) -> dict[str, str]:
     """Return an environment in which `dynamo` runs the code under test, without DYNAMO_*."""
     folder.mkdir()
-    for name, what in (("dynamo", " -m dynamo"), ("python", "")):
+    for name, what in (("dynamo", " -m dynamo"), ("python", ""), ("python3", " -S")):
         launcher = folder / name
         launcher.write_text(f'#!/bin/sh\nexec "{sys.executable}"{what} "$@"\n')
         launcher.chmod(0o755)

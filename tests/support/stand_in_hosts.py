@@ -13,10 +13,13 @@ import re
 import signal
 import subprocess
 import sys
+from itertools import dropwhile
 from pathlib import Path
 from zlib import crc32
 
 STATE = "/var/lib/dynamo"
+SCRIPT = Path(__file__).parents[2] / "dynamo/deploy/dynamo-hosts.sh"
+ON_HOST = re.compile(r"/(?:var/lib/dynamo|opt/dynamo|etc/systemd|run/dynamo-hosts)")
 ADDRESS_WITH_PORT = re.compile(r"\b10\.0\.0\.(\d+:\d)")
 
 
@@ -27,6 +30,7 @@ def install(folder: Path) -> None:
         command = f'exec "{sys.executable}" -I -S "{__file__}" {name} "$@"'
         launcher.write_text(f'#!/bin/sh\nexport HOSTS="{folder.parent}/hosts"\n{command}\n')
         launcher.chmod(0o755)
+    (folder / SCRIPT.name).symlink_to(SCRIPT)
 
 
 def on_loopback(text: str, folder: Path) -> str:
@@ -35,21 +39,33 @@ def on_loopback(text: str, folder: Path) -> str:
     return ADDRESS_WITH_PORT.sub(rf"127.{1 + number % 250}.{number // 250 % 256}.\1", text)
 
 
-def _host(login: str) -> Path:
-    user, address = login.split("@")
-    assert user == "root", login
-    host = Path(os.environ["HOSTS"], address)
-    for directory in ("root", STATE[1:]):
-        (host / directory).mkdir(parents=True, exist_ok=True)
+def prepared_host(hosts: Path, address: str) -> Path:
+    """Return a host's directory. A new one has the unit, and the workstation's `dynamo`."""
+    host = hosts / re.sub(r"^127\.\d+\.\d+\.", "10.0.0.", address)
+    if not (host / "opt").exists():
+        for directory in ("root", "run", STATE[1:], "etc/systemd/system", "opt/dynamo/bin"):
+            (host / directory).mkdir(parents=True, exist_ok=True)
+        (host / "etc/systemd/system/dynamo@.service").touch()
+        (host / "opt/dynamo/bin/dynamo").write_text('#!/bin/sh\nexec dynamo "$@"\n')
+        (host / "opt/dynamo/bin/dynamo").chmod(0o755)
     return host
 
 
-def ssh(login: str, *words: str) -> None:
+def _host(login: str) -> Path:
+    user, address = login.split("@")
+    assert user == "root", login
+    return prepared_host(Path(os.environ["HOSTS"]), address)
+
+
+def ssh(*arguments: str) -> None:
+    login, *words = dropwhile(lambda word: not word.startswith("root@"), arguments)
     host = _host(login)
-    command = " ".join(words).replace(STATE, f"{host}{STATE}").replace("/opt/dynamo/bin/", "")
+    command = ON_HOST.sub(rf"{host}\g<0>", " ".join(words)).replace(" -o dynamo -g dynamo", "")
     kept = {k: v for k, v in os.environ.items() if k not in ("DYNAMO_URL", "DYNAMO_KEY")}
-    os.chdir(host / "root")
-    os.execvpe("bash", ["bash", "-c", command], kept | {"HOST": str(host)})
+    options = {"cwd": host / "root", "env": kept | {"HOST": str(host)}, "stdout": subprocess.PIPE}
+    done = subprocess.run(["bash", "-c", command], **options)
+    sys.stdout.buffer.write(done.stdout.replace(os.fsencode(host), b""))
+    sys.exit(done.returncode)
 
 
 def scp(*words: str) -> None:
@@ -59,10 +75,13 @@ def scp(*words: str) -> None:
         login, path = word.split(":")
         return f"{_host(login)}{path if path.startswith('/') else f'/root/{path}'}"
 
-    subprocess.run(["cp", *map(local_path, words)], check=True)
-    if words[-1].endswith(STATE):
-        for file in Path(local_path(words[-1])).glob("*.toml"):
-            file.write_text(on_loopback(file.read_text(), Path(os.environ["HOSTS"]).parent))
+    subprocess.run(["cp", *(local_path(word) for word in words if word != "-q")], check=True)
+    target = Path(local_path(words[-1]))
+    files = [*target.glob("*.toml")] if words[-1].endswith(STATE) else []
+    if words[-1].startswith("root@") and words[-2].endswith(".toml") and target.is_file():
+        files = [target]
+    for file in files:
+        file.write_text(on_loopback(file.read_text(), Path(os.environ["HOSTS"]).parent))
 
 
 def chown(*words: str) -> None:
@@ -70,10 +89,23 @@ def chown(*words: str) -> None:
 
 
 def systemctl(*words: str) -> None:
-    verb, *names = " ".join(words).split(" dynamo@")
-    assert names, words
+    verb, *names = " ".join(words).replace(" --quiet", "").split(" dynamo@")
+    assert names or verb == "daemon-reload", words
+    if verb.startswith("list-units"):
+        for unit in filter(_is_active, sorted(Path(os.environ["HOST"]).glob("*.unit"))):
+            print(f"dynamo@{unit.stem}.service loaded active running dynamo node")
+        return
     for name in names:
         _control(verb, name)
+
+
+def _is_active(unit: Path) -> bool:
+    with unit.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
 
 
 def _control(verb: str, name: str) -> None:
@@ -103,6 +135,7 @@ def _start(host: Path, name: str, unit: int) -> None:
             stdout=subprocess.PIPE,
             stderr=log,
             pass_fds=[unit],
+            process_group=os.getsid(0),  # it ends with the terminal, but not with one of its jobs
         )
     os.pwrite(unit, b"%-16d" % node.pid, 0)
     if not node.stdout.readline():
