@@ -31,9 +31,7 @@ PAGE = DOCS / "operating/backup-and-repair.md"
 DRILL = section(PAGE, "Create a staging ring from a backup")
 ADD_N4 = """\
 dynamo config init --join prod/n1.toml --hosts 10.0.0.4
-dynamo keys admit prod/n4.key
-scp -p prod/n4.toml prod/n4.key prod/cluster.secret root@10.0.0.4:/var/lib/dynamo
-ssh root@10.0.0.4 systemctl enable --now dynamo@n4
+dynamo-hosts.sh add prod/n4.toml
 """
 REUSE_N4_TO_REPLACE_N3 = f"""\
 dynamo put tea 3 --bucket prices
@@ -91,10 +89,7 @@ def test_a_staging_ring_is_restored_on_several_hosts_after_a_replacement(
             kv.put("tea", "restored")
         ring.change([{"verb": "replace", "node": "n2", "by": ring.add_node("n4")}])
         run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
-    init, _, *restore, start, health = commands(section(PAGE, "A staging ring on several hosts"))
-    nodes = [shell(f"NODE=n{x} HOST=10.0.0.{11 + at}\n") for at, x in enumerate((1, 3, 4))]
-    typed = [init, *(block for node in nodes for block in (node, *restore))]
-    typed += [block for node in nodes for block in (node, start)]
+    *typed, health = commands(section(PAGE, "A staging ring on several hosts"))
     read = shell(health.text.replace("health --wait 60s", "get tea"))
     printed = type_in([*typed, health, read], tmp_path)
     assert printed.count("now belongs to a separate ring") == 3

@@ -13,7 +13,7 @@ import dynamo
 from tests.support.gateway import until
 from tests.support.pages import DOCS, blocks, commands, shell_environment, three_hosts
 from tests.support.procedures import Terminal, section
-from tests.support.stand_in_hosts import STATE, on_loopback
+from tests.support.stand_in_hosts import on_loopback
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 
@@ -87,13 +87,11 @@ class Workstation(Terminal):
 
     def start_slow_join(self) -> None:
         """Commit the join of n4, which is too slow to finish until n4 restarts."""
-        self.do(ADD, 2, 4)
-        file = self.folder / f"hosts/10.0.0.4{STATE}/n4.toml"
-        original = file.read_text()
-        file.write_text(original + SLOW_TRANSFERS)
-        self.do(ADD, 5, 6)
+        self.do(ADD, 1, 1)
+        self.run(f"cp prod/n4.toml fast.toml; echo '{SLOW_TRANSFERS}' >> prod/n4.toml")
+        self.do(ADD, 2, 3)
         self.run("dynamo cluster commit --yes")
-        file.write_text(original)
+        self.run("cp fast.toml prod/n4.toml; dynamo-hosts.sh start prod/n4.toml")
 
 
 @pytest.fixture
@@ -139,6 +137,7 @@ def test_a_join_is_cancelled_and_its_name_is_reused_to_replace_a_node(workstatio
     workstation.do(UNJOINED)
     assert "n4" not in workstation.run("dynamo status")
     workstation.check_values()
+    workstation.run("rm prod/n4.*")
     workstation.do(REPLACE)
     workstation.check_values()
 
@@ -152,17 +151,9 @@ def test_a_stuck_join_finishes_and_the_nodes_get_zones(workstation) -> None:
     assert re.search("DONE: n4 joins|No task is running", workstation.run("dynamo tasks --wait"))
     workstation.do(STUCK, 5, 5)
 
-    seeds, zone = (blocks(numbered_steps(ZONES)[number])[0].text for number in (1, 2))
-    for number, name in enumerate("aabc", 1):
-        file = workstation.folder / f"prod/n{number}.toml"
-        text, members, _ = file.read_text().partition("\n[[members]]")
-        text = text.replace("[cluster]\n", seeds) if members else re.sub(r"\nzone.*", "", text)
-        file.write_text(text.replace("[node]\n", zone.replace('"a"', f'"{name}"')))
-    workstation.do(ZONES, 3, 3)
-    for number in (1, 2, 3, 4):
-        workstation.do(ZONES, 4, 7, node=number)
+    workstation.do(ZONES, 1, 3)
     workstation.run("dynamo health --without zone=a", code=5)
-    workstation.do(ZONES, 8)
+    workstation.do(ZONES, 4)
     workstation.check_values()
 
 

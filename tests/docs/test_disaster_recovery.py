@@ -24,8 +24,9 @@ from tests.support.procedures import Step, Terminal, section, steps
 from tests.support.recovery_steps import Reader, is_shown, procedures
 from tests.support.stand_in_hosts import on_loopback
 
-HOST, DISK, SYSTEM_DISK = "Prepare a host", "A disk is lost", "A system disk is lost"
-NODE, REMOVE, QUORUM = "A node is lost", "Remove a dead node", "A quorum is lost"
+NODE, REPLACE = "A node is lost", "Replace it with a new node"
+REMOVE, QUORUM = "Remove a dead node", "A quorum is lost"
+WITHOUT_KEYS = "Restore without the access keys"
 REBUILD_SITE, REMOVE_SITE, PROTECT = "Rebuild a site", "Remove a site", "Protect the founding site"
 MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
 MOVE, RESET, RETURN = (
@@ -239,16 +240,9 @@ def ring(tmp_path: Path) -> Iterator[Deployment]:
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
     assert [*procedures()] == [
-        *(HOST, DISK, SYSTEM_DISK, NODE, REMOVE, QUORUM, REBUILD_SITE, REMOVE_SITE, PROTECT),
-        *(MACHINES, SECRET, ADMIN_KEY, MOVE, RESET, RETURN, REVOKED, SALVAGE),
+        *(NODE, REPLACE, REMOVE, QUORUM, REBUILD_SITE, REMOVE_SITE, PROTECT),
+        *(MACHINES, WITHOUT_KEYS, SECRET, ADMIN_KEY, MOVE, RESET, RETURN, REVOKED, SALVAGE),
     ]
-
-
-def test_a_host_is_prepared_with_the_commands_of_the_three_host_guide() -> None:
-    guide = " ".join(THREE_HOSTS.read_text("utf-8").split())
-    *installation, _ = procedures()[HOST]
-    shown = [" ".join(block.text.split()) for step in installation for block in step.blocks]
-    assert [text for text in shown if text not in guide] == []
 
 
 def test_only_measurements_may_differ_from_the_shown_output() -> None:
@@ -258,22 +252,29 @@ def test_only_measurements_may_differ_from_the_shown_output() -> None:
     assert not is_shown("all 3 nodes are up", "all 2 nodes are up")
 
 
+def in_place(names: str = "n3") -> dict[str, str]:
+    """The changes with which the page rebuilds nodes at their addresses."""
+    files = " ".join(f"prod/{name}.toml" for name in names.split(","))
+    return {"n3 --hosts 10.0.0.4": names, "start prod/n3.toml": f"start {files}"}
+
+
 @pytest.mark.heavy
-def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
+def test_lost_disks_and_machines_are_rebuilt(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.check_reads()
-    Reader(ring, before={"Watch the progress": ring.await_health}).follow(DISK)
+    Reader(ring, changes=in_place()).follow(NODE)
     ring.verify(*FIRST)
 
     ring.destroy("n2", "n3")  # a quorum
-    Reader(ring, shift=-1, others=1, before={"Watch the progress": ring.await_health}).follow(DISK)
+    Reader(ring, changes=in_place("n2,n3")).follow(NODE)
     ring.verify(*FIRST)
 
     ring.destroy_hosts("n3")
     ring.await_down("n3")
-    Reader(ring).follow(SYSTEM_DISK)
+    Reader(ring).follow(NODE)
+    assert (ring.home("n4") / "n3").is_dir()
     ring.verify(*FIRST)
 
 
@@ -281,9 +282,10 @@ def test_lost_disks_are_rebuilt(ring: Deployment) -> None:
 def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
+    ring.run("rm prod/n3.key")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down("n3")
-    Reader(ring).follow(NODE)
+    Reader(ring).follow(REPLACE)
     ring.verify("n1", "n2", "n4")
 
 
@@ -291,19 +293,16 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
 def test_nodes_of_a_changed_ring_are_rebuilt_and_replaced(ring: Deployment) -> None:
     ring.create()
     ring.replace_first_node()
-    ring.destroy("n4")
-    only_former_members = """'s/^seeds = .*/seeds = ["10.0.0.1:7101"]/'"""
-    ring.run(f"sed -i {only_former_members} {ring.home('n4')}/n4.toml prod/n4.toml")
-    Reader(ring, shift=1, before={"Watch the progress": ring.await_health}).follow(DISK)
+    ring.destroy_hosts("n4")
+    ring.run(
+        """sed -i 's/^seeds = .*/seeds = ["10.0.0.1:7101"]/' prod/n4.toml"""
+    )  # a former member
+    Reader(ring, shift=1, changes=in_place()).follow(NODE)
 
     ring.destroy_hosts("n4")
+    ring.run("rm prod/n1.*")
     ring.await_down("n4")
-    Reader(ring, shift=1).follow(SYSTEM_DISK)
-
-    ring.destroy_hosts("n4")
-    ring.run("rm prod/n1.* prod/n2.key && echo outdated > prod/n2.toml")
-    ring.await_down("n4")
-    Reader(ring, shift=1).follow(NODE)
+    Reader(ring, shift=1).follow(REPLACE)
     ring.verify("n2", "n3", "n5")
 
 
@@ -330,7 +329,7 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.await_down("n2", "n3")
     ring.check_reads(r=1)
     ring.write({"key5": "during the outage"}, r=1, w=1)
-    Reader(ring, others=1).follow(QUORUM)
+    Reader(ring).follow(QUORUM)
     exported = (ring.folder / "rest.jsonl").read_text().splitlines()
     assert len(exported) == sum(map(bool, ring.expected.values())) + 1  # and the counter
     ring.verify("n1", "n4", "n5")
@@ -351,7 +350,8 @@ def test_a_node_with_a_revoked_key_returns_its_write_but_no_deleted_key(ring: De
     ring.kill("n3")
     ring.start("n1", "n2")
     ring.await_down("n3")
-    Reader(ring).follow(NODE)
+    Reader(ring).follow(REPLACE)
+    ring.run("dynamo keys revoke n3")
     ring.write({"key4": None})
     ring.await_purge()
     ring.start("n3")
@@ -404,10 +404,12 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.write({"key6": None, "key7": "during the outage"})
     ring.await_down(*FIRST)
     before = {
-        "Repeat steps": lambda: ring.kill(*US),  # so that the founders could create an empty ring
+        "Start the nodes": lambda: ring.kill(
+            *US
+        ),  # so that the founders could create an empty ring
         "Check the ring": lambda: check_that_the_founders_wait_for_the_other_site(ring),
     }
-    Reader(ring, others=2, before=before).follow(REBUILD_SITE)
+    Reader(ring, before=before).follow(REBUILD_SITE)
     ring.use(FIRST_URL)
     ring.verify(*FIRST, *US)
 
@@ -416,7 +418,7 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
 def test_a_protected_founding_site_creates_no_ring_after_losing_its_disks(ring: Deployment) -> None:
     ring.create()
     ring.add_site()
-    Reader(ring, others=2).follow(PROTECT)
+    Reader(ring).follow(PROTECT)
     ring.destroy(*FIRST)
     ring.kill(*US)
     ring.run("rm -f hosts/*/var/lib/dynamo/*.seeds")
@@ -460,21 +462,31 @@ def lose_every_machine(ring: Deployment, *names: str) -> None:
     ring.destroy_hosts(*names)
 
 
+AT_SAME_ADDRESSES = {"dynamo://10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001": FIRST_URL}
+
+
 @pytest.mark.heavy
 def test_every_machine_is_restored(ring: Deployment) -> None:
     ring.create()
     lose_every_machine(ring, *FIRST)
-    Reader(ring, others=2, skip=["cp -p $BACKUP"]).follow(MACHINES)
+    Reader(ring).follow(MACHINES)
+    ring.verify(*FIRST)
+    assert ring.run("dynamo-hosts.sh restore saved prod").count("was already running") == 3
     ring.verify(*FIRST)
 
 
-@pytest.mark.slow
-def test_nodes_that_restarted_with_empty_disks_are_restored(ring: Deployment) -> None:
+@pytest.mark.heavy
+def test_nodes_that_restarted_with_empty_disks_are_restored_once_stopped(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo backup saved --fetch")
     ring.destroy(*FIRST)
-    ring.start(*FIRST)  # as systemd does
-    Reader(ring, others=2, skip=["cp -p $BACKUP"]).follow(MACHINES)
+    ring.start("n2", "n3")  # as systemd does
+    for name in ("n2", "n3"):
+        refusal = ring.run("dynamo-hosts.sh restore saved prod", code=1)
+        assert not (ring.home("n1") / "n1").exists()
+        ring.run(re.search(f"ssh .*@{name} .*", refusal)[0])
+    Reader(ring, skip=["have new addresses"], changes=AT_SAME_ADDRESSES).follow(MACHINES)
+    assert (ring.home("n2") / "n2.old").is_dir()
     ring.verify(*FIRST)
 
 
@@ -496,13 +508,9 @@ def test_a_changed_ring_is_restored_at_new_addresses_without_its_files(ring: Dep
     ring.replace_first_node()
     lose_every_machine(ring, *CHANGED)
     ring.run("rm prod/*.toml prod/cluster.secret")
-    before = {
-        "has a new address": lambda: ring.run(
-            r"sed -Ei 's/(\.[234]):7([01]01)/\1:8\2/' prod/$NODE.toml"
-        ),
-        "Check the ring": lambda: ring.run("DYNAMO_URL=${DYNAMO_URL//:7001/:8001}"),
-    }
-    Reader(ring, shift=1, others=2, before=before).follow(MACHINES)
+    ring.run("for n in n2 n3 n4; do cp saved/$n/node.toml prod/$n.toml; done")
+    ring.run("cp saved/n2/cluster.secret prod")
+    Reader(ring, shift=1).follow(MACHINES)
     ring.verify(*CHANGED)
 
 
@@ -535,10 +543,13 @@ def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deploy
 
 
 @pytest.mark.heavy
-def test_backups_without_key_files_are_salvaged_into_a_new_ring(ring: Deployment) -> None:
+def test_a_backup_alone_restores_the_data_and_bucket_properties(ring: Deployment) -> None:
     ring.create()
-    ring.run("dynamo backup old --fetch")
-    ring.destroy_hosts(*FIRST)
+    ring.call("bucket", "set", "prices", "--w", "3")
+    lose_every_machine(ring, *FIRST)
     ring.run("rm -r prod")
-    Reader(ring, before={"Create the new ring": ring.deploy}).follow(MOVE, first=6)
+    Reader(ring).follow(WITHOUT_KEYS)
     ring.verify(*FIRST)
+    ring.run("DYNAMO_KEY=new/shop.key dynamo put 7 tea --bucket carts")
+    with ring.client() as kv:
+        assert kv.bucket("prices").properties().w == 3

@@ -6,8 +6,6 @@ The hosts and pip are stand-ins. `tests/system/test_systemd_hosts.py` uses real 
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,37 +17,16 @@ from tests.support.pages import THREE_HOSTS, commands, shell_environment, three_
 from tests.support.procedures import Terminal, section
 from tests.support.releases import RELEASES, code_of
 from tests.support.stand_in_hosts import on_loopback
-from tests.support.upgrade_runbook import (
-    CURRENT,
-    EACH_NODE,
-    PREVIOUS,
-    command_of,
-    follow_the_page,
-    numbered_steps,
-)
+from tests.support.stand_in_pip import install_pip, start_with_release, write_program, write_wheel
+from tests.support.upgrade_runbook import CURRENT, PAGE, PREVIOUS, follow_the_page
 
 pytestmark = pytest.mark.thorough
 
-WHEEL = command_of("Prepare", 5)
-UPGRADE = "\n".join([WHEEL, *(command_of(EACH_NODE, step) for step in numbered_steps(EACH_NODE))])
-TRIAL = ("dynamo-trial/bin/pip", "dynamo-trial/bin/dynamo")
-PROGRAMS = ("dynamo/bin/python", "dynamo/bin/pip", *TRIAL)
-RECORDER = """
-set -e
-record() { echo "$*"; [ "$1" != "$FAILING" ]; }
-ssh() { eval "$2"; }
+BREAKING_PIP = """#!/bin/sh -e
+case $0 in *-trial/*) exit ;; esac
+"$0.real" "$@"
+case "$*" in *-{release}-*) echo '{broken}' > "$HOST/installed" ;; esac
 """
-# A stand-in wheel contains the path of a release's code. Each machine runs the one installed last.
-PIP = """#!/bin/bash -e
-wheel=${{@: -1}}
-cp "${{wheel%[[]*}}" "${{HOST:-{folder}}}/installed"
-echo "Successfully installed dynamo-ring-$(cut -d- -f2 <<< "$wheel")"
-"""
-DYNAMO = """#!/bin/sh
-PYTHONPATH=$(cat "${{HOST:-{folder}}}/installed" 2> /dev/null || echo '{previous}')
-PYTHONPATH=$PYTHONPATH exec '{python}' -P -m dynamo "$@"
-"""
-NEEDS_A_REAL_HOST = re.compile("dynamo-trial|/etc/systemd|daemon-reload|journalctl")
 
 
 class Workstation(Terminal):
@@ -58,26 +35,28 @@ class Workstation(Terminal):
     def __init__(self, folder: Path) -> None:
         environment = shell_environment(folder / "bin", None)
         previous = code_of(RELEASES[PREVIOUS])
-        for release, code in {PREVIOUS: previous, CURRENT: ROOT}.items():
-            (folder / f"dynamo_ring-{release}-py3-none-any.whl").write_text(str(code))
-        for name, text in {"pip": PIP, "dynamo": DYNAMO}.items():
-            program = folder / "bin" / name
-            program.write_text(text.format(folder=folder, previous=previous, python=sys.executable))
-            program.chmod(0o755)
+        write_wheel(folder, PREVIOUS, previous)
+        write_wheel(folder, CURRENT, ROOT)
+        install_pip(folder, [f"10.0.0.{number}" for number in (1, 2, 3)])
+        start_with_release(folder, previous)
         super().__init__(folder, ["bash"], environment | {"DYNAMO_CLUSTER_PARTITIONS": "8"})
         self.expected: dict[str, int | None] = {}
 
     def run(self, command: str, code: int = 0) -> str:
         return super().run(on_loopback(command, self.folder), code)
 
-    def can_run(self, command: str) -> bool:
-        return not NEEDS_A_REAL_HOST.search(command)
-
-    def break_installation(self, number: int) -> None:
-        broken = self.folder / "broken"
+    def break_next_start(self, number: int) -> None:
+        broken, pip = self.folder / "broken", self._pip(number)
         broken.mkdir()
         (broken / "dynamo.py").write_text("raise ImportError")
-        (self.folder / f"hosts/10.0.0.{number}/installed").write_text(str(broken))
+        pip.rename(f"{pip}.real")
+        write_program(pip, BREAKING_PIP.format(release=CURRENT, broken=broken))
+
+    def repair_host(self, number: int) -> None:
+        Path(f"{self._pip(number)}.real").rename(self._pip(number))
+
+    def _pip(self, number: int) -> Path:
+        return self.folder / f"hosts/10.0.0.{number}/opt/dynamo/bin/pip"
 
     def write(self) -> None:
         count = len(self.expected)
@@ -119,36 +98,9 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(workstation: Work
     follow_the_page(workstation)
 
 
-def calls(folder: Path, failing: str = "") -> list[str]:
-    """Run the steps for one node as a script in which one program fails, and return the calls."""
-    names = ("scp", "rm", "cp", "systemctl", "dynamo", *PROGRAMS)
-    functions = "".join(f'{name}() {{ record {name} "$@"; }}\n' for name in names)
-    script = f"FAILING={failing}{RECORDER}{functions}{UPGRADE.replace('/opt/', '')}"
-    done = subprocess.run(["bash", "-c", script], cwd=folder, capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (1 if failing else 0, "")
-    return done.stdout.splitlines()
-
-
-@pytest.mark.parametrize("failing", ["scp", *TRIAL])
-def test_a_missing_or_unusable_wheel_stops_and_replaces_nothing(
-    tmp_path: Path, failing: str
-) -> None:
-    programs = [call.split()[0] for call in calls(tmp_path, failing)]
-    assert programs[-1] == failing
-    assert not {"dynamo", "systemctl", "dynamo/bin/pip"} & {*programs}
-
-
-def test_a_wheel_of_the_installed_version_is_installed_while_the_node_is_stopped(
-    tmp_path: Path,
-) -> None:
-    made = calls(tmp_path)
-    stop, start = (made.index(f"systemctl {verb} dynamo@n1") for verb in ("stop", "start"))
-    installs = [call for call in made if call.startswith("dynamo/bin/pip")]
-    assert "--force-reinstall" in installs[0]
-    assert {*installs} <= {*made[stop:start]}
-
-
 def test_installation_and_upgrade_use_the_same_compiled_wheel() -> None:
     (install,) = commands(section(THREE_HOSTS, "1. Install"))
-    (wheel,) = {*re.findall(r"dynamo_ring-\S+\.whl", install.text + UPGRADE)}
+    (wheel,) = {
+        *re.findall(r"dynamo_ring-\S+\.whl", install.text + section(PAGE, "Rolling upgrade"))
+    }
     assert wheel.startswith(f"dynamo_ring-{CURRENT}-cp3")

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 import select
+import shlex
 import signal
 import subprocess
 import time
@@ -20,6 +21,19 @@ from tests.support.pages import commands
 COMMAND_TIMEOUT_S = 240
 # A command is one line, with any indented lines below it, and the end of its loop.
 STEP = re.compile(r"^([^#\n].*(?:\n  .*)*(?:\ndone)?)\n(?:# (.*)\n)?", re.MULTILINE)
+
+
+# The reader confirms this command at a terminal.
+ASKS = re.compile(r"(?m)^dynamo cluster commit --wait$")
+AT_TERMINAL = (
+    "python -c 'import os, pty, subprocess, sys; typed, stdin = pty.openpty(); "
+    'os.write(typed, b"yes" + os.linesep.encode()); '
+    "sys.exit(subprocess.call(sys.argv[1:], stdin=stdin))'"
+)
+
+
+def _at_terminal(command: str) -> str:
+    return ASKS.sub(rf"{AT_TERMINAL} \g<0>", command)
 
 
 class Step(NamedTuple):
@@ -73,6 +87,7 @@ class Terminal:
         assert self._shell.stdout
         self._count += 1
         began = time.monotonic()
+        command = _at_terminal(command)
         output = self.folder / f"command-{self._count}.out"
         # In a loop, only the last exit code is returned, so the trap reports earlier failures.
         script = f"failed=0; trap 'failed=$?' ERR; {{ {command}\n}} < /dev/null &> '{output}'"
@@ -83,6 +98,16 @@ class Terminal:
         print(f"$ {command}  # {time.monotonic() - began:.1f} s\n{printed}")
         assert exit_code == code, f"{command}\n{printed}"
         return printed
+
+    def interrupt(self, command: str, after: str, delay_s: float = 0) -> None:
+        """Run a command in a process group, and signal that once it has printed this text."""
+        output = shlex.quote(str(self.folder / "interrupted.out"))
+        self.run(  # without `set -m`, a background job ignores SIGINT
+            f"rm -f {output}; set -m; {_at_terminal(command)} &> {output} &\n"
+            f"set +m; until grep -qs {shlex.quote(after)} {output}; do kill -0 $! || break; "
+            f"sleep 0.05; done; sleep {delay_s}; kill -INT -- -$!\n"
+            f"if wait $!; then false; fi; cat {output}"
+        )
 
     def follow(self, procedure: list[Step], codes: dict[str, int] | None = None) -> None:
         """Run the steps and compare their output. `codes` has the commands that must fail."""

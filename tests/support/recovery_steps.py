@@ -53,17 +53,12 @@ def is_shown(shown: str, printed: str) -> bool:
     return bool(re.search(pattern, printed))
 
 
-def with_seeds(configuration: str, seeds: str) -> str:
-    """Edit a configuration file as the page describes, for a node without a zone."""
-    kept = re.sub(r"(?m)^\[\[members\]\]\n(?:\w.*\n)*|^seeds = .*\n", "", configuration)
-    return kept.replace("\n[cluster]\n", f"\n[cluster]\n{seeds}")
-
-
 class Reader:
     """Follows one procedure in a terminal. Steps are identified by any part of their text.
 
     `shift` is for a ring whose nodes all have higher numbers than on the page. A step that says
-    "Repeat steps" does so for the next `others` nodes. `before` has what happens before a step.
+    "Repeat steps" does so for the next `others` nodes. `before` has what happens before a step,
+    and `changes` the text that the reader replaces in commands.
     """
 
     def __init__(
@@ -74,6 +69,7 @@ class Reader:
         skip: Collection[str] = (),
         before: Mapping[str, Callable[[], object]] | None = None,
         checks_output: bool = True,
+        changes: Mapping[str, str] | None = None,
     ) -> None:
         self._terminal = terminal
         self._shift = shift
@@ -81,10 +77,11 @@ class Reader:
         self._skip = skip
         self._before = before or {}
         self._checks_output = checks_output
+        self._changes = changes or {}
 
     def follow(self, heading: str, first: int = 1) -> None:
         steps = procedures()[heading]
-        for part in (*self._skip, *self._before):
+        for part in (*self._skip, *self._before, *self._changes):
             assert any(part in step.text for step in steps), f"no step has {part!r}"
         for step in steps[first - 1 :]:
             self._take(step, self._shift)
@@ -100,14 +97,13 @@ class Reader:
         if any(part in step.text for part in self._skip):
             assert step.text.startswith("If "), f"this step is not optional: {step.text}"
             return
-        if seeds := step.shown("toml"):
-            name = self._terminal.run(f"echo {step.text.split('`')[1]}").strip()
-            file = self._terminal.folder / name
-            file.write_text(with_seeds(file.read_text(), renumbered(seeds.text, self._shift)))
         command, output = step.shown("sh"), step.shown("text")
         if command is None or command.mark.startswith("not run"):
             return
-        text = renumbered(command.text.strip(), shift)
+        text = command.text.strip()
+        for shown, typed in self._changes.items():
+            text = text.replace(shown, typed)
+        text = renumbered(text, shift)
         if command.mark.startswith("may exit"):
             text += f" || test $? = {command.mark[-1]}"
         printed = self._terminal.run(text)

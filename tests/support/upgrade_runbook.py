@@ -1,19 +1,25 @@
-"""Follow the numbered steps of `operating/upgrade.md`, and compare the output that they show."""
+"""Follow the steps of `operating/upgrade.md`, with a failure and an interruption."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Container
 from typing import Protocol
 
 import dynamo
-from tests.support.pages import COMMANDS, DOCS, check_output, commands
+from tests.support.pages import DOCS, commands
+from tests.support.procedures import section
 
 PAGE = DOCS / "operating/upgrade.md"
 CURRENT, PREVIOUS = dynamo.__version__, "0.7.0"
-EACH_NODE, ROLL_BACK = "Upgrade each node", "Roll back a node that does not start"
-DOWNGRADE = "Downgrade the nodes"
-CHECK, START = 4, 11  # steps of EACH_NODE
+
+
+def shown_commands(heading: str) -> list[str]:
+    """Return the commands of a section, for uncompiled wheels."""
+    shown = (block.text.strip() for block in commands(section(PAGE, heading)))
+    return [text.replace("cp311-cp311-linux_x86_64", "py3-none-any") for text in shown]
+
+
+INSTALL, UPGRADE, DOCTOR = shown_commands("Rolling upgrade")
+(DOWNGRADE,) = shown_commands("Downgrade the nodes")
 
 
 class Operator(Protocol):
@@ -21,10 +27,13 @@ class Operator(Protocol):
 
     def run(self, command: str, code: int = 0) -> str: ...
 
-    def can_run(self, command: str) -> bool: ...
+    def interrupt(self, command: str, after: str, delay_s: float = 0) -> None:
+        """Run a command, and press Ctrl-C once it has printed this text."""
 
-    def break_installation(self, number: int) -> None:
-        """Make the next start of this host's node fail."""
+    def break_next_start(self, number: int) -> None:
+        """Make this host's node fail to start with the current release, until it is repaired."""
+
+    def repair_host(self, number: int) -> None: ...
 
     def write(self) -> None:
         """Add, overwrite and delete some keys."""
@@ -33,72 +42,35 @@ class Operator(Protocol):
         """Check every key on all of its replicas."""
 
 
-def numbered_steps(heading: str) -> dict[int, str]:
-    """Return the text of each step between a heading and the next one."""
-    text = re.split(r"\n#+ ", PAGE.read_text("utf-8").split(f"# {heading}\n")[1])[0]
-    parts = re.split(r"(?m)^(\d+)\. ", text)[1:]
-    return dict(zip(map(int, parts[::2]), parts[1::2], strict=True))
-
-
-def command_of(heading: str, step: int) -> str:
-    (block,) = commands(numbered_steps(heading)[step])
-    return block.text.rstrip("\n")
-
-
-def follow(
-    operator: Operator,
-    heading: str,
-    steps: Container[int] | None = None,
-    changes: dict[str, str] | None = None,
-) -> None:
-    """Run the steps with uncompiled wheels. `changes` replaces text in commands and output."""
-    for number, text in numbered_steps(heading).items():
-        for shown, actual in {
-            "cp311-cp311-linux_x86_64": "py3-none-any",
-            **(changes or {}),
-        }.items():
-            text = text.replace(shown, actual)
-        for block in commands(text) if steps is None or number in steps else ():
-            if operator.can_run(block.text):
-                check_output(text, COMMANDS, operator.run(block.text.rstrip("\n")))
-
-
-def for_node(number: int, members: int = 3) -> dict[str, str]:
-    return {"n1": f"n{number}", "10.0.0.1": f"10.0.0.{number}", "all 3 ": f"all {members} "}
-
-
-def fail_and_roll_back(operator: Operator) -> None:
-    follow(operator, EACH_NODE, range(START))
-    operator.break_installation(1)
-    operator.run(command_of(EACH_NODE, START), code=1)
-    operator.write()
-    operator.run(command_of(EACH_NODE, CHECK).replace("$node", "n2"), code=5)
-    follow(operator, ROLL_BACK)
+def check_release(operator: Operator, release: str) -> None:
+    assert f"responding nodes run {release}" in operator.run("dynamo version")
     operator.verify()
-
-
-def upgrade_nodes(operator: Operator, numbers: tuple[int, ...] = (1, 2, 3)) -> None:
-    for number in numbers:
-        follow(operator, EACH_NODE, changes=for_node(number, len(numbers)))
-        operator.write()
-
-
-def downgrade(operator: Operator) -> None:
-    follow(operator, DOWNGRADE, (1, 2, 3))
-    for number in (1, 2, 3):
-        follow(operator, EACH_NODE, changes=for_node(number) | {CURRENT: PREVIOUS})
-        follow(operator, DOWNGRADE, (5,))
-        operator.write()
-    follow(operator, DOWNGRADE, (7,))
 
 
 def follow_the_page(operator: Operator) -> None:
-    """Fail at the first node and roll it back. Then upgrade the ring, and downgrade it."""
+    """Fail at the first host and roll it back. Then upgrade the ring, and downgrade it."""
     operator.write()
-    follow(operator, "Prepare")
-    fail_and_roll_back(operator)
-    upgrade_nodes(operator)
-    follow(operator, "Finish")
-    operator.verify()
-    downgrade(operator)
-    operator.verify()
+    operator.run(INSTALL)
+    operator.break_next_start(1)
+    failure = operator.run(UPGRADE, code=1)
+    assert "The backup is intact" in failure
+    assert "n1 did not start" in failure
+    assert "Restarting n2" not in failure
+    operator.write()
+    operator.run("dynamo-hosts.sh restart", code=1)
+    assert "in sync on all replicas" in operator.run(f"{DOWNGRADE} n1")
+    operator.repair_host(1)
+    check_release(operator, PREVIOUS)
+
+    operator.interrupt(UPGRADE, after="Restarting n2", delay_s=0.7)
+    operator.write()
+    continued = operator.run(UPGRADE)
+    assert "Restarting n1" not in continued
+    assert continued.index("Restarting n2") < continued.index("Restarting n3")
+    operator.run(DOCTOR)
+    check_release(operator, CURRENT)
+
+    operator.run(DOWNGRADE.replace("downgrade", "upgrade"), code=1)
+    operator.write()
+    assert operator.run(DOWNGRADE).count("in sync on all replicas") == 3
+    check_release(operator, PREVIOUS)

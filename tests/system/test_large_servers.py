@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import signal
 from collections.abc import Iterator
@@ -79,19 +78,16 @@ def test_the_steps_of_doctor_separate_the_replicas_of_an_existing_ring(workstati
     init, start, connect, wait, *_ = (x.command for x in steps(PAGE, "Create the ring"))
     workstation.run(init.replace("host 4", "host 2"))
     workstation.run("sed -i /^zone/d prod/*.toml")
-    workstation.run(start.replace("seq 12", "seq 6").replace("(i + 3) / 4", "(i + 1) / 2"))
+    workstation.run(start)
     workstation.run(f"{connect}; {wait}")
     with workstation.client() as kv:
         kv.bucket("earlier").put_many(VALUES).check()
     (finding,) = workstation.replication_findings()
-    seeds = re.search(r"with (seeds = \[.*?\]) in \[cluster\]", finding["fix"])[1]
-    for file in sorted(workstation.folder.glob(f"hosts/*{STATE}/*.toml")):
-        text = file.read_text().partition("\n[[members]]")[0]
-        host = re.search(r'peer = "(.*):', text)[1]
-        text = text.replace("[node]\n", f'[node]\nzone = "{host}"\n')
-        file.write_text(text.replace("[cluster]\n", f"[cluster]\n{seeds}\n"))
-        workstation.run(f"ssh root@{file.parents[3].name} systemctl restart dynamo@{file.stem}")
-        workstation.run(wait)
+    assert "large-servers" in finding["fix"]
+    for number in range(1, 7):
+        name, zone = f"n{number}", f"10.0.0.{(number + 1) // 2}"
+        workstation.run(f"dynamo config init --join prod/n1.toml --members {name} --zone {zone}")
+        workstation.run(f"dynamo-hosts.sh start prod/{name}.toml; dynamo-hosts.sh restart {name}")
     assert "share a host" not in workstation.run("dynamo cluster plan")
     workstation.run("dynamo cluster commit --yes --wait")
     workstation.check_loss_of_host("10.0.0.1")

@@ -9,9 +9,11 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -23,15 +25,18 @@ from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_outpu
 from tests.support.procedures import Terminal, section
 from tests.support.recovery_steps import Reader
 from tests.support.releases import RELEASES
+from tests.support.stand_in_hosts import SCRIPT
 from tests.support.upgrade_runbook import CURRENT, PREVIOUS
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
-SECURITY, CHANGES, BACKUPS, OPERATE = (
+WITHOUT_KEYS = "Restore without the access keys"
+NEW_ADDRESSES = "10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001"
+SECURITY, CHANGES, BACKUPS, OPERATE, RECOVERY = (
     DOCS / f"operating/{name}.md"
-    for name in ("security", "change-the-ring", "backup-and-repair", "operate")
+    for name in ("security", "change-the-ring", "backup-and-repair", "operate", "disaster-recovery")
 )
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
@@ -81,6 +86,30 @@ def build_wheels(folder: Path) -> None:
         subprocess.run([*download, f"{wheel}[metrics]"], check=True)
 
 
+# Overwrites and deletes its keys until a file appears, and fails if a call does.
+WRITER = """
+import json, os, sys, time, dynamo
+values = {}
+with dynamo.connect(timeout=30, wait=60) as kv:
+    carts = kv.bucket("carts")
+    for n in range(1_000_000):
+        key = f"{sys.argv[1]}/{n % 300}"
+        context = carts.read(key).context
+        if n % 7 == 6:
+            carts.delete(key, context=context)
+        else:
+            carts.put(key, str(n), context=context)
+        values[key] = None if n % 7 == 6 else str(n)
+        if os.path.exists("stop-writer"):
+            break
+        time.sleep(0.05)
+print(json.dumps(values))
+"""
+# Keeps a node from starting with one release.
+BREAK = "[Service]\\nRestart=no\\nExecStartPre=sh -c '! ls -d {site}/dynamo_ring-{release}*'\\n"
+SITE = "/opt/dynamo/lib/python3*/site-packages"
+
+
 class Operator(Terminal):
     """Root's shell on the workstation, and the values that the application has written."""
 
@@ -90,19 +119,36 @@ class Operator(Terminal):
         self.hosts = hosts
         self.expected = {"7": "tea"}  # from the guide
         self.members: tuple[int, ...] = MEMBERS
-        self.broken_hosts: list[int] = []  # since the last `verify`
+        self.hosts_of = {number: number for number in MEMBERS}
         self.round = 0
-        self.run("export PATH=/opt/dynamo/bin:$PATH")
+        self.busy = "none"  # the prefix of the keys that a running application changes
+        # The previous release lacks the script.
+        shutil.copy(SCRIPT, hosts.shared)
+        self.run(f"export PATH=/opt/dynamo/bin:$PATH:{hosts.shared} SHOP=shop.key")
 
     def type_in(self, text: str) -> str:
         return self.run(text.rstrip("\n"))
 
-    def can_run(self, command: str) -> bool:
-        return True
+    def break_next_start(self, number: int) -> None:
+        unit = f"/etc/systemd/system/dynamo@n{number}.service.d"
+        text = shlex.quote(BREAK.format(site=SITE, release=CURRENT))
+        self.hosts.run(number, f"mkdir -p {unit}; printf {text} > {unit}/broken.conf")
 
-    def break_installation(self, number: int) -> None:
-        self.hosts.run(number, "rm -r /opt/dynamo/lib/python3*/site-packages/msgspec")
-        self.broken_hosts.append(number)
+    def repair_host(self, number: int) -> None:
+        self.hosts.run(number, "rm /etc/systemd/system/*/broken.conf; systemctl daemon-reload")
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Run an application meanwhile. None of its calls may fail."""
+        self.round += 1
+        self.busy, result = f"{self.round}/", self.folder / "written.json"
+        program = f"python -c {shlex.quote(WRITER)} {self.round} > {result} 2> {result}.log"
+        self.run(f"rm -f stop-writer; {program} & writer=$!")
+        yield
+        self.run(f"touch stop-writer; wait $writer || {{ cat {result}.log; false; }}")
+        self.busy, written = "none", json.loads(result.read_text())
+        print(f"the writer has changed {len(written)} keys")
+        self.expected = {key: value for key, value in (self.expected | written).items() if value}
 
     def install(self, number: int, release: str) -> None:
         self.hosts.run(number, f"cp {self.folder}/wheels/dynamo_ring-{release}-*.whl .")
@@ -111,15 +157,8 @@ class Operator(Terminal):
     def new_host(self, number: int, release: str) -> None:
         self.hosts.boot(number)
         self.install(number, release)
-        if number == WITH_SECOND_DISK:
-            fstab = "echo '/disk /data none bind' >> /etc/fstab"
-            self.hosts.run(number, f"mkdir /disk /data; {fstab}; systemctl daemon-reload")
-            self.hosts.run(number, "mount /data")
-            override = shlex.quote(text_of(THREE_HOSTS, "Use another disk", "ini"))
-            self.hosts.run(number, f"printf %s {override} > override.conf")
-            script = for_host(number, text_of(THREE_HOSTS, "Use another disk"))
-            script = f"set -e; export SYSTEMD_EDITOR='cp /root/override.conf'\n{script}"
-            self.run(f"ssh -tt root@10.0.0.{number} {shlex.quote(script)}")
+        fstab = "echo '/disk /data none bind' >> /etc/fstab"
+        self.hosts.run(number, f"mkdir /disk /data; {fstab}; systemctl daemon-reload; mount /data")
 
     def write(self) -> None:
         """Add 200 keys, and overwrite or delete some of the earlier ones."""
@@ -136,18 +175,19 @@ class Operator(Terminal):
         """Check every key on all of its replicas, the units, and the owner of every file."""
         self.run("dynamo health --wait 120s")
         program = f"python -c {shlex.quote(APPLICATION)}"
-        self.run(f"DYNAMO_KEY=shop.key {program} > {self.folder}/keys.json")
+        self.run(f"DYNAMO_KEY=$SHOP {program} > {self.folder}/keys.json")
         stored = json.loads((self.folder / "keys.json").read_text())
+        stored = {
+            key: siblings for key, siblings in stored.items() if not key.startswith(self.busy)
+        }
         assert stored == {key: [value] for key, value in self.expected.items()}
-        while self.broken_hosts:  # systemd has counted its attempts to start these nodes
-            number = self.broken_hosts.pop()
-            self.hosts.run(number, f"systemctl reset-failed dynamo@n{number}")
         for number in self.members:
+            host = self.hosts_of[number]
             shown = "systemctl show --value -p ActiveState -p UnitFileState -p NRestarts"
-            state = self.hosts.run(number, f"{shown} dynamo@n{number}")
+            state = self.hosts.run(host, f"{shown} dynamo@n{number}")
             assert sorted(state.split()) == ["0", "active", "enabled"]
-            homes = "/var/lib/dynamo" + " /data/*" * (number == WITH_SECOND_DISK)
-            assert self.hosts.run(number, f"find {homes} ! -user dynamo -o ! -group dynamo") == ""
+            others = "find /var/lib/dynamo /data -mindepth 1 ! -user dynamo -o ! -group dynamo"
+            assert self.hosts.run(host, others) == ""
 
 
 @pytest.fixture
@@ -158,7 +198,7 @@ def operator(debian_hosts: DebianHosts) -> Iterator[Operator]:
     terminal.close()
 
 
-def deploy(operator: Operator, release: str) -> str:
+def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND_DISK) -> str:
     operator.install(WORKSTATION, release)
     for number in (1, 2, 3):
         operator.new_host(number, release)
@@ -167,17 +207,17 @@ def deploy(operator: Operator, release: str) -> str:
         lines = for_host(number, text_of(THREE_HOSTS, "2. Configure", "toml"))
         operator.run(f"printf %s {shlex.quote(lines)} > lines")
         operator.run(rf"sed -i '/^\[node\]/r lines' prod/n{number}.toml")
-    setting = for_host(WITH_SECOND_DISK, 'data_dir = "/data/n1"')
-    operator.run(f"sed -i 's|^data_dir.*|{setting}|' prod/n{WITH_SECOND_DISK}.toml")
+    setting = for_host(with_second_disk, 'data_dir = "/data/n1"')
+    operator.run(f"sed -i 's|^data_dir.*|{setting}|' prod/n{with_second_disk}.toml")
     operator.type_in(text_of(THREE_HOSTS, "3. Start the nodes under systemd"))
     return printed + operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
 
 
 def upgrade(operator: Operator) -> None:
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
-    four_nodes = {"all 3 ": "all 4 ", "3 nodes backed up": "4 nodes backed up"}
-    upgrade_runbook.follow(operator, "Prepare", changes=four_nodes)
-    upgrade_runbook.upgrade_nodes(operator, MEMBERS)
+    operator.run(upgrade_runbook.INSTALL)
+    with operator.writing():
+        operator.run(upgrade_runbook.UPGRADE)
     assert PREVIOUS not in operator.run("dynamo version")
 
 
@@ -186,9 +226,7 @@ def rotate_the_secret(operator: Operator) -> None:
     for block in pages.commands(section(SECURITY, "Rotate the ring's secret")):
         operator.type_in(block.text.replace(" shop.key", " shop.key backup.key"))
     operator.run("cmp prod/cluster.secret retired.secret", code=1)
-    for number in MEMBERS:
-        restart = for_host(number, text_of(OPERATE, "Restart a node"), shown=2)
-        assert "HEALTHY" in operator.type_in(restart)
+    operator.type_in(text_of(OPERATE, "Restart a node").replace(" n2", ""))
     Reader(operator).follow("The admin key is lost")  # the spare missed the rotation
 
 
@@ -223,9 +261,10 @@ def replace_a_disk(operator: Operator) -> None:
     advice = operator.run("until ! dynamo health; do sleep 1; done; dynamo status || true")
     assert f"systemctl start {unit}" in " ".join(advice.split())
     assert "node start" not in advice
-    create, _ = for_host(number, text_of(THREE_HOSTS, "Use another disk")).splitlines()
-    operator.hosts.run(number, f"mount /data; {create}")
-    Reader(operator, checks_output=False).follow("A disk is lost")
+    in_place = {" --hosts 10.0.0.4": ""}
+    assert "no disk at /data/" in operator.run("dynamo-hosts.sh start prod/n3.toml", code=1)
+    operator.hosts.run(number, "mount /data")
+    Reader(operator, changes=in_place).follow("A node is lost")
 
 
 def restore_every_machine(operator: Operator, backup: str) -> None:
@@ -233,16 +272,78 @@ def restore_every_machine(operator: Operator, backup: str) -> None:
         operator.hosts.destroy(number)
     for number in MEMBERS:
         operator.new_host(number, CURRENT)
-    before = {"Verify the backup": lambda: operator.run(f"BACKUP={backup}")}
-    reader = Reader(operator, others=3, skip=["cp -p $BACKUP"], before=before, checks_output=False)
-    reader.follow("Every machine is lost")
+    changes = {"restore saved": f"restore {backup}", NEW_ADDRESSES: "10.0.0.1:7001,10.0.0.2:7001"}
+    Reader(operator, skip=["have new addresses"], changes=changes).follow("Every machine is lost")
+
+
+def follow_with_interruption(operator: Operator, page: Path, heading: str, **after: str) -> int:
+    """Follow a procedure, and return its number of commands.
+
+    Each keyword is a word of a command, which is first interrupted after it prints this text.
+    """
+    text = section(page, heading).partition("\n### ")[0]
+    typed = [line for block in pages.commands(text) for line in block.text.splitlines()]
+    for command in typed:
+        for word in after.keys() & command.split():
+            operator.interrupt(command, after.pop(word))
+            command = "dynamo tasks --wait" if word == "commit" else command
+        operator.run(command)
+    assert not after
+    return len(typed)
+
+
+def move_to_new_hosts(operator: Operator, hosts_of: dict[int, int]) -> None:
+    """Destroy the hosts of some nodes, and prepare these hosts for them."""
+    for number in hosts_of:
+        operator.hosts.destroy(operator.hosts_of[number])
+    for host in hosts_of.values():
+        operator.new_host(host, CURRENT)
+        operator.run(f"ssh-keygen -R 10.0.0.{host} || true")
+    operator.hosts_of |= hosts_of
+
+
+def test_a_node_is_added_and_the_ring_is_restarted_despite_interruptions(operator) -> None:
+    deploy(operator, CURRENT, with_second_disk=1)
+    operator.write()
+    operator.new_host(4, CURRENT)
+    with operator.writing():
+        interruptions = {"add": "authorised", "commit": "Committed as task"}
+        assert follow_with_interruption(operator, CHANGES, "Add a node", **interruptions) == 5
+        operator.interrupt("dynamo-hosts.sh restart", after="Restarting n2", delay_s=0.7)
+        operator.run("dynamo-hosts.sh restart")
+    operator.verify()
+    assert operator.hosts.run(4, "ls /data") == "n4\n"
+    assert "draining before shutdown" in operator.hosts.run(2, "journalctl -u dynamo@n2")
+
+
+def test_a_node_and_then_all_machines_are_lost_despite_interruptions(operator) -> None:
+    deploy(operator, CURRENT)
+    operator.members = (1, 2, 3)
+    operator.write()
+    with operator.writing():
+        move_to_new_hosts(operator, {3: 4})
+        interruptions = {"start": "Copying"}
+        assert follow_with_interruption(operator, RECOVERY, "A node is lost", **interruptions) == 4
+    operator.verify()
+
+    restores = {"Every machine is lost": "the backup of n2", WITHOUT_KEYS: "n1 has started"}
+    for heading, after in restores.items():
+        operator.run("rm -rf saved; dynamo backup saved --fetch")
+        move_to_new_hosts(operator, {1: 4, 2: 5, 3: 6})
+        if heading == WITHOUT_KEYS:
+            operator.run("rm -r prod shop.key; SHOP=new/shop.key")
+        assert follow_with_interruption(operator, RECOVERY, heading, restore=after) == 5
+        operator.verify()
+        operator.write()
 
 
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
     deploy(operator, PREVIOUS)
     operator.members = (1, 2, 3)
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
-    upgrade_runbook.follow_the_page(operator)
+    with operator.writing():
+        upgrade_runbook.follow_the_page(operator)
+    operator.verify()
 
 
 @pytest.mark.parametrize("release", [PREVIOUS, CURRENT])
@@ -254,16 +355,13 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
         check_output(THREE_HOSTS.read_text("utf-8"), COMMANDS, printed)
     operator.write()
 
-    operator.new_host(4, release)
-    operator.run("dynamo health --wait 120s")
-    for block in pages.commands(section(CHANGES, "Add a node")):
-        operator.type_in(block.text)
-    operator.verify()
-
     if release == PREVIOUS:
         upgrade(operator)
         operator.type_in(text_of(THREE_HOSTS, "6. Back up"))
-        operator.verify()
+
+    operator.new_host(4, CURRENT)
+    follow_with_interruption(operator, CHANGES, "Add a node")
+    operator.verify()
 
     rotate_the_secret(operator)
     revert_a_secret_file(operator)
