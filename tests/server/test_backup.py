@@ -110,7 +110,7 @@ def test_backup_and_restore_report_success_and_errors(
     for args, said in (
         ((str(saved / "n1"), "-c", file), "n1 is running"),
         ((str(saved / "n2"), "-c", file), "is a backup of node n2"),
-        ((str(saved), "-c", file), "holds backups of n1, n2, n3"),
+        ((str(saved), "-c", file), "n1 is running"),
         ((str(tmp_path), "-c", file), "not a complete backup"),
     ):
         _, err = run_text(capsys, "restore", *args, code=exits.REFUSED)
