@@ -106,7 +106,8 @@ def cluster() -> None:
     """,
     common_help=DISCOVERY_HELP,
 )
-@click.argument("nodes", metavar="NODE...", nargs=-1, required=True)
+@NODE
+@click.argument("others", metavar="[NODE]...", nargs=-1)
 @click.option(
     "--weight", type=WEIGHT, help="The node's share of data, relative to other nodes. Default: 1."
 )
@@ -120,7 +121,8 @@ def cluster() -> None:
 @DRY_RUN
 def join(
     shell: Shell,
-    nodes: tuple[str, ...],
+    node: str,
+    others: tuple[str, ...],
     weight: int | None,
     site: str | None,
     if_needed: bool,
@@ -133,8 +135,9 @@ def join(
 
     The options apply to every NODE. All nodes are checked before any is staged.
     """
+    nodes = node, *others
     contact = _contact_for_join(shell, nodes, dry_run)
-    changes = [membership_change("join", node, weight=weight, site=site) for node in nodes]
+    changes = [membership_change("join", name, weight=weight, site=site) for name in nodes]
     if len(changes) == 1:
         _stage(shell, contact, changes[0], if_needed, dry_run)
         return

@@ -153,16 +153,15 @@ def _create_key(
     dynamo keys admit ring/n4.key ring/n5.key
     """
 )
-@click.argument(
-    "files", nargs=-1, required=True, type=click.Path(path_type=Path), metavar="FILE..."
-)
+@click.argument("file", type=click.Path(path_type=Path), metavar="FILE")
+@click.argument("others", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE]...")
 @click.option(
     "--if-needed",
     is_flag=True,
     help="Skip a key that is already admitted. This is the default for several files.",
 )
 @YES
-def admit(shell: Shell, files: tuple[Path, ...], if_needed: bool, yes: bool) -> None:
+def admit(shell: Shell, file: Path, others: tuple[Path, ...], if_needed: bool, yes: bool) -> None:
     """Authorise the node whose key is in each FILE.
 
     `dynamo config init --join` generates the key files. The nodes can then connect to the ring; use
@@ -174,10 +173,10 @@ def admit(shell: Shell, files: tuple[Path, ...], if_needed: bool, yes: bool) -> 
     from dynamo.admin.key_changes import check_admission
     from dynamo.server.security.keyring import read_key as read_node_key
 
-    nodes = [(name, pair.public) for name, pair in map(read_node_key, files)]
+    nodes = [(name, pair.public) for name, pair in map(read_node_key, (file, *others))]
     contact = choose_contact(shell.connection)
     admitted = check_admission(shell.connection, nodes)
-    if admitted and len(files) == 1 and not if_needed:
+    if admitted and not others and not if_needed:
         raise Refused(
             f"the access key of {nodes[0][0]} is already admitted",
             hint="With --if-needed, this is not an error",
@@ -193,7 +192,7 @@ def admit(shell: Shell, files: tuple[Path, ...], if_needed: bool, yes: bool) -> 
             when = "already" if name in admitted else "now"
             shell.print(f"{escaped(name)} is {when} authorised to connect to the ring.")
     if shell.json:
-        shell.emit(access_keys[0] if len(files) == 1 else {"keys": access_keys})
+        shell.emit({"keys": access_keys} if others else access_keys[0])
 
 
 # --- list -----------------------------------------------------------------------------------------
