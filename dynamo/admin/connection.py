@@ -31,6 +31,7 @@ QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
 HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
+DNS_HINT = "DNS has no address for {}: check the host names and the name servers. "
 DROPPED_HINT = (
     "Connection attempts time out: the machine is down, a firewall drops them, or the node is "
     'short of file descriptors and has logged "too many connections". '
@@ -226,18 +227,20 @@ class AdminConnection:
         """Build the error to raise when none of these nodes responded."""
         from dynamo.admin.node_advice import START, node_advice
         from dynamo.net.launch import Launch
-        from dynamo.net.tcp_probe import NO_RESPONSE
+        from dynamo.net.tcp_probe import NO_RESPONSE, UNRESOLVED
 
         names = list(names)
         if rejection := self._rejection(names):
             return rejection
         silent = f"no response within {self.query_timeout:g} s"
         probes = self.transport.probe(self._addresses_of(names), self.first_timeout)
-        dropped = DROPPED_HINT if NO_RESPONSE in probes.values() else ""
+        causes = DROPPED_HINT if NO_RESPONSE in probes.values() else ""
+        if unresolved := [name for name in names if probes.get(name) == UNRESOLVED]:
+            causes += DNS_HINT.format(", ".join(unresolved))
         return ConnectionFailed(
             f"no node reachable at {', '.join(names)} ({silent})",
             dict.fromkeys(names, silent),
-            hint=f"{dropped}Specify another address with --url or DYNAMO_URL, or "
+            hint=f"{causes}Specify another address with --url or DYNAMO_URL, or "
             f"{node_advice(START, 'a node', Launch())}",
         )
 

@@ -2,7 +2,8 @@
 
 Requests from `local` and the operator commands are rare and small, so each call opens and closes
 its own sockets. A late response can therefore never be mistaken for the response to the next call.
-Timeouts are extended by the time that connecting to a distant node takes (see `net/distances`).
+Timeouts are extended by the time that connecting to a distant node takes (see `net/distances`),
+and by a slow first lookup of a host name.
 
 An `AdminTransport` can be pinned to one ring, so that a command that waits or asks for confirmation
 does not continue on a ring that has been recreated at the same addresses.
@@ -30,7 +31,7 @@ from dynamo.core.base.messages import DENIED, TO_CLIENT, Malformed, Message
 from dynamo.net.addresses import Address
 from dynamo.net.distances import POLL_MS, Distances, GreetingProbes
 from dynamo.net.key_files import ClientKey
-from dynamo.net.resolver import is_name, shared_resolver
+from dynamo.net.resolver import Lookup, is_name, shared_resolver
 from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports, security_mechanism
 
 REQ = 1
@@ -318,6 +319,8 @@ class AdminTransport:
                         sockets[socket], places[name] = name, place
                         self._connect(socket, place)
                         poller.register(socket, zmq.POLLOUT)
+                if any(_lookup(address).is_awaited for address in left.values()):
+                    deadline = time.monotonic() + timeout
                 may_come = len(sockets) + len(left)
                 extra_s = greetings.poll([x for name, x in places.items() if name not in responses])
                 left_ms = int((deadline + extra_s - time.monotonic()) * 1000)
@@ -383,15 +386,19 @@ def _frame(message: Message, pinned: bytes) -> bytes:
     return encode_frame(tag, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
 
 
+def _lookup(address: str) -> Lookup:
+    return shared_resolver().lookup(address, LOOKUP_MAX_AGE_MS)
+
+
 def _resolve(left: dict[str, str]) -> dict[str, str]:
     """Remove the finished lookups from `left` and return their addresses ("" if not found)."""
     resolved = {}
     for name, address in list(left.items()):
         place, done = address, True
         if is_name(address):
-            lookup = shared_resolver().lookup(address, LOOKUP_MAX_AGE_MS)
+            lookup = _lookup(address)
             place, done = lookup.address, lookup.done
-        if done:
+        if place or done:
             resolved[name] = place
             del left[name]
     return resolved

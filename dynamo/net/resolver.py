@@ -5,9 +5,11 @@ the process. Here each lookup has its own thread, and ZeroMQ receives only IP ad
 
   DNS1 `lookup` never blocks. It returns the current result, and callers poll it.
   DNS2 An address has at most one lookup in progress, and the whole process shares the result.
-  DNS3 A lookup cannot be cancelled. After `LOOKUP_TIMEOUT_MS` it is reported as failed and stops
-       delaying other lookups, but a late result is still used.
-  DNS4 A forked child starts with no lookups or results, because it inherits no threads.
+  DNS3 A lookup cannot be cancelled. After `LOOKUP_TIMEOUT_MS` it is overdue and stops delaying
+       other lookups and commands, but a late result is still used.
+  DNS4 A forked child keeps the results, but no lookup in progress, because it inherits no threads.
+  DNS5 A name keeps its last addresses while a lookup is slow or fails temporarily. It loses them
+       when DNS reports that it does not exist.
 
 A name can have several addresses, such as 127.0.0.1 and ::1 for `localhost`. All are tried in
 parallel, and the first to accept a connection is used.
@@ -16,15 +18,23 @@ parallel, and the first to accept a connection is used.
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import selectors
 import socket
 import threading
 import time
 from contextlib import ExitStack
+from itertools import islice
 from typing import Any
 
-LOOKUP_TIMEOUT_MS = 5_000
+log = logging.getLogger("dynamo.dns")
+log.addHandler(logging.NullHandler())  # errors name the cause, so commands need not print it too
+
+# After this time, the last addresses are used. Using them at once would miss a node that has moved.
+SLOW_MS = 200
+LOGGED_MS = 1_000  # a lookup that takes this long is logged as slow
+LOOKUP_TIMEOUT_MS = 7_000  # by default, glibc asks the second name server after 5 seconds
 LOOKUPS_MAX = 16  # concurrent lookups younger than LOOKUP_TIMEOUT_MS
 THREADS_MAX = 128  # including overdue lookups
 CACHED_MAX = 1_024  # cached results
@@ -32,6 +42,7 @@ CONNECT_MS = 2_000  # time for a machine to accept or refuse a connection
 ADDRESSES_MAX = 8  # addresses tried per name
 
 _NO_SUCH_NAME = (socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME))
+_SLOW = "its host name is still being resolved by DNS"
 _SILENT = "no response: the machine may be down or behind a firewall"
 _ERRORS = {
     0: (
@@ -42,6 +53,8 @@ _ERRORS = {
     errno.ETIMEDOUT: _SILENT,
 }
 
+Addresses = dict[str, tuple[int, tuple[Any, ...]]]  # address:port -> family and socket address
+
 
 class Lookup:
     """The result of looking up one host:port."""
@@ -50,9 +63,11 @@ class Lookup:
         "address",
         "addresses",
         "began_ms",
+        "dns_error",
         "done",
         "ended_ms",
         "error",
+        "is_slow",
         "open",
         "probe",
         "thread",
@@ -64,11 +79,19 @@ class Lookup:
         self.probe = probe  # whether it also tries to connect
         self.address = ""  # where to connect, as address:port
         self.open = False  # a connection to `address` was accepted
-        self.addresses: tuple[str, ...] = ()  # all addresses of the name
+        self.addresses: Addresses = {}  # all addresses of the name
         self.thread: threading.Thread | None = None  # runs the lookup
         self.error = ""  # why connections fail, if known
+        self.dns_error = ""  # why the name has no current address; `address` may be an earlier one
+        self.is_slow = False
         self.unknown_host = False  # there is no such host name
         self.done = False  # set last, so a reader that sees it sees all the other fields
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether DNS is slow to give the name's first address, but is not overdue yet."""
+        is_pending = self.dns_error == _SLOW and not self.address
+        return is_pending and _now_ms() - self.began_ms < LOOKUP_TIMEOUT_MS
 
 
 def is_name(address: str) -> bool:
@@ -86,10 +109,11 @@ def is_name(address: str) -> bool:
 class Resolver:
     """Cached lookup results, and the lookups in progress."""
 
-    def __init__(self) -> None:
+    def __init__(self, parent: Resolver | None = None) -> None:
         self.pid = os.getpid()
         self._lock = threading.RLock()  # a signal handler may re-enter `lookup`
-        self._cache: dict[str, Lookup] = {}  # the latest finished lookup per address
+        # The latest finished lookup per address.
+        self._cache: dict[str, Lookup] = dict(parent._cache) if parent else {}
         self._running: dict[str, Lookup] = {}
 
     def lookup(self, address: str, age_ms: int, probe: bool = False) -> Lookup:
@@ -100,25 +124,30 @@ class Resolver:
         """
         since_ms = _now_ms() - age_ms
         with self._lock:
-            lookup = self._cache.get(address)
-            if lookup is not None and lookup.ended_ms >= since_ms and lookup.probe >= probe:
-                return lookup
+            last = self._cache.get(address)
+            if last is not None and last.ended_ms >= since_ms and last.probe >= probe:
+                return last
             running = self._running.get(address)
             # A lookup without a live thread never started: Ctrl-C can interrupt any line.
             if running is not None and running.thread is not None and running.thread.is_alive():
-                return _interim_result(address, running)
+                return _interim_result(address, running, last)
             running = Lookup(probe)
             if not self._can_start(address, running.began_ms):
-                return _interim_result(address, running)
+                # It has waited for as long as no other lookup has made room.
+                running.began_ms = max(x.began_ms for x in [*self._running.values()])
+                return _interim_result(address, running, last)
             running.thread = thread = threading.Thread(
-                target=self._run, args=(address, running), name=f"dynamo {address}", daemon=True
+                target=self._run,
+                args=(address, running, last),
+                name=f"dynamo {address}",
+                daemon=True,
             )
             self._running[address] = running
         try:
             thread.start()
         except RuntimeError:  # an exiting process cannot start threads
-            self._run(address, running)
-        return running if running.done else _interim_result(address, running)
+            self._run(address, running, last)
+        return running if running.done else _interim_result(address, running, last)
 
     def _can_start(self, address: str, now_ms: int) -> bool:
         recent = [s for s in [*self._running.values()] if now_ms - s.began_ms < LOOKUP_TIMEOUT_MS]
@@ -126,9 +155,9 @@ class Resolver:
         most = LOOKUPS_MAX if is_name(address) else LOOKUPS_MAX // 2
         return len(recent) < most and len(self._running) < THREADS_MAX
 
-    def _run(self, address: str, lookup: Lookup) -> None:
+    def _run(self, address: str, lookup: Lookup, last: Lookup | None) -> None:
         try:
-            _resolve(address, lookup)
+            _resolve(address, lookup, last)
         finally:
             with self._lock:
                 lookup.ended_ms = _now_ms()
@@ -148,54 +177,87 @@ def shared_resolver() -> Resolver:
     """The process-wide instance."""
     # Some programs fork without running Python's hooks.
     if not _instance or _instance[0].pid != os.getpid():
-        _instance[:] = [Resolver()]
+        _instance[:] = [Resolver(*_instance)]
     return _instance[0]
 
 
+def _after_fork() -> None:
+    _instance[:] = [Resolver(*_instance)]
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_instance.clear)
+    os.register_at_fork(after_in_child=_after_fork)
 
 
 # --- lookups --------------------------------------------------------------------------------------
 
 
-def _interim_result(address: str, running: Lookup) -> Lookup:
+def _interim_result(address: str, running: Lookup, last: Lookup | None) -> Lookup:
     """Return the interim result of a lookup that is still running."""
     interim = Lookup()
-    if running.addresses:
-        waited_ms = interim.began_ms - running.began_ms
+    waited_ms = interim.began_ms - running.began_ms
+    interim.began_ms = running.began_ms
+    if running.addresses and not running.dns_error:
         interim.error = _SILENT if waited_ms >= CONNECT_MS // 4 else ""
     elif is_name(address):
-        interim.error = "its host name is still being resolved"
+        interim.error = running.dns_error or _SLOW
+        if waited_ms >= SLOW_MS:
+            interim.dns_error = interim.error
+            if last is not None:  # DNS5
+                interim.address, interim.addresses = last.address, last.addresses
     return interim
 
 
-def _resolve(address: str, lookup: Lookup) -> None:
+def is_unknown_host(error: Exception) -> bool:
+    """Whether `getaddrinfo` failed because of the name, and not because of DNS."""
+    if isinstance(error, socket.gaierror):
+        return error.errno in _NO_SUCH_NAME
+    return isinstance(error, ValueError)  # too long, or two consecutive dots
+
+
+def _resolve(address: str, lookup: Lookup, last: Lookup | None) -> None:
     host, _, port = address.rpartition(":")
     try:
         infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except socket.gaierror as error:
+        lookup.addresses = {_format_address(where): (family, where) for family, *_, where in infos}
+    except (OSError, ValueError) as error:
+        lookup.unknown_host = is_unknown_host(error)
+        lookup.error = lookup.dns_error = _failure_text(host, error)
+        if last is not None and not lookup.unknown_host:  # DNS5
+            lookup.addresses = last.addresses
+    lookup.is_slow = _now_ms() - lookup.began_ms >= LOGGED_MS
+    _log_change(host, lookup, last or Lookup())
+    if not lookup.addresses:
         lookup.probe = True  # there is no address to connect to
-        lookup.unknown_host = error.errno in _NO_SUCH_NAME
-        why = str(error.strerror).lower()
-        lookup.error = f"its host name cannot be resolved ({why})"
-        if lookup.unknown_host:
-            lookup.error = f"unknown host name {host!r}"
         return
-    except (OSError, ValueError) as error:  # ValueError: too long, or two consecutive dots
-        lookup.probe = True
-        lookup.unknown_host = isinstance(error, ValueError)
-        lookup.error = f"{host!r} is not a valid host name" if lookup.unknown_host else str(error)
-        return
-    addresses = {
-        _format_address(sockaddr): (family, sockaddr) for family, _, _, _, sockaddr in infos
-    }
-    lookup.addresses = tuple(addresses)
-    lookup.address = lookup.addresses[0]
-    if lookup.probe or len(addresses) > 1:
-        lookup.address, number = _connect_first(dict(list(addresses.items())[:ADDRESSES_MAX]))
+    lookup.address = next(iter(lookup.addresses))
+    if lookup.probe or len(lookup.addresses) > 1:
+        tried = dict(islice(lookup.addresses.items(), ADDRESSES_MAX))
+        lookup.address, number = _connect_first(tried)
         lookup.open = number == 0
         lookup.error = _ERRORS.get(number) or f"unreachable ({os.strerror(number).lower()})"
+        if lookup.dns_error:
+            lookup.error = f"{lookup.dns_error}; at its last address: {lookup.error}"
+
+
+def _failure_text(host: str, error: OSError | ValueError) -> str:
+    if isinstance(error, ValueError):
+        return f"{host!r} is not a valid host name"
+    if is_unknown_host(error):
+        return f"unknown host name {host!r}"
+    return f"its host name cannot be resolved by DNS ({str(error.strerror or error).lower()})"
+
+
+def _log_change(host: str, lookup: Lookup, last: Lookup) -> None:
+    """Log when the lookups of a name begin to fail or to be slow, and when they recover."""
+    if lookup.dns_error:
+        if lookup.dns_error != last.dns_error:
+            kept = "; keeping its last address" if lookup.addresses else ""
+            log.warning("the DNS lookup of %s failed: %s%s", host, lookup.dns_error, kept)
+    elif lookup.is_slow and not last.is_slow:
+        log.warning("the DNS lookup of %s was slow: a name server may be down", host)
+    elif last.dns_error or (last.is_slow and not lookup.is_slow):
+        log.info("the DNS lookup of %s works again", host)
 
 
 def _format_address(sockaddr: tuple[Any, ...]) -> str:
@@ -203,7 +265,7 @@ def _format_address(sockaddr: tuple[Any, ...]) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def _connect_first(addresses: dict[str, tuple[int, tuple[Any, ...]]]) -> tuple[str, int]:
+def _connect_first(addresses: Addresses) -> tuple[str, int]:
     """Return the first address that accepts a connection and 0, or else the first and an errno."""
     failed: dict[str, int] = {}
     with ExitStack() as opened:

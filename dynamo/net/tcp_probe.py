@@ -40,7 +40,7 @@ def probe_ports(addresses: Mapping[str, str], wait_s: float) -> dict[str, str]:
             if is_name(address):
                 lookup = shared_resolver().lookup(address, LOOKUP_AGE_MS)
                 resolved = lookup.address
-                if lookup.unknown_host:
+                if lookup.dns_error and not resolved:
                     outcomes[name] = UNRESOLVED
             if not resolved:
                 continue

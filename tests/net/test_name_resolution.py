@@ -1,4 +1,4 @@
-"""Host name resolution: slow, unknown and changing names, and the resulting errors.
+"""Host name resolution: slow, failing, unknown and changing names, and the resulting errors.
 
 The tests use a fake resolver, so no DNS query leaves this process.
 """
@@ -13,7 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,6 +23,7 @@ import pytest
 import zmq
 
 import dynamo
+from dynamo.admin import transport
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.main import main
 from dynamo.client.drivers import sockets
@@ -32,6 +33,7 @@ from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import Member
 from dynamo.net import resolver as names
 from dynamo.net.addresses import Address
+from dynamo.server.network import discovery
 from dynamo.server.network.peers import Peers
 from dynamo.server.network.sockets import NodeSockets
 from tests.support.client_fakes import FakeRing, ring_is
@@ -48,15 +50,18 @@ class Resolver:
         self.asked: Counter[str] = Counter()
         self.released = threading.Event()
         self.slow_s = 30.0
+        self.fault = ""  # "slow" or "failing", for all names
 
-    def getaddrinfo(self, host: str, port: int, **_: Any) -> list[Any]:
+    def getaddrinfo(self, host: str, port: int, *_: Any, **__: Any) -> list[Any]:
         if host[0].isdecimal() or ":" in host:
             addresses = [host]
         else:
             self.asked[host] += 1
             addresses = self.known.get(host, [])
-            if host.startswith("slow"):
+            if host.startswith("slow") or self.fault == "slow":
                 self.released.wait(self.slow_s)
+            if self.fault == "failing":
+                raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
         if not addresses:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [self._entry(address, port) for address in addresses]
@@ -178,6 +183,136 @@ def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
                 os._exit(code)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         kv.close()
+
+
+# --- the last good address ------------------------------------------------------------------------
+
+
+def finished(address):
+    """Look the address up again, and return the result."""
+    lookups = names.shared_resolver()
+    before = lookups._cache.get(address)
+    lookups.lookup(address, -1)
+    await_(lambda: lookups._cache.get(address) is not before)
+    return lookups._cache[address]
+
+
+@pytest.fixture
+def expiring(monkeypatch):
+    """Makes every cached result too old after a few milliseconds."""
+    for module, name in (sockets, "SEARCH_MS"), (transport, "LOOKUP_MAX_AGE_MS"):
+        monkeypatch.setattr(module, name, 30)
+    monkeypatch.setattr(names, "SLOW_MS", 10)
+
+
+@pytest.mark.parametrize("fault", ["slow", "failing"])
+def test_clients_and_commands_use_the_last_address_while_dns_is_down(resolver, expiring, fault):
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    with FakeRing() as ring:
+        address = Address("ring.test", port_of(ring))
+        finished(str(address))
+        resolver.fault = fault
+        time.sleep(0.05)
+        with dynamo.connect(f"dynamo://{address}", timeout=5) as kv:
+            assert kv.get("a") is None
+        assert list(AdminTransport().ring({"n1": address}, 5.0)) == ["n1"]
+    assert resolver.asked["ring.test"] > 1
+
+
+def test_a_deleted_name_loses_its_address_although_dns_fails_later(resolver):
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    assert finished("ring.test:1").address == "127.0.0.1:1"
+    del resolver.known["ring.test"]
+    assert finished("ring.test:1").address == ""
+    resolver.fault = "failing"
+    assert finished("ring.test:1").address == ""
+
+
+def test_the_last_address_is_not_used_before_a_lookup_is_slow(resolver, monkeypatch):
+    """Otherwise each connection to a node that has moved would first go to its old address."""
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    finished("ring.test:1")
+    resolver.known["ring.test"], resolver.fault = ["127.0.0.2"], "slow"
+    lookups = names.shared_resolver()
+    monkeypatch.setattr(names, "SLOW_MS", 60_000)
+    assert lookups.lookup("ring.test:1", -1).address == ""
+    monkeypatch.setattr(names, "SLOW_MS", 0)
+    assert lookups.lookup("ring.test:1", -1).address == "127.0.0.1:1"
+    resolver.released.set()
+    await_(lambda: lookups.lookup("ring.test:1", 60_000).address == "127.0.0.2:1")
+
+
+def test_a_name_that_waits_for_other_lookups_keeps_its_last_address(resolver, monkeypatch):
+    monkeypatch.setattr(names, "LOOKUPS_MAX", 1)
+    monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 60_000)
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    finished("ring.test:1")
+    lookups = names.shared_resolver()
+    lookups.lookup("slow.test:1", -1)
+    await_(lambda: lookups.lookup("ring.test:1", -1).address == "127.0.0.1:1")
+    assert resolver.asked["ring.test"] == 1
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+def test_a_forked_worker_keeps_the_last_address(resolver):
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    finished("ring.test:1")
+    resolver.fault = "failing"
+    if (child := os.fork()) == 0:
+        try:
+            os._exit(finished("ring.test:1").address != "127.0.0.1:1")
+        finally:
+            os._exit(2)
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
+
+
+def test_a_command_waits_for_a_slow_first_lookup(resolver):
+    resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 1.3
+    with FakeRing() as ring:
+        assert list(AdminTransport().ring({"n1": Address("slow.test", port_of(ring))}, 1)) == ["n1"]
+
+
+def test_a_command_stops_waiting_for_an_overdue_lookup(resolver, monkeypatch, capsys):
+    monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 400)
+    assert main(["status", "--url", "dynamo://slow.test:7001", "--timeout", "300ms"]) != 0
+    assert "DNS has no address for slow.test:7001" in " ".join(capsys.readouterr().err.split())
+
+
+@pytest.mark.parametrize("fault", ["slow", "failing"])
+def test_the_error_of_a_client_names_dns(resolver, fault):
+    resolver.fault = fault
+    with (
+        dynamo.connect("dynamo://ring.test:7001") as kv,
+        pytest.raises(dynamo.ConnectionFailed) as caught,
+    ):
+        kv.get("a")
+    assert "DNS" in caught.value.seeds["ring.test:7001"]
+    assert "name servers" in caught.value.hint
+
+
+def test_a_failure_and_the_recovery_of_dns_are_logged_once(resolver, caplog):
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    with caplog.at_level("INFO", "dynamo.dns"):
+        for resolver.fault in ["", "failing", "failing", "", ""]:
+            finished("ring.test:1")
+    assert [(x.levelname, x.args[0]) for x in caplog.records if x.name == "dynamo.dns"] == [
+        ("WARNING", "ring.test"),
+        ("INFO", "ring.test"),
+    ]
+
+
+def test_a_seed_keeps_its_address_while_dns_fails_but_not_when_deleted(resolver, monkeypatch):
+    monkeypatch.setattr(discovery, "REFRESH_S", 0.005)
+    monkeypatch.setattr(discovery, "RETRY_S", 0.005)
+    resolver.known["seed.test"] = ["127.0.0.2"]
+    settings = SimpleNamespace(members=[], seeds=["seed.test:7101"], peer=Address("127.0.0.1", 1))
+    with closing(discovery.Discovery(settings)) as seeds:
+        await_(seeds.seeds)
+        resolver.fault, asked = "failing", resolver.asked["seed.test"]
+        await_(lambda: resolver.asked["seed.test"] > asked + 1)
+        assert seeds.seeds() == [Address("127.0.0.2", 7101)]
+        resolver.known, resolver.fault = {}, ""
+        await_(lambda: not seeds.seeds())
 
 
 # --- resolution -----------------------------------------------------------------------------------
@@ -349,7 +484,10 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
 # --- between nodes --------------------------------------------------------------------------------
 
 
-def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) -> None:
+@pytest.mark.parametrize("fault", ["slow", "failing"])
+def test_a_peer_is_reached_beside_a_slow_name_and_again_while_dns_is_down(
+    resolver, monkeypatch, fault
+):
     resolver.known["n3.test"] = ["127.0.0.1"]
     context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
     peer = context.socket(zmq.PULL)
@@ -383,6 +521,13 @@ def test_slow_lookup_of_one_peer_does_not_block_other_peers(resolver: Resolver) 
         assert peer.recv() == b"frame"
         await_(lambda: resolver.asked["slow.test"] > 0)
         assert resolver.asked == {"slow.test": 1, "n3.test": 1}
+        monkeypatch.setattr("dynamo.server.network.peers.LOOKUP_AGE_MS", 30)
+        resolver.fault = fault
+        time.sleep(0.05)
+        peers.reconnect()
+        queue = peers.queue("n3", 0)
+        await_(sent)
+        assert peer.recv() == b"frame"
     finally:
         context.destroy(linger=0)
 

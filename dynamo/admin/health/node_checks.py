@@ -42,7 +42,7 @@ PROBE_CAUSES = {
     NO_RESPONSE: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
     REJECTED: "its port is open, but the handshake failed: it may have an outdated secret",
-    UNRESOLVED: "its host name does not resolve from here",
+    UNRESOLVED: "its host name does not resolve from here: it is unknown, or DNS is failing",
 }
 # Nodes reject each other's gossip unless these settings match.
 SHARED_SETTINGS = ("n", "r", "w", "partitions", "first_site")
@@ -364,7 +364,7 @@ def _down_node_fix(survey: Survey, name: str) -> str:
             f"blocking {address}; if not, start the machine, then the node: {start}. {lost}"
         ),
         REJECTED: _secret_fix([name]),
-        UNRESOLVED: f"look up {address.host} on several machines, and fix name resolution. {lost}",
+        UNRESOLVED: f"look up {address.host} on several machines, and fix DNS. {lost}",
     }.get(survey.probes.get(name, ""), f"check the end of its log; {start}. {lost}")
 
 

@@ -1,7 +1,8 @@
 """Resolves a node's seeds and its own address, in threads that repeat the lookups.
 
 The event loop only reads the latest results, so slow DNS never delays it. Each name has its own
-thread and cannot delay the others. A name that stops resolving keeps its last addresses.
+thread and cannot delay the others. A name keeps its last addresses while DNS is failing. A seed
+loses them when its name is deleted.
 
 A node listens on `node.listen` if that is set, and otherwise on the host of `node.client`:
 
@@ -15,6 +16,7 @@ real address. If this machine's name has only loopback addresses, the node liste
 
 from __future__ import annotations
 
+import logging
 import socket
 import threading
 from collections.abc import Iterable
@@ -22,9 +24,11 @@ from contextlib import suppress
 from dataclasses import replace
 
 from dynamo.net.addresses import Address
-from dynamo.net.resolver import is_name
+from dynamo.net.resolver import is_name, is_unknown_host
 from dynamo.server.config import ANY, AUTO, Settings
 from dynamo.server.security.initial_keys import is_loopback
+
+log = logging.getLogger("dynamo.dns")
 
 RETRY_S, REFRESH_S = 0.5, 2.0
 ADDRESSES_MAX = 1_000  # of one name
@@ -49,9 +53,17 @@ class Discovery:
                 self._resolved[host] = [host]
 
     def _refresh(self, host: str) -> None:
+        was_failing = False
         while not self._closed.is_set():
             addresses = _resolve(host)
-            self._resolved[host] = addresses or self._resolved.get(host, [])
+            if addresses is None and not was_failing:
+                log.warning(
+                    "the DNS lookup of %s failed: the name servers are not responding", host
+                )
+            was_failing = addresses is None
+            # The node's own address stays in use for as long as the machine has it.
+            last = self._resolved.get(host, []) if was_failing or host == self._own else []
+            self._resolved[host] = addresses or last
             self._closed.wait(REFRESH_S if addresses else RETRY_S)
 
     def close(self) -> None:
@@ -113,11 +125,12 @@ class Discovery:
         )
 
 
-def _resolve(host: str) -> list[str]:
+def _resolve(host: str) -> list[str] | None:
+    """Return the addresses of a name, or None if DNS is failing."""
     try:
         infos = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-    except (OSError, ValueError):
-        return []
+    except (OSError, ValueError) as error:
+        return [] if is_unknown_host(error) else None
     return sorted({str(where[0]) for *_, where in infos} - {"0.0.0.0"})[:ADDRESSES_MAX]
 
 
