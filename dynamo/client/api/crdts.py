@@ -27,6 +27,7 @@ from dynamo.client.calls.changes import (
     value,
 )
 from dynamo.client.calls.view import Key, View
+from dynamo.client.causality.callers import current_greenlet
 from dynamo.client.errors import WrongType
 from dynamo.client.options import Seconds
 from dynamo.core.values import crdt as cv
@@ -153,8 +154,8 @@ class _Map(_Handle[V, R]):
 
     @staticmethod
     def _who() -> object:
-        """Identify the calling thread or task."""
-        return get_ident()
+        """Identify the calling thread, greenlet or task."""
+        return current_greenlet() or get_ident()
 
     @property
     def value(self) -> V:

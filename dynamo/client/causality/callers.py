@@ -3,7 +3,7 @@
     a session      `kv.with_session(session)`; see `guarantees`
     a request      `with dynamo.request():`, including its tasks, `asyncio.to_thread`, and threads
                    started with `dynamo.in_request(f)`; see `webrequests` for frameworks
-    otherwise      the current thread or asyncio task
+    otherwise      the current asyncio task, greenlet or thread
 
 A thread or task uses its own context for a key until it has not used the key for 30 s
 (`context_cache.ALONE_MS`). After that, or if it never used the key, it uses the latest context that
@@ -40,7 +40,7 @@ class Callers:
     def __init__(self) -> None:
         self.shared = SharedContexts(reset_on_fork(threading.RLock()))
         self._threads = threading.local()
-        # Keyed by id(task). An entry is removed before its id can be reused.
+        # Keyed by the id of a task or greenlet. An entry is removed before its id can be reused.
         self._tasks: dict[int, tuple[ref[Any], CallerContexts]] = {}
         self._modules = 0  # len(sys.modules) at the last check for frameworks
         self.loop: Any = None  # the event loop, if all callers share one
@@ -67,6 +67,9 @@ class Callers:
             if task is not None:
                 held = self._tasks.get(id(task))
                 return self._add_task(task) if held is None else held[1]
+        if "greenlet" in sys.modules and (greenlet := current_greenlet()) is not None:
+            held = self._tasks.get(id(greenlet))
+            return self._add_task(greenlet) if held is None else held[1]
         try:
             own: CallerContexts = self._threads.own
         except AttributeError:
@@ -77,6 +80,16 @@ class Callers:
         number, tasks, contexts = id(task), self._tasks, CallerContexts(self.shared)
         tasks[number] = ref(task, lambda _: tasks.pop(number, None)), contexts
         return contexts
+
+
+def current_greenlet() -> object:
+    """The running greenlet of gevent or eventlet, or None for a thread's main code.
+
+    `threading.local` does not separate greenlets if it was created before the monkey patching.
+    """
+    getcurrent = getattr(sys.modules.get("greenlet"), "getcurrent", None)
+    greenlet = getcurrent and getcurrent()
+    return None if greenlet is None or greenlet.parent is None else greenlet
 
 
 # --- requests -------------------------------------------------------------------------------------

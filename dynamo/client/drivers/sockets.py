@@ -43,6 +43,7 @@ ZeroMQ behaviour that shapes this module:
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -158,6 +159,7 @@ class Sockets:
         self._look_ms = 0  # when to check next for sockets to replace
         self._up: dict[str, int] = {}  # connected address -> since when
         self._down: dict[str, int] = {}  # disconnected address -> since when
+        self._is_unused = True
         self._ring: object = None  # the ring that the sockets were opened for
         self._leaving: dict[str, None] = {}  # former members, closed once they are idle
 
@@ -303,6 +305,10 @@ class Sockets:
             self.engine.lost(now_ms(), address)
 
     def _open(self, address: str) -> zmq.Socket[bytes]:
+        if self._is_unused:
+            # Nodes estimate one clock per sender id, so copies of a memory snapshot need their own.
+            # It never changes after the first frame, because late puts are detected by it.
+            self.engine.id, self._is_unused = f"c{os.urandom(8).hex()}", False
         socket: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         for option, value in (
             (zmq.LINGER, 0),

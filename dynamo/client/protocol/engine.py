@@ -66,6 +66,10 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Malformed, Message
 
+# A put id is a counter, which keeps a client's ids together on a node's disk, and bytes that are
+# drawn when the put starts. Copies of a memory snapshot have the same counter, but other bytes.
+COUNTER_BYTES, RANDOM_BYTES = 6, 10
+
 
 class Engine:
     """All requests of one client. Methods are given the current time and never block."""
@@ -81,11 +85,14 @@ class Engine:
         metrics: ClientMetrics | None = None,
         switch_ring: bool = True,
         site: str = "",
+        random_bytes: Callable[[int], bytes] = bytes,
     ) -> None:
+        """`random_bytes` is for put ids. Only a simulated client can do with the default, zeros."""
         self.id = f"c{rng.getrandbits(64):016x}"
         self.metrics = metrics or ClientMetrics()
         self.stats = self.metrics.events
-        self._put_ids = rng.getrandbits(64) << 64
+        self._puts = rng.getrandbits(64) >> 17  # leaves room to count in `COUNTER_BYTES`
+        self._random_bytes = random_bytes
         self._max_in_flight = max_in_flight
         self._max_queued_bytes = max_queued_bytes
         self._submitted_ms = -1  # the ring's age is checked once per millisecond
@@ -217,8 +224,8 @@ class Engine:
         if self.single.op is not None:
             self.single.hand_over()
         if op.kind is m.Put and not op.put_id:
-            self._put_ids += 1
-            op.put_id = self._put_ids.to_bytes(16, "big")
+            self._puts += 1
+            op.put_id = self._puts.to_bytes(COUNTER_BYTES) + self._random_bytes(RANDOM_BYTES)
         if self._start(now_ms, op, True) and self.single.op is None:
             self._check_ring_age(now_ms)
 
@@ -230,10 +237,13 @@ class Engine:
             self.submit(now_ms, ops[0])
             return
         self.single.hand_over()
+        suffix = b""
         for op in ops:
             if op.kind is m.Put and not op.put_id:
-                self._put_ids += 1
-                op.put_id = self._put_ids.to_bytes(16, "big")
+                if not suffix:
+                    suffix = self._random_bytes(RANDOM_BYTES)
+                self._puts += 1
+                op.put_id = self._puts.to_bytes(COUNTER_BYTES) + suffix
         remaining, ordinary, is_routed = iter(ops), len(ops), False
         ops_max, bytes_max = self._max_in_flight, self._max_queued_bytes
         while (other := self._ordinary.start(now_ms, remaining, ops_max, bytes_max)) is not None:

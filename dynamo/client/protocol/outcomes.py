@@ -39,6 +39,7 @@ RETRIED = frozenset((m.TIMED_OUT, *_NOTHING_DONE))
 ELSEWHERE = frozenset((m.NOT_READY, m.NOT_A_MEMBER))
 _NO_GROUPS = "not a full key"  # how releases before 0.4.0 reject a grouped key
 HANDSHAKE_FAILED = "the port is open, but the handshake failed"  # prefix of a connection failure
+BY_DNS = "resolved by DNS"  # part of a connection failure when DNS is slow or failing
 NO_SITES = "sites need 0.5.0 or later on every node: upgrade first"
 NO_SOCKET = "no socket"  # prefix of a connection failure whose cause is local
 OLD_READ = (
@@ -46,6 +47,11 @@ OLD_READ = (
 )
 _DEGRADE_HINT = ". With {}, unconditional reads and writes use the nodes that respond"
 _PYTHON_HINT = _DEGRADE_HINT.format("always_available=True")
+# A lower consistency level is no remedy, because a coordinator reports missing replicas itself.
+_NO_RESPONSE_HINT = (
+    "Check the nodes, or try a longer timeout. If this machine was just resumed from a pause or a "
+    "snapshot, keep retrying for five seconds"
+)
 STALLED_MS_MIN = 200  # shorter delays are ordinary scheduling noise
 
 
@@ -105,7 +111,7 @@ def _facts(op: Op, now_ms: int) -> dict[str, Any]:
     }
 
 
-def _hint(op: Op) -> str | None:
+def _hint(op: Op, remedy: str) -> str | None:
     if op.maybe_applied and op.at_most_once:
         return (
             f"{errors.MAYBE_APPLIED}, or may be applied later. Read the key before retrying: "
@@ -114,9 +120,9 @@ def _hint(op: Op) -> str | None:
     if op.maybe_applied:
         return (
             f"{errors.MAYBE_APPLIED}, or may still appear later; retrying the same value is safe. "
-            f"Try {_lower(op)}a longer timeout"
+            f"{remedy}"
         )
-    return f"Try {_lower(op)}a longer timeout" if op.kind in (m.Get, m.Range) else None
+    return remedy if op.kind in (m.Get, m.Range) else None
 
 
 def _lower(op: Op) -> str:
@@ -203,7 +209,7 @@ def _timeout(op: Op, now_ms: int, node: NodeState, failed: m.Failed) -> errors.Q
     return errors.QuorumTimeout(
         f"{subject(op)} {outcome} in {now_ms - op.started_ms:,} ms "
         f"({'; '.join(parts) or failed.text})",
-        hint=_hint(op),
+        hint=_hint(op, f"Try {_lower(op)}a longer timeout"),
         **facts,
     )
 
@@ -229,7 +235,7 @@ def expired(
     return errors.QuorumTimeout(
         f"{subject(op)} got no response in {now_ms - op.started_ms:,} ms "
         f"(asked {', '.join(asked) or 'nodes whose connection broke'})",
-        hint=_hint(op),
+        hint=_hint(op, _NO_RESPONSE_HINT),
         required=required(op, ring),
         asked=len(asked),
         **_facts(op, now_ms),
@@ -254,7 +260,9 @@ def unreachable(
         "Check that the nodes are running and that these are their client ports. If the ring "
         "requires authentication, pass key=FILE or set DYNAMO_KEY"
     )
-    if seed is not None:
+    if any(BY_DNS in node.cause for node in nodes):
+        hint = "DNS is slow or failing: check the name servers. connect(..., wait=30) waits for it"
+    elif seed is not None:
         hint = (
             f"{seed.address} responds, but the addresses it lists do not. If it is a tunnel or a "
             f"port-forward, route all requests through it: add via={seed.address}"

@@ -117,7 +117,7 @@ def put_ids_shared_by_clients(patcher: Patcher) -> None:
 
     def init(self: Engine, *args: Any, **how: Any) -> None:
         real(self, *args, **how)
-        self._put_ids = 0
+        self._puts = 0
 
     patcher.set(Engine, "__init__", init)
 
@@ -126,7 +126,7 @@ def put_ids_shared_by_clients(patcher: Patcher) -> None:
 def retried_under_another_id(patcher: Patcher) -> None:
     """Each retry of a put gets a new id, which defeats deduplication."""
     real_message, real_note = Attempt.message, SimClient._note_attempt
-    at = 8  # the highest byte of the counter in an id: 0 for the first attempt
+    at = 8  # a byte after the counter in an id, which is 0 in the simulator
 
     def message(self: Attempt, now_ms: int, version: int, timeout_ms_max: int) -> Any:
         op = self.op
