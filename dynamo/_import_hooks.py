@@ -1,15 +1,18 @@
-"""Loads `_compat` when a program uses a module path or a top-level name of an earlier release."""
+"""Loads `_compat` when a program uses a module path or a top-level name of an earlier release.
+
+Under pytest, it also keeps the package's modules from being compiled again.
+"""
 
 from __future__ import annotations
 
+import os
 import sys
-from functools import partial
+from collections.abc import Sequence
+from functools import cache, partial
 from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from importlib.machinery import ModuleSpec
+from typing import Any
 
 # A `__getattr__` stops CPython from caching the lookups in a module, and every request makes many
 # in these three. Their old names, copied from the table, are defined in advance.
@@ -38,7 +41,22 @@ def install(package: ModuleType) -> None:
     """Install the hooks for the `dynamo` package."""
     # Appended last, so that it only handles modules that no other finder provides.
     sys.meta_path.append(_MovedModuleFinder)
+    if "pytest" in sys.modules:
+        sys.meta_path.insert(0, _WithoutAssertionRewriting)
     package.__class__ = _Package
+
+
+class _WithoutAssertionRewriting:
+    """Finds the package's modules before pytest does, so that their installed bytecode is used.
+
+    pytest rewrites every module of a distribution that has a plugin, even a disabled one.
+    """
+
+    @staticmethod
+    def find_spec(
+        name: str, path: Sequence[str] | None, target: object = None
+    ) -> ModuleSpec | None:
+        return PathFinder.find_spec(name, path) if name.startswith("dynamo.") else None
 
 
 class _MovedModuleFinder:
@@ -54,12 +72,27 @@ class _MovedModuleFinder:
 
 
 def _moved_name(module: str, name: str) -> Any:
-    """A module's `__getattr__`, which finds a top-level name of an earlier release."""
-    if name.startswith("__"):  # the import system and `inspect` probe for these
+    """A module's `__getattr__`, which finds a top-level name of an earlier release.
+
+    A failed lookup imports nothing, because its caller may be iterating over `sys.modules`.
+    """
+    # The import system and `inspect` probe for special names.
+    if name.startswith("__") or f'\n"{module}.{name}" = ' not in _table_text():
         raise AttributeError(f"module {module!r} has no attribute {name!r}")
     from dynamo._compat import moved
 
     return moved.find_name(module, name)
+
+
+@cache
+def _table_text() -> str:
+    """Return the unparsed `moved.toml`, or "" if a bundler has omitted it."""
+    loader: Any = __spec__.loader  # it can also read from a zip file
+    try:
+        path = os.path.join(os.path.dirname(__file__), "_compat", "moved.toml")
+        return str(loader.get_data(path), "utf-8")
+    except (OSError, AttributeError):
+        return ""
 
 
 class _Package(ModuleType):

@@ -4,6 +4,6 @@
     moved        resolves an old path, using that table
     legacy       definitions that have no successor
 
-`dynamo._import_hooks` loads this package only after an import or an attribute lookup has failed.
+`dynamo._import_hooks` loads this package only after an import has failed, or for an old name.
 Nothing else may import it.
 """

@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 import dynamo
+from dynamo import _import_hooks as hooks
 from dynamo._compat import moved
 from tests.compatibility import update_moved
 from tests.support import ROOT
@@ -115,6 +116,26 @@ def test_the_table_is_loaded_only_for_an_old_name():
     assert in_new_process(program) == ["False", "True", "Acceptor"]
 
 
+@pytest.mark.thorough
+@pytest.mark.parametrize(
+    "modules",
+    [
+        "dynamo.client.errors",
+        "dynamo.admin, dynamo.integrations, dynamo.testing, dynamo.sim, dynamo.server.main",
+        "dynamo.core.roster, dynamo.sim.promises",  # the old paths of a module and a package
+    ],
+)
+def test_a_failed_attribute_lookup_imports_nothing(modules):
+    program = f"""if 1:
+        import sys, {modules}
+        before = dict(sys.modules)
+        for module in before.values():
+            assert not hasattr(module, "register_plugins")
+        print(*sys.modules.keys() - before.keys())
+    """
+    assert in_new_process(program) == []
+
+
 def test_modules_on_the_request_path_have_no_getattr():
     program = """if 1:
         import sys, dynamo.core.node, dynamo._import_hooks as hooks
@@ -145,6 +166,8 @@ def test_unknown_name_is_an_attribute_error(name):
 
 
 def test_lookups_fail_normally_in_an_install_without_the_table(monkeypatch, tmp_path):
+    monkeypatch.setattr(hooks, "__file__", str(tmp_path / "_import_hooks.py"))
+    monkeypatch.setattr(hooks, "_table_text", hooks._table_text.__wrapped__)
     monkeypatch.setattr(moved, "files", lambda package: tmp_path)
     monkeypatch.setattr(moved, "table", moved.table.__wrapped__)
     assert not hasattr(import_module("dynamo.core.node"), "nothing")

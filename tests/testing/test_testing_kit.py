@@ -549,7 +549,7 @@ def test_own_bucket(dynamo_kv, dynamo_ring, number):
 """
 
 
-def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
+def of_a_user(tmp_path: Path, text: str, *options: str, plugins: tuple[str, ...] = ()) -> str:
     """Run a user's test file and return the output. `-p` replaces the plugin's entry point."""
     (tmp_path / "test_of_a_user.py").write_text(text)
     (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
@@ -563,6 +563,7 @@ def of_a_user(tmp_path: Path, text: str, *options: str) -> str:
             "--strict-markers",
             "-p",
             "no:cacheprovider",
+            *plugins,
             "-p",
             "dynamo.testing.plugin",
             *options,
@@ -583,6 +584,20 @@ def test_plugin_imports_lazily_and_reports_the_seed_of_a_failure(tmp_path: Path)
     assert "dynamo: dynamo.sim.Ring(nodes=3, seed=" in pytest_run
     assert "faults='mild')   reproduce: pytest --dynamo-seed " in pytest_run
     assert "the history of 'k' in bucket 'default'" in pytest_run
+
+
+def test_pytest_does_not_compile_the_package_again(tmp_path: Path) -> None:
+    text = """
+from importlib.machinery import SourceFileLoader
+
+def test_loader(dynamo_fake):
+    from dynamo.testing import fake
+    assert type(fake.__spec__.loader) is SourceFileLoader
+"""
+    # An early plugin marks the package for rewriting, as pytest does for an installed one.
+    (tmp_path / "early.py").write_text("import pytest; pytest.register_assert_rewrite('dynamo')")
+    pytest_run = of_a_user(tmp_path, text, plugins=("-p", "early"))
+    assert "1 passed" in pytest_run, pytest_run
 
 
 def test_dynamo_seed_option_selects_one_seed(tmp_path: Path) -> None:
