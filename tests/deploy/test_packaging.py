@@ -44,6 +44,12 @@ def test_the_version_is_stated_in_one_place() -> None:
     assert "version" not in PROJECT["project"]
 
 
+def test_setuptools_is_capped_alike_for_isolated_and_compiled_builds() -> None:
+    (requirement,) = PROJECT["build-system"]["requires"]
+    assert ",<" in requirement
+    assert requirement in PROJECT["project"]["optional-dependencies"]["test"]
+
+
 def test_the_licence_that_the_metadata_names_is_there_word_for_word() -> None:
     (text,) = (ROOT / name for name in PROJECT["project"]["license-files"])
     assert PROJECT["project"]["license"] == "Apache-2.0"

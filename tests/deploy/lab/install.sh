@@ -45,9 +45,10 @@ package_index() {
     (cd index/debian && dpkg-scanpackages . > Packages)
     base/opt/python/bin/python - "$project/pyproject.toml" > requirements.txt <<'END'
 import sys, tomllib
-project = tomllib.load(open(sys.argv[1], "rb"))["project"]
+file = tomllib.load(open(sys.argv[1], "rb"))
+project, build = file["project"], file["build-system"]["requires"]
 extras = project["optional-dependencies"]
-print(*project["dependencies"], *extras["metrics"], *extras["web"], "mypy", "setuptools", sep="\n")
+print(*project["dependencies"], *extras["metrics"], *extras["web"], "mypy", *build, sep="\n")
 END
     base/opt/python/bin/python -m pip download -q --dest index/wheels -r requirements.txt
     # host.sh serves the index at this address.
