@@ -10,7 +10,8 @@ from pathlib import Path
 
 from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
-from dynamo.net.key_files import SecretFileError, read_secret, undo_fs_group
+from dynamo.net.key_files import SecretFileError, make_private, read_secret, undo_fs_group
+from dynamo.ownership import file_uid
 from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.security.key_generation import shared_secrets
 from dynamo.server.security.keyring import read_ring_file, update_client_keys
@@ -23,6 +24,16 @@ def restore_modes(path: Path) -> None:
     """Make a ring's private files private again after a mount in a pod with `fsGroup`."""
     for name in (SECRET, CLIENT_FILE, NODES_FILE, "ring.run"):
         undo_fs_group(path / name)
+
+
+def correct_modes(path: Path, has_auth: bool) -> None:
+    """Make this user's private files private again, after a zip file has lost their modes.
+
+    With authentication, the secret and the keys grant access to the ring. They stay refused until
+    their owner has decided whether they were exposed.
+    """
+    for name in ("ring.run",) if has_auth else ("ring.run", SECRET):
+        make_private(path / name, lambda status: status.st_uid == file_uid())
 
 
 def prepare(path: Path, is_new: bool) -> None:

@@ -239,6 +239,7 @@ class RingLifecycle:
 
     def _create(self, copied: bool) -> None:
         entries = self._stored_entries()
+        access_keys.correct_modes(self.path, has_auth=bool(self._key_file))
         if copied:
             ports = iter(free_ports(2 * len(entries)))  # the original may still use its ports
             entries = [x._replace(client_port=next(ports), peer_port=next(ports)) for x in entries]

@@ -11,7 +11,7 @@ import os
 import re
 import shlex
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -113,10 +113,15 @@ def undo_fs_group(path: Path) -> None:
 
     Any other mode is left for `read_secret` to refuse, as is a file that cannot be changed.
     """
+    make_private(path, lambda status: _has_fs_group_mode(path, status))
+
+
+def make_private(path: Path, condition: Callable[[os.stat_result], bool]) -> None:
+    """Remove other users' access if `condition` holds. Ignores symbolic links and errors."""
     with suppress(OSError):
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
-            if _has_fs_group_mode(path, status := os.fstat(descriptor)):
+            if (status := os.fstat(descriptor)).st_mode & 0o077 and condition(status):
                 os.fchmod(descriptor, status.st_mode & 0o700)
         finally:
             os.close(descriptor)

@@ -1,8 +1,9 @@
-"""A ring after its host has changed its files: a mount with `fsGroup`, or a daemonizing program."""
+"""A ring after its host has changed its files: `fsGroup`, a zip file, or a daemonizing program."""
 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -13,6 +14,7 @@ import dynamo
 from dynamo.embedded import access_keys
 from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.net.key_files import SecretFileError, read_secret, write_secret
+from tests.support.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
 
@@ -50,6 +52,55 @@ def test_secret_that_was_exposed_in_another_way_is_still_refused(
     access_keys.restore_modes(tmp_path)
     with pytest.raises(SecretFileError, match="chmod 600"):
         read_secret(file, ())
+
+
+def zip_and_unpack(path: Path, copy: Path) -> None:
+    """Copy a directory without its modes and its empty directories."""
+    shutil.unpack_archive(shutil.make_archive(str(copy), "zip", path), copy)
+    for file in sorted(copy.rglob("*"), reverse=True):
+        file.chmod(0o755 if file.is_dir() else 0o644)
+        if file.is_dir() and not any(file.iterdir()):
+            file.rmdir()
+
+
+@pytest.mark.net
+@on_each_engine
+def test_unzipped_ring_opens_and_makes_its_secret_private(tmp_path: Path) -> None:
+    path, copy = tmp_path / "ring", tmp_path / "copy"
+    with dynamo.local(nodes=1, path=path, partitions=8) as ring, ring.client(timeout=60) as kv:
+        kv["greeting"] = "hello"
+    zip_and_unpack(path, copy)
+    with dynamo.local(path=copy, partitions=8) as ring, ring.client(timeout=60) as kv:
+        assert kv["greeting"] == "hello"
+    assert [(copy / x).stat().st_mode & 0o077 for x in ("cluster.secret", "ring.run")] == [0, 0]
+
+
+@pytest.mark.net
+def test_unzipped_ring_with_authentication_opens_only_after_chmod(tmp_path: Path) -> None:
+    path, copy = tmp_path / "ring", tmp_path / "copy"
+    dynamo.local(nodes=1, path=path, auth=True, partitions=8).open().close()
+    zip_and_unpack(path, copy)
+    with pytest.raises(dynamo.ConfigurationError, match="chmod 600"):
+        dynamo.local(path=copy, partitions=8).open()
+    for file in (copy / "cluster.secret", *copy.glob("*.key")):
+        assert file.stat().st_mode & 0o777 == 0o644
+        file.chmod(0o600)
+    dynamo.local(path=copy, partitions=8).open().close()
+
+
+@pytest.mark.parametrize("case", ["symbolic link", "another owner"])
+def test_mode_of_a_secret_that_is_not_the_rings_own_is_kept(tmp_path: Path, case: str) -> None:
+    (file := tmp_path / "shared").touch()
+    file.chmod(0o644)
+    if case == "symbolic link":
+        (tmp_path / "cluster.secret").symlink_to(file)
+    elif os.geteuid():
+        pytest.skip("needs root")
+    else:
+        os.chown(file, 54_321, -1)
+        (tmp_path / "cluster.secret").hardlink_to(file)
+    access_keys.correct_modes(tmp_path, has_auth=False)
+    assert file.stat().st_mode & 0o777 == 0o644
 
 
 def test_other_secret_files_are_refused_with_advice_on_the_mount_policy(tmp_path: Path) -> None:
