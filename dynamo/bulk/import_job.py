@@ -223,10 +223,13 @@ class ImportJob:
 
     def _add_file_warnings(self) -> None:
         self._explain_wrapper()
-        if self.source.table and (example := self.source.table.escaped_cell):
+        if (table := self.source.table) and (example := table.escaped_cell):
             line, cell = example
-            advice = f"found {cell[:60]}. {escapes.ADVICE}"
-            self.warnings.add("backslash escapes that were not decoded", line, 1, advice)
+            label, advice = "backslash escapes that were not decoded", escapes.ADVICE
+            if table.escape_style == escapes.CQLSH:
+                label = "backslashes that may be escaped only once"
+                advice = escapes.OLD_CQLSH_ADVICE
+            self.warnings.add(label, line, 1, f"found {cell[:60]}. {advice}")
         for name in sorted(self._mapper.unseen):
             advice = "check the spelling in the options"
             self.warnings.add(f"no record has the field {name!r}", 1, 1, advice)

@@ -111,6 +111,7 @@ class CsvTable:
         self.delimiter, self.header_line, self.titled = layout.delimiter, layout.line, layout.titled
         self._line, self._size = 1, 0  # of the record being read
         self._record_lines: list[str] = []
+        self.escape_style = options.escapes
         self._detector = escapes.EscapeDetector(self.delimiter)
         self._rows = self._read(layout)
         self._header = list(options.columns) or next(self._rows, [])
@@ -134,7 +135,7 @@ class CsvTable:
 
     @property
     def escaped_cell(self) -> tuple[int, str] | None:
-        """The line and text of a cell that seems to need the option `escapes`, once it is read."""
+        """The line and text of a cell that seems to need other `escapes`, once it is read."""
         return self._detector.example
 
     def _column_types(self) -> dict[str, str]:
@@ -253,6 +254,8 @@ class CsvTable:
                 if cell != escapes.NULL or self._types.get(name, "auto") == "auto":
                     self._detector.add(self._line, cell, record)
                 continue
+            if style == escapes.CQLSH:
+                self._detector.add_cqlsh(self._line, cell, record)
             check = f"found {cell[:60]}: check that --escapes names the program that wrote the file"
             check += ", or try --escapes backslash" * (style != escapes.BACKSLASH)
             try:

@@ -5,6 +5,9 @@ r"""Backslash escapes in CSV and TSV. Each program writes the text C:\temp diffe
     dsbulk      C:\temp       escapes only inside quotes, as in "C:\\temp, D:"
     postgres    C:\\temp      has no quoting, and writes NULL as \N
 
+On Python before 3.10, the csv module quotes a cell instead of escaping its backslashes, so cqlsh
+writes the style `backslash`.
+
 A file does not show which of them wrote it, so nothing is unescaped unless the user names a style.
 """
 
@@ -19,6 +22,10 @@ END_OF_COPY = r"\."  # follows the rows of a table in the output of pg_dump
 ADVICE = (
     "If the file is from cqlsh, DSBulk or PostgreSQL's COPY, import it with --escapes cqlsh, "
     "dsbulk or postgres. For other programs that escape with a backslash, use --escapes backslash"
+)
+OLD_CQLSH_ADVICE = (
+    "If cqlsh ran on Python before 3.10, such values were decoded wrongly: import the file again "
+    "with --escapes backslash"
 )
 _CONTROL = {"b": "\b", "f": "\f", "n": "\n", "r": "\r", "t": "\t", "v": "\v"}
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
@@ -94,14 +101,14 @@ def _has_escaped_quotes(cell: str) -> bool:
 
 
 class EscapeDetector:
-    r"""Looks for signs of escapes in a file that is read without them.
+    r"""Looks for signs of escapes in a file that is read without them, or of an old cqlsh.
 
     A cell whose quotes are all escaped is enough. Other escapes, such as \\, count only if no cell
     has a backslash that cannot be an escape, as in C:\Users.
     """
 
     def __init__(self, delimiter: str) -> None:
-        self._is_tsv = delimiter == "\t"
+        self._delimiter, self._is_tsv = delimiter, delimiter == "\t"
         self._certain: tuple[int, str] | None = None
         self._likely: tuple[int, str] | None = None
         self._has_other_backslashes = False
@@ -126,3 +133,18 @@ class EscapeDetector:
             pass  # such as JSON, whose escapes are its own
         elif ("\\" in codes or self._is_tsv) and not _WINDOWS_PATH.search(cell):
             self._likely = self._likely or (line, cell)
+
+    def add_cqlsh(self, line: int, cell: str, record: str) -> None:
+        r"""Examine a cell that is read as cqlsh's, for signs of Python before 3.10.
+
+        That quotes every cell with \\. Later versions quote only for a delimiter, so a file in
+        which all such cells have one could be from either.
+        """
+        if "\\" not in _ESCAPE.findall(cell):
+            return
+        if f'"{cell}"' not in record:
+            self._has_other_backslashes = True
+        elif self._delimiter in cell:
+            self._likely = self._likely or (line, cell)
+        else:
+            self._certain = self._certain or (line, cell)

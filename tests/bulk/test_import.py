@@ -355,6 +355,13 @@ def test_escapes_are_kept_with_a_warning_until_their_style_is_named(kv, load):
     load('{"id": 1}', "--key id --escapes cqlsh", exits.USAGE)
 
 
+def test_a_file_from_cqlsh_on_an_old_python_gets_a_warning_with_the_right_option(kv, load):
+    text = 'id,doc\n1,"CORP\\\\tom"\n'
+    assert "--escapes backslash" in " ".join(load(text, "--key id --escapes cqlsh").split())
+    assert "Warnings" not in load(text, "--key id --escapes backslash")
+    assert kv["1"]["doc"] == "CORP\\tom"
+
+
 def test_a_postgresql_null_is_stored_as_none_but_is_not_a_key(kv, load):
     for options in ("--columns key,value", "--columns key,a --key key --value a"):
         load("k\t\\N\n\\N\tv\n", f"--escapes postgres {options}", exits.FAILED)

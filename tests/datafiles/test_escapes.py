@@ -54,6 +54,21 @@ def test_each_style_gives_the_original_text_without_warnings(style):
     assert not any(row.warning for row in rows)
 
 
+@pytest.mark.parametrize(
+    ("cell", "text"),
+    [
+        (r'"CORP\\tom"', r"CORP\tom"),
+        (r'"{\"q\": \"say \\\"hi\\\"\"}"', r'{"q": "say \"hi\""}'),
+        (r'"[1, \"a\\nb\"]"', r'[1, "a\nb"]'),  # a later Python writes a line break like this
+    ],
+)
+def test_a_file_from_cqlsh_on_python_before_3_10_is_reported(cell, text):
+    file = f'id,doc\n1,15\\" x\n2,{cell}\n'
+    assert read(file, escapes="cqlsh")[1] == (3, cell[1:-1])
+    rows, example = read(file, escapes="backslash")
+    assert ([row.value["doc"] for row in rows], example) == (['15" x', text], None)
+
+
 def test_postgresql_nulls_are_none_and_the_end_marker_is_not_a_row():
     text = "1\t\\N\t\\N\n2\t\t7\n\\.\n"
     rows, _ = read(text, escapes="postgres", columns=("id", "a", "b"), types={"b": "int"})
