@@ -24,7 +24,7 @@ from dynamo.gateway import fields, health, offload, openapi, routes
 from dynamo.gateway.access import Clients, Connect, Tokens
 from dynamo.gateway.call import Call, WorkerState
 from dynamo.gateway.errors import http_error
-from dynamo.gateway.metrics import HTTP, WorkerMetrics, counting
+from dynamo.gateway.metrics import FAILED_STATUS, HTTP, WorkerMetrics, counting
 from dynamo.gateway.redis.listener import RedisSettings, serve_redis
 from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.web.application import application, bearer_token
@@ -115,6 +115,7 @@ class Gateway(BaseRoute):
             self.worker.buffered.release(call.buffered)
             if not query.get("wait"):
                 self.worker.metrics.record_duration(HTTP, time.monotonic() - started_s)
+        scope[FAILED_STATUS] = call.failed_status
         if call.degraded:
             response.raw_headers.append((b"dynamo-degraded", b"true"))
         return response

@@ -47,8 +47,9 @@ async def post(call: Call) -> Response:
         await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
     results = [run.outcomes[index] for index in range(len(steps))]
     call.degraded = any(outcome.degraded is True for outcome in results)
-    failed = sum(outcome.error is not UNSET for outcome in results)
-    return json_response(schemas.Outcomes(results=results, failed=failed))
+    failures = [outcome.status for outcome in results if outcome.error is not UNSET]
+    call.failed_status = max(failures, default=0)
+    return json_response(schemas.Outcomes(results=results, failed=len(failures)))
 
 
 async def _steps(view: AsyncBucket[bytes], operations: list[schemas.Operation]) -> list[Step]:

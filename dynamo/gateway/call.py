@@ -35,10 +35,20 @@ class WorkerState:
 class Call:
     """A request's parsed parts. `view` is its bucket or group, with its consistency levels.
 
-    A handler sets `degraded` if its response depends on an operation that lacked a quorum.
+    A handler sets `degraded` if its response depends on an operation that lacked a quorum. It sets
+    `failed_status` if its response is a success that reports a failed operation.
     """
 
-    __slots__ = ("buffered", "degraded", "headers", "query", "receive", "view", "worker")
+    __slots__ = (
+        "buffered",
+        "degraded",
+        "failed_status",
+        "headers",
+        "query",
+        "receive",
+        "view",
+        "worker",
+    )
 
     def __init__(
         self,
@@ -55,6 +65,7 @@ class Call:
         self.receive = receive
         self.buffered = 0
         self.degraded = False
+        self.failed_status = 0
         view: AsyncBucket[bytes] = client
         if "bucket" in query:  # the client rejects a name that is not UTF-8
             view = client._derived(name=query["bucket"].decode(errors="surrogateescape"))

@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from dynamo.web.application import application
 
 PATH = "/metrics"
+FAILED_STATUS = "dynamo.failed_status"  # in an ASGI scope; counted instead of the response's
 HTTP, REDIS = "http", "redis"
 OK, INVALID, INTERNAL_ERROR = "ok", "invalid", "internal_error"
 _HTTP_OUTCOMES = {
@@ -103,7 +104,7 @@ def counting(app: ASGIApp, metrics: WorkerMetrics, ignored_paths: Collection[str
     async def counted(scope: Scope, receive: Receive, send: Send) -> None:
         async def count_and_send(message: Message) -> None:
             if message["type"] == "http.response.start" and scope["path"] not in ignored_paths:
-                metrics.count_http(message["status"])
+                metrics.count_http(scope.get(FAILED_STATUS) or message["status"])
             await send(message)
 
         await app(scope, receive, count_and_send)

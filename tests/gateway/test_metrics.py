@@ -80,6 +80,33 @@ def test_both_protocols_count_failures_while_the_ring_is_unreachable():
         assert outcomes(gateway) == {"http unavailable": 1}
 
 
+def test_commands_of_a_transaction_are_counted_with_their_own_outcomes(ring, kv):
+    with redis_listener(ring.url, {0: kv.name}) as (port, gateway), RedisClient(port) as redis:
+        for command in ("MULTI", "SET k text", "INCR k", "GET k", "EXEC"):
+            redis(*command.split())
+    assert outcomes(gateway) == {"redis ok": 4, "redis invalid": 1}
+
+
+def test_every_command_of_a_failed_transaction_counts_as_an_error():
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        url = f"dynamo://127.0.0.1:{closed.getsockname()[1]}"
+        with redis_listener(url, timeout=0.05) as (port, gateway), RedisClient(port) as redis:
+            for command in ("MULTI", "SET a 1", "SET b 1", "EXEC", "MSET c 1 d 1"):
+                redis(*command.split())
+        assert outcomes(gateway) == {"redis ok": 1, "redis unavailable": 4}
+
+
+def test_a_batch_is_counted_with_the_status_of_its_failed_operation(ring, kv):
+    gateway = gateway_for(ring.url)
+    put = {"op": "put", "key": "k", "value": 1, "if_none_match": "*"}
+    with running(gateway) as url:
+        for _ in range(2):
+            operations = [put, {"op": "get", "key": "missing"}]
+            assert Api(url, kv.name).post("/batch", {"operations": operations}).status == 200
+    assert outcomes(gateway) == {"http ok": 1, "http conflict": 1}
+
+
 def test_workers_are_summed_and_no_status_or_error_code_adds_a_series():
     workers = [WorkerMetrics(), WorkerMetrics()]
     before = samples(format_metrics(families(workers)))

@@ -304,11 +304,16 @@ class Connection(asyncio.Protocol):
 
     def _set_reply(self, slot: Slot, reply: Reply, call: RingCall | None = None) -> None:
         self._stats.total_commands_processed += 1
-        self._worker.metrics.count_redis(reply.code if isinstance(reply, ReplyError) else None)
+        count = self._worker.metrics.count_redis
+        if reply is not replies.QUEUED:  # its outcome is known only after EXEC
+            count(reply.code if isinstance(reply, ReplyError) else None)
         if isinstance(reply, ReplyError):
             self._stats.errors[reply.code] += 1
-            if call is not None and call.is_transaction:
+        if call is not None and call.is_transaction:
+            if isinstance(reply, ReplyError):
                 reply = replies.for_each_command(reply, len(call.requests))
+            for each in cast("list[Reply]", reply):
+                count(each.code if isinstance(each, ReplyError) else None)
         slot.reply = [] if self._is_lost else replies.encode_parts(reply, slot.version)
         size = sum(map(len, slot.reply))
         self._slot_bytes += size - slot.size

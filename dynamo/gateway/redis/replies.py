@@ -16,7 +16,7 @@ from dynamo.client.protocol.outcomes import rename_option
 UNSUPPORTED, UNAVAILABLE, MAYBE_APPLIED = "UNSUPPORTED", "UNAVAILABLE", "MAYBEAPPLIED"
 RING_FAILURES = (UNAVAILABLE, MAYBE_APPLIED)
 MESSAGE_CHARS_MAX = 1_000
-OK = "OK"
+OK, QUEUED = "OK", "QUEUED"
 
 
 class ReplyError(Exception):

@@ -22,6 +22,7 @@ from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.parser import InvalidRequest, OversizedRequest
 from dynamo.gateway.redis.replies import (
     OK,
+    QUEUED,
     Reply,
     ReplyError,
     refused,
@@ -142,7 +143,7 @@ class Session:
         if transaction is not None:
             if transaction.error is None:
                 transaction.add(request)
-            return "QUEUED"
+            return QUEUED
         keys = [] if command.keys is None else request[command.keys]
         return RingCall(
             command.run,
