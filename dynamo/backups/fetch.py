@@ -42,8 +42,10 @@ from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
 from dynamo.fsync import make_directory
 from dynamo.ownership import acting_as, check_links, owner_of
+from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
+    DATA,
     BackupError,
     is_one_run,
     read_manifest,
@@ -77,6 +79,7 @@ class FetchResult:
     displaced: Path | None = None  # where the parts of an incomplete earlier run are now
     transferred_bytes: int = 0
     reused_bytes: int = 0
+    no_reuse_reason: str | None = None  # if it has transferred data, and reused none
     damaged: list[Path] = field(default_factory=list)  # tables of earlier backups
     unchecked: dict[str, str] = field(default_factory=dict)  # why its rows were not read, by node
     retention: Retention = field(default_factory=lambda: Retention([], {}))
@@ -222,7 +225,9 @@ class RunFetch:
         """Fetch and verify the backups that the nodes hold."""
         directory, options, result = self._directory, self._options, self.result
         sources = [] if options.is_full else directories_next_to(directory)
-        earlier, limit = EarlierTables(sources, self._checksums), RateLimit(options.bytes_per_s)
+        uids = {(parts.draft_of(directory / name) / DATA).lstat().st_uid for name in self._held}
+        earlier = EarlierTables(sources, self._checksums, uids)
+        limit = RateLimit(options.bytes_per_s)
         context = FetchContext(self._connection, self._checksums, earlier, limit)
         fetches = {
             name: NodeFetch(context, self._survey.ring.nodes[name], directory / name, held)
@@ -245,6 +250,13 @@ class RunFetch:
         result.transferred_bytes = sum(fetch.transferred_bytes for fetch in fetches.values())
         result.reused_bytes = sum(fetch.reused_bytes for fetch in fetches.values())
         result.damaged = sorted(earlier.damaged)
+        if result.transferred_bytes and not result.reused_bytes:
+            if options.is_full:
+                result.no_reuse_reason = "--full was given"
+            elif any(is_table(name) for x in fetches.values() for name in x.held["files"]):
+                result.no_reuse_reason = earlier.explain_no_reuse()
+            else:
+                result.no_reuse_reason = "only the tables of RocksDB can be reused"
 
     def _fetch_round(
         self, fetches: Mapping[str, NodeFetch], report: Callable[[], None], may_publish: bool

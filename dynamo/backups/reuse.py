@@ -6,9 +6,8 @@ names again. Only fetched backups are sources: the others may be links to a runn
 
 from __future__ import annotations
 
-import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -16,7 +15,7 @@ from typing import NamedTuple
 from dynamo.backups import directory as parts
 from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
-from dynamo.ownership import file_uid
+from dynamo.ownership import Owner
 from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.manifest import snapshot_ms
 from dynamo.storage.contract import is_machine_fault
@@ -32,10 +31,16 @@ class _Source(NamedTuple):
 
 
 class EarlierTables:
-    """The tables of the backups in some directories. Any thread may call its methods."""
+    """The tables of the backups in some directories. Any thread may call its methods.
 
-    def __init__(self, directories: list[Path], checksums: TableChecks) -> None:
-        self._checksums, self._uid = checksums, file_uid()
+    `uids` are the owners of the new drafts. On a file share, they may differ from this user.
+    """
+
+    def __init__(
+        self, directories: list[Path], checksums: TableChecks, uids: Collection[int]
+    ) -> None:
+        self._checksums, self._uids = checksums, uids
+        self._ignored = ""  # describes the last directory or table of another user
         self._sources: dict[_Content, list[_Source]] = {}  # the newest first
         self._decoded: set[_Content] = set()  # an earlier command has checked their rows
         self.damaged: set[Path] = set()  # the tables that do not match their checksums
@@ -52,15 +57,27 @@ class EarlierTables:
     def _parts_in(self, directory: Path) -> Iterator[tuple[Path, reports.BackupNote, bool]]:
         """Yield the folder and note of each part and draft, and whether it is a draft."""
         with suppress(OSError):
-            if self._is_own(directory.lstat(), stat.S_IFDIR):
+            if directory.name != "lost+found" and self._is_own(directory, stat.S_IFDIR):
                 for name, note in parts.read_parts(directory).items():
                     yield directory / name, note, False
                 for name, held in parts.read_drafts(directory).items():
                     yield parts.draft_of(directory / name), held, True
 
-    def _is_own(self, status: os.stat_result, kind: int) -> bool:
+    def _is_own(self, path: Path, kind: int) -> bool:
         """Another user could change a linked table later, or claim that it was decoded."""
-        return stat.S_IFMT(status.st_mode) == kind and status.st_uid == self._uid
+        status = path.lstat()
+        if stat.S_IFMT(status.st_mode) != kind:
+            return False
+        if status.st_uid not in self._uids:
+            user = Owner(status.st_uid, status.st_gid).user
+            self._ignored = f"; {path} was ignored, because it belongs to another user ({user})"
+        return status.st_uid in self._uids
+
+    def explain_no_reuse(self) -> str:
+        """Return why `find` has returned no table."""
+        if any(not x.is_draft for sources in self._sources.values() for x in sources):
+            return f"earlier backups have no usable table in common with this one{self._ignored}"
+        return f"no fetched backup with tables was found next to this one{self._ignored}"
 
     def is_decoded(self, file: reports.BackupFile) -> bool:
         """Whether the rows of a table with this checksum were found intact."""
@@ -70,7 +87,7 @@ class EarlierTables:
         """Return a table that has just been read and matches a checksum, if there is one."""
         for path, is_draft in self._sources.get(_content(expected), ()):
             try:
-                if not self._is_own(path.lstat(), stat.S_IFREG):
+                if not self._is_own(path, stat.S_IFREG):
                     continue
                 if self._checksums.matches(path, expected):
                     return path

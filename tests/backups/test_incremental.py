@@ -7,6 +7,7 @@ import json
 import os
 import random
 import shutil
+from pathlib import Path
 
 import pytest
 
@@ -71,7 +72,8 @@ def test_a_wrong_recorded_hash_does_not_make_a_table_damaged(job: NightlyJob) ->
 def test_a_full_backup_shares_nothing(job: NightlyJob, monkeypatch: pytest.MonkeyPatch) -> None:
     job.fetch("1")
     decoded = calls_to(monkeypatch, check, "check_rows")
-    assert job.fetch("2", "--full")["reused_bytes"] == 0
+    result = job.fetch("2", "--full")
+    assert (result["reused_bytes"], result["no_reuse_reason"]) == (0, "--full was given")
     assert {table.path.stat().st_nlink for table in tables_of(job.saved / "2")} == {1}
     assert len(decoded) == 3
 
@@ -100,6 +102,7 @@ def test_tables_of_a_recreated_ring_are_not_matched_by_name(job: NightlyJob) -> 
     result = job.fetch("2")
     assert job.largest_table("2").name in {x.path.name for x in tables_of(job.saved / "1")}
     assert (result["reused_bytes"], result["damaged"]) == (0, [])
+    assert "in common" in result["no_reuse_reason"]
 
 
 def test_a_damaged_table_is_fetched_again_and_its_backups_are_named(job: NightlyJob) -> None:
@@ -181,10 +184,30 @@ def test_a_bad_sector_on_a_node_does_not_outlast_its_stored_checksum(job: Nightl
 def test_backups_on_nodes_and_of_other_users_are_not_sources(job: NightlyJob) -> None:
     job.run("backup", job.saved / "on-nodes")
     assert is_store(job.saved / "on-nodes/n1/data")
-    assert job.fetch("1")["reused_bytes"] == 0
+    first = job.fetch("1")
+    assert first["reused_bytes"] == 0
+    assert "no fetched backup" in first["no_reuse_reason"]
     if os.geteuid() == 0:
         os.chown(job.saved / "1", 1234, 1234)
-        assert job.fetch("2")["reused_bytes"] == 0
+        second = job.fetch("2")
+        assert second["reused_bytes"] == 0
+        assert str(job.saved / "1") in second["no_reuse_reason"]
+
+
+@pytest.mark.thorough
+def test_tables_are_reused_on_a_share_that_maps_owners(
+    job: NightlyJob, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lstat_on_share(path: Path) -> os.stat_result:
+        status = os.lstat(path)
+        is_mapped = path.is_relative_to(job.saved)
+        return os.stat_result((*status[:4], 65_534, *status[5:])) if is_mapped else status
+
+    job.fetch("1")
+    monkeypatch.setattr(Path, "lstat", lstat_on_share)
+    result = job.fetch("2")
+    assert result["reused_bytes"] == sum(x.path.stat().st_size for x in tables_of(job.saved / "1"))
+    assert result["no_reuse_reason"] is None
 
 
 @pytest.mark.thorough

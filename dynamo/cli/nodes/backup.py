@@ -128,6 +128,7 @@ def _backup_json(into: Path, result: FetchResult) -> dict[str, Any]:
         "displaced": result.displaced and str(result.displaced),
         "transferred_bytes": result.transferred_bytes,
         "reused_bytes": result.reused_bytes,
+        "no_reuse_reason": result.no_reuse_reason,
         "damaged": [str(path) for path in result.damaged],
         "unchecked": result.unchecked,
         "deleted": [str(path) for path in result.retention.deleted],
@@ -191,6 +192,8 @@ def _print_success(shell: Shell, result: FetchResult, fetch: bool) -> None:
         shell.print(f"{count} backed up to this machine, and {checked}.")
         transferred, reused = size_text(result.transferred_bytes), size_text(result.reused_bytes)
         shell.print(f"Transferred {transferred}, and reused {reused} from earlier backups.")
+        if result.no_reuse_reason:
+            shell.print(f"Nothing was reused: {result.no_reuse_reason}.")
     else:
         shell.print(
             f"{count} backed up. Each backup is on its node's machine, and is lost with it."
