@@ -149,18 +149,22 @@ def _find_shared_shortages(bodies: Mapping[str, bytes], into: str) -> dict[str, 
 
     Some of them would otherwise succeed, and fill the disk with parts of an incomplete backup.
     """
-    by_disk: dict[str, dict[str, reports.PreparedBackup]] = {}
+    data_dirs = "the nodes' data directories"
+    by_disk: dict[str, list[tuple[str, str, reports.PreparedBackup]]] = {}
     for name, body in bodies.items():
-        if (prepared := json.loads(body)) and prepared["copy_bytes"]:
-            by_disk.setdefault(prepared["disk"]["id"], {})[name] = prepared
+        prepared = json.loads(body)
+        for place, copy in ((into or data_dirs, prepared), (data_dirs, prepared.get("checkpoint"))):
+            if copy and copy["copy_bytes"]:
+                by_disk.setdefault(copy["disk"]["id"], []).append((name, place, copy))
     errors: dict[str, str] = {}
-    for nodes in by_disk.values():
-        needed = sum(x["copy_bytes"] for x in nodes.values())
-        free = min(x["disk"]["free_bytes"] for x in nodes.values())
-        keep = max(x["disk"]["keep_bytes"] for x in nodes.values())
-        if len(nodes) > 1 and free < needed + keep:
-            why = reports.no_space_text(into or "the nodes' data directories", needed, free, keep)
-            errors |= dict.fromkeys(nodes, why)
+    for entries in by_disk.values():
+        nodes, places, copies = zip(*entries, strict=True)
+        needed = sum(x["copy_bytes"] for x in copies)
+        free = min(x["disk"]["free_bytes"] for x in copies)
+        keep = max(x["disk"]["keep_bytes"] for x in copies)
+        if len({*nodes}) > 1 and free < needed + keep:
+            where = " and ".join(dict.fromkeys(places))
+            errors |= dict.fromkeys(nodes, reports.no_space_text(where, needed, free, keep))
     return errors
 
 

@@ -74,6 +74,25 @@ def test_nodes_that_share_a_disk_copy_only_if_all_fit(job: NightlyJob, disk: Sha
     job.run("backup", job.saved / "2", "--node", "n1")
 
 
+@pytest.mark.parametrize("options", [(), ("--fetch",)], ids=["on the nodes", "fetched"])
+def test_a_checkpoint_without_hard_links_begins_only_if_its_copy_fits(
+    job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
+) -> None:
+    monkeypatch.setattr(writing, "_link_errno", lambda *_: errno.ENOTSUP)
+    checkpoints, stage = [], writing._Staged.__init__
+    monkeypatch.setattr(writing._Staged, "__init__", lambda *x: checkpoints.append(stage(*x)))
+    sizes = [job.ring.machines[name]._store.disk_bytes() for name in NAMES]
+    # Each node's copies fit, but not those of all. A fetch makes one on the node, not two.
+    disk.room = sum(sizes) * (1 if options else 2) * 3 // 4
+    assert [*job.run("backup", job.saved / "1", *options, code=5).json["missing"]] == NAMES
+    disk.room = 1_000
+    result = job.run("backup", job.saved / "2", "--node", "n1", *options, code=5)
+    assert "no hard links" in result.json["missing"]["n1"]
+    assert checkpoints == []
+    disk.room = 1 << 30
+    job.run("backup", job.saved / "3", *options)
+
+
 def test_a_copy_stops_when_the_disk_fills_meanwhile(
     job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,7 +2,8 @@
 
     PREPARE   until its snapshot for the run `id`, the node removes no data that other nodes have.
               It responds once its store can take one quickly. `file` is the destination, if that
-              is on the node. The response says how much it will copy, and to which disk
+              is on the node. The response says how much it will copy, and to which disk.
+              Its `checkpoint` describes a first copy, in a data directory without hard links
     CANCEL    ends that without a snapshot. So does a restart, or `PREPARED_MS`
     (none)    writes a backup to `path`
     TAKE      writes a backup into the data directory, and responds with its id, and the size and
@@ -43,6 +44,7 @@ from dynamo.server.backups.writing import (
     Flushes,
     Snapshots,
     check_unused,
+    checkpoint_copies_tables,
 )
 from dynamo.server.config import Settings
 from dynamo.storage.disk_store import DiskStore
@@ -135,7 +137,7 @@ class BackupDownload:
         data_dir, workspace_bytes = self._settings.data_dir, workspace_of(self._store)
         store_bytes = self._store.disk_bytes() if isinstance(self._store, DiskStore) else 0
 
-        def wait() -> reports.PreparedBackup:
+        def wait() -> dict[str, object]:
             if request.file:  # not in the event loop, because that disk may be unresponsive
                 _check_no_run(Path(request.file, self._settings.name))
             for _ in range(FLUSH_POLLS):
@@ -143,9 +145,13 @@ class BackupDownload:
                     break
                 sleep(FLUSH_POLL_S)
             folder = Path(request.file or data_dir)
-            is_linked = not isinstance(self._store, Snapshots) and is_same_mount(folder, data_dir)
+            is_moved = not isinstance(self._store, Snapshots) and is_same_mount(folder, data_dir)
             disk = describe_disk(folder, data_dir, workspace_bytes)
-            return {"disk": disk, "copy_bytes": 0 if is_linked else store_bytes}
+            response = {"disk": disk, "copy_bytes": 0 if is_moved else store_bytes}
+            if store_bytes and checkpoint_copies_tables(self._store, data_dir):
+                disk = describe_disk(data_dir, data_dir, workspace_bytes)
+                response["checkpoint"] = reports.PreparedBackup(disk=disk, copy_bytes=store_bytes)
+            return response
 
         self._runner.run(client, request.req, wait)
 

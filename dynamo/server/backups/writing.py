@@ -12,11 +12,13 @@ draft after a failure, or at its next start.
 
 A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
 hints. On the same file system RocksDB's tables are hard links, which take no extra space until the
-store replaces them. A SQLite database is copied.
+store replaces them. Where the data directory has no hard links, RocksDB copies them during the
+checkpoint. A SQLite database is copied.
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import json
 import logging
@@ -51,10 +53,17 @@ from dynamo.server.backups.manifest import (
     BackupError,
     read_restored,
 )
-from dynamo.server.backups.space import copy_files, describe_disk, require_space, workspace_of
+from dynamo.server.backups.space import (
+    NoSpace,
+    copy_files,
+    describe_disk,
+    require_space,
+    workspace_of,
+)
 from dynamo.server.config import ConfigError, Settings, is_fileless, read_file
 from dynamo.server.security.keyring import RingSecret
 from dynamo.storage import Store, StoreError
+from dynamo.storage.disk_store import DiskStore
 
 log = logging.getLogger("dynamo.server")
 
@@ -150,9 +159,11 @@ def begin(
     if not Path(order.into).is_absolute():
         raise BackupError(f"{order.into!r} is not an absolute path")
     began = _Start(time.monotonic(), ring_ms or time.time_ns() // 1_000_000)
-    checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store, so never copied
+    checkpoint = settings.data_dir / STAGING_DIR  # on the file system of the store
     try:
         shutil.rmtree(checkpoint, ignore_errors=True)  # left by a node that crashed during a backup
+        if isinstance(store, DiskStore) and checkpoint_copies_tables(store, settings.data_dir):
+            _require_space_for_tables(store, settings.data_dir)
         snapshot = store.snapshot() if isinstance(store, Snapshots) else _Staged(store, checkpoint)
     except OSError as error:
         raise _cannot_write(checkpoint, error) from None
@@ -160,6 +171,41 @@ def begin(
         raise BackupError(str(error)) from None
     writer = _Writer(snapshot, order, settings, workspace_of(store))
     return partial(writer.finish, file, secret_in_use, contents, began)
+
+
+def checkpoint_copies_tables(store: object, data_dir: Path) -> bool:
+    """Whether a checkpoint would copy the tables, because `data_dir` has no hard links.
+
+    It tries a link in the staging directory, so no backup may be running.
+    """
+    if isinstance(store, Snapshots):
+        return False
+    folder = data_dir / STAGING_DIR
+    try:
+        folder.mkdir(mode=0o700)
+        (folder / "probe.sst").touch()
+        code = _link_errno(folder / "probe.sst", folder / "link.sst")
+    except OSError:
+        return False  # the checkpoint reports it
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+    return code in (errno.ENOTSUP, errno.EXDEV)  # any other error makes RocksDB fail
+
+
+def _link_errno(source: Path, target: Path) -> int:
+    """Call link(2) as RocksDB does, and return its error number or 0. `os.link` calls linkat(2)."""
+    failed = ctypes.CDLL(None, use_errno=True).link(bytes(source), bytes(target))
+    return ctypes.get_errno() if failed else 0
+
+
+def _require_space_for_tables(store: DiskStore, data_dir: Path) -> None:
+    """Check the space in advance, because RocksDB's copy cannot be interrupted."""
+    keep_bytes = describe_disk(data_dir, data_dir, workspace_of(store))["keep_bytes"]
+    try:
+        require_space(data_dir, store.disk_bytes(), keep_bytes)
+    except NoSpace as error:
+        why = "the data directory has no hard links, so a backup first copies the tables there"
+        raise NoSpace(f"{why}; {error}") from None
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:
