@@ -85,7 +85,7 @@ from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation, with_current_secret
-from dynamo.server.startup import huge_pages, launch_detection, site_seeds
+from dynamo.server.startup import launch_detection, site_seeds
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.memory_pid import record_pid
 from dynamo.server.startup.start_check import StartCheck
@@ -593,7 +593,6 @@ def _tune_gc() -> None:
     full collection traverses every table of the ring.
     """
     gc.collect()
-    huge_pages.collapse_heap()
     gc.freeze()
     gc.set_threshold(20_000, 20, 50)
 

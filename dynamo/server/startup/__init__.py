@@ -5,5 +5,4 @@ site_seeds        keeps nodes that lost their disks from creating their ring aga
 start_check       finds changes to a running node's files that would stop its next start
 memory_check      compares the settings with the memory that `memory_limit` finds
 memory_pid        the pid file of an in-memory node
-huge_pages        moves long-lived objects to huge pages
 """
