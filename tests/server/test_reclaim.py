@@ -156,13 +156,15 @@ def test_a_cramped_store_is_compacted_after_overwrites(store, cramped, added, st
     assert store.started_by(0) == started
 
 
-def test_a_failed_compaction_is_retried_after_more_deletes(store):
+def test_a_failed_compaction_is_retried_once_and_then_after_more_deletes(store):
     store.object_bytes = -30 * MIB
     store.started_by(0)
     store.jobs[0].running, store.jobs[0].error = False, "does not fit"
-    assert [store.started_by(second) for second in (1, 100)] == [1, 1]
+    assert [store.started_by(second) for second in (1, 4, 5)] == [1, 1, 2]
+    store.jobs[1].running, store.jobs[1].error = False, "does not fit"
+    assert [store.started_by(second) for second in (6, 100)] == [2, 2]
     store.object_bytes = -34 * MIB
-    assert store.started_by(101) == 2
+    assert store.started_by(101) == 3
 
 
 def put_rows(store, space, count, size):

@@ -81,7 +81,7 @@ class Reclaimer:
         self._sampled_object_bytes = self._sampled_net_bytes = 0
         self._job: Job | None = None
         self._requested = False
-        self._was_full = False
+        self._was_full = self._should_retry = False
         self._sample_ms = self._check_ms = self._began_ms = self._resume_ms = 0
         self._bytes_before = 0
         # The size on disk beyond the data after the previous compaction.
@@ -158,7 +158,7 @@ class Reclaimer:
             if not is_urgent and (self._error or not is_critical):
                 return []
         was_full, self._was_full = self._was_full, full
-        if full and (not was_full or new_bytes):
+        if self._should_retry or (full and (not was_full or new_bytes)):
             return [None]
         if was_full and not full and self._error:  # there may be enough space now
             return [None]
@@ -181,6 +181,8 @@ class Reclaimer:
 
     def _finish(self, store: Compactable, error: str, now_ms: int) -> None:
         self._job, self._error = None, error
+        # Retry once, because a job of RocksDB's own may have used the free space only briefly.
+        self._should_retry = bool(error) and not self._should_retry
         self._finished += 1
         store.obsolete.end_compaction(failed=bool(error))
         self._left_bytes = self._left_bytes if error else 0
