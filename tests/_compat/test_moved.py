@@ -121,6 +121,7 @@ def test_the_table_is_loaded_only_for_an_old_name():
     "modules",
     [
         "dynamo.client.errors",
+        "dynamo.core.hints",
         "dynamo.admin, dynamo.integrations, dynamo.testing, dynamo.sim, dynamo.server.main",
         "dynamo.core.roster, dynamo.sim.promises",  # the old paths of a module and a package
     ],

@@ -718,6 +718,7 @@ class PreparedBackup(TypedDict):
 
     disk: BackupDisk
     copy_bytes: int
+    checkpoint: NotRequired[PreparedBackup]  # a first copy, in a data directory without hard links
 
 
 class HeldBackup(Backup):

@@ -137,7 +137,7 @@ class BackupDownload:
         data_dir, workspace_bytes = self._settings.data_dir, workspace_of(self._store)
         store_bytes = self._store.disk_bytes() if isinstance(self._store, DiskStore) else 0
 
-        def wait() -> dict[str, object]:
+        def wait() -> reports.PreparedBackup:
             if request.file:  # not in the event loop, because that disk may be unresponsive
                 _check_no_run(Path(request.file, self._settings.name))
             for _ in range(FLUSH_POLLS):
@@ -147,7 +147,7 @@ class BackupDownload:
             folder = Path(request.file or data_dir)
             is_moved = not isinstance(self._store, Snapshots) and is_same_mount(folder, data_dir)
             disk = describe_disk(folder, data_dir, workspace_bytes)
-            response = {"disk": disk, "copy_bytes": 0 if is_moved else store_bytes}
+            response = reports.PreparedBackup(disk=disk, copy_bytes=0 if is_moved else store_bytes)
             if store_bytes and checkpoint_copies_tables(self._store, data_dir):
                 disk = describe_disk(data_dir, data_dir, workspace_bytes)
                 response["checkpoint"] = reports.PreparedBackup(disk=disk, copy_bytes=store_bytes)
