@@ -132,11 +132,13 @@ class AdminConnection:
     def client(self, **options: Any) -> Client:
         """A client of the ring, closed with this connection. It never switches rings."""
         from dynamo.client.api.blocking import connect
+        from dynamo.net.resolver import await_any_address
 
         self._check_open()
         self._locate()
         url = self.resolved_url()
         options = {"timeout": self.timeout, "key": self.key} | options
+        await_any_address(self.options().seeds)
         client = self._open.enter_context(connect(url, switch_ring=False, **options))
         if self._ring_id is not None:
             client._driver.engine.discovery.ring_id = self._ring_id

@@ -24,6 +24,7 @@ import selectors
 import socket
 import threading
 import time
+from collections.abc import Collection
 from contextlib import ExitStack
 from itertools import islice
 from typing import Any
@@ -35,6 +36,7 @@ log.addHandler(logging.NullHandler())  # errors name the cause, so commands need
 SLOW_MS = 200
 LOGGED_MS = 1_000  # a lookup that takes this long is logged as slow
 LOOKUP_TIMEOUT_MS = 7_000  # by default, glibc asks the second name server after 5 seconds
+POLL_S = 0.005
 LOOKUPS_MAX = 16  # concurrent lookups younger than LOOKUP_TIMEOUT_MS
 THREADS_MAX = 128  # including overdue lookups
 CACHED_MAX = 1_024  # cached results
@@ -88,10 +90,13 @@ class Lookup:
         self.done = False  # set last, so a reader that sees it sees all the other fields
 
     @property
+    def is_overdue(self) -> bool:
+        return _now_ms() - self.began_ms >= LOOKUP_TIMEOUT_MS
+
+    @property
     def is_awaited(self) -> bool:
         """Whether DNS is slow to give the name's first address, but is not overdue yet."""
-        is_pending = self.dns_error == _SLOW and not self.address
-        return is_pending and _now_ms() - self.began_ms < LOOKUP_TIMEOUT_MS
+        return self.dns_error == _SLOW and not self.address and not self.is_overdue
 
 
 def is_name(address: str) -> bool:
@@ -187,6 +192,15 @@ def _after_fork() -> None:
 
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_after_fork)
+
+
+def await_any_address(addresses: Collection[str]) -> None:
+    """Block until one of these hosts has an address, or all lookups are done or overdue."""
+    while all(map(is_name, addresses)):
+        lookups = [shared_resolver().lookup(address, LOOKUP_TIMEOUT_MS) for address in addresses]
+        if any(x.address for x in lookups) or all(x.done or x.is_overdue for x in lookups):
+            return
+        time.sleep(POLL_S)
 
 
 # --- lookups --------------------------------------------------------------------------------------

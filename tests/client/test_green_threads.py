@@ -1,13 +1,16 @@
 """Under gevent and eventlet, greenlets share a client as threads do, whenever they are patched."""
 
+import asyncio
 import json
 import subprocess
 import sys
 from importlib.util import find_spec
+from itertools import product
 
 import pytest
 
 import dynamo
+from dynamo.client.causality.callers import Callers
 
 pytestmark = [
     pytest.mark.net,
@@ -17,14 +20,17 @@ pytestmark = [
     ),
 ]
 
+MOMENTS = "first", "before the first call", "after a call", "never"
 # Each greenlet reads before any of them writes. The parent stalls the node during the reads.
 PROGRAM = """
-import json, sys, time
+import json, os, sys
 url, library, moment = sys.argv[1:]
 if library == "gevent":
     from gevent import monkey, sleep, spawn
     patch, join = monkey.patch_all, lambda job: job.get()
 else:
+    if library == "eventlet-asyncio":
+        os.environ["EVENTLET_HUB"] = "asyncio"
     from eventlet import monkey_patch as patch, sleep, spawn
     join = lambda job: job.wait()
 if moment == "first":
@@ -63,8 +69,10 @@ def ring():
         yield started
 
 
-@pytest.mark.parametrize("moment", ["first", "before the first call", "after a call", "never"])
-@pytest.mark.parametrize("library", ["gevent", "eventlet"])
+@pytest.mark.parametrize(
+    ("library", "moment"),
+    [*product(["gevent", "eventlet"], MOMENTS), ("eventlet-asyncio", "first")],
+)
 def test_each_greenlet_has_its_own_reads_and_survives_a_slow_response(ring, library, moment):
     command = [sys.executable, "-W", "ignore", "-c", PROGRAM, ring.url, library, moment]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as program:
@@ -80,3 +88,18 @@ def test_each_greenlet_has_its_own_reads_and_survives_a_slow_response(ring, libr
         finally:
             program.kill()
     assert json.loads(output) == [list(range(8))] * 2
+
+
+def test_asyncio_tasks_in_one_greenlet_have_their_own_reads():
+    from greenlet import greenlet
+
+    callers = Callers()
+
+    async def own_cache():
+        return callers.current_cache()
+
+    async def two_tasks():
+        return await asyncio.gather(own_cache(), own_cache())
+
+    first, second = greenlet(asyncio.run).switch(two_tasks())
+    assert first is not second

@@ -272,6 +272,13 @@ def test_a_command_waits_for_a_slow_first_lookup(resolver):
         assert list(AdminTransport().ring({"n1": Address("slow.test", port_of(ring))}, 1)) == ["n1"]
 
 
+def test_a_command_on_a_key_waits_for_a_slow_first_lookup(resolver):
+    resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 2.3
+    with FakeRing() as ring:
+        url = f"dynamo://slow.test:{port_of(ring)}"
+        assert main(["put", "a", "1", "--url", url, "--timeout", "2s"]) == 0
+
+
 def test_a_command_stops_waiting_for_an_overdue_lookup(resolver, monkeypatch, capsys):
     monkeypatch.setattr(names, "LOOKUP_TIMEOUT_MS", 400)
     assert main(["status", "--url", "dynamo://slow.test:7001", "--timeout", "300ms"]) != 0

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import wraps
+from traceback import walk_stack
 from types import TracebackType
 from typing import Any, ParamSpec, TypeVar
 from weakref import ref
@@ -55,7 +56,7 @@ class Callers:
         active = _current() if REQUEST_LOOKUPS else _entered.get()
         if active is not None:
             return active.request.memory(self)
-        loop = self.loop
+        loop, greenlet = self.loop, current_greenlet() if "greenlet" in sys.modules else None
         if loop is None and (events := sys.modules.get("asyncio.events")) is not None:
             try:  # noqa: SIM105 - `suppress` is too slow for every call
                 loop = events._get_running_loop()  # a system call, so avoid it
@@ -64,10 +65,10 @@ class Callers:
         # asyncio is not imported if it is unused.
         if loop is not None and (asyncio := sys.modules.get("asyncio")) is not None:
             task = asyncio.current_task(loop)
-            if task is not None:
+            if task is not None and (greenlet is None or _is_on_stack(task)):
                 held = self._tasks.get(id(task))
                 return self._add_task(task) if held is None else held[1]
-        if "greenlet" in sys.modules and (greenlet := current_greenlet()) is not None:
+        if greenlet is not None:
             held = self._tasks.get(id(greenlet))
             return self._add_task(greenlet) if held is None else held[1]
         try:
@@ -90,6 +91,12 @@ def current_greenlet() -> object:
     getcurrent = getattr(sys.modules.get("greenlet"), "getcurrent", None)
     greenlet = getcurrent and getcurrent()
     return None if greenlet is None or greenlet.parent is None else greenlet
+
+
+def _is_on_stack(task: Any) -> bool:
+    """Whether a task runs in this greenlet. In eventlet's asyncio hub, one task runs them all."""
+    frame = getattr(task.get_coro(), "cr_frame", None)
+    return any(each is frame for each, _ in walk_stack(sys._getframe()))
 
 
 # --- requests -------------------------------------------------------------------------------------

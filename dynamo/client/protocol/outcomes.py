@@ -261,7 +261,7 @@ def unreachable(
         "requires authentication, pass key=FILE or set DYNAMO_KEY"
     )
     if any(BY_DNS in node.cause for node in nodes):
-        hint = "DNS is slow or failing: check the name servers. connect(..., wait=30) waits for it"
+        hint = "DNS is slow or failing: check the name servers"
     elif seed is not None:
         hint = (
             f"{seed.address} responds, but the addresses it lists do not. If it is a tunnel or a "

@@ -6,7 +6,7 @@ Read `hints` first, then `hint_delivery`.
 from importlib import import_module
 from typing import Any
 
-_OLD_NAMES = "GONE_MAX Hints NOTHING ROW_OVERHEAD_BYTES _encode _latest with_home"
+_OLD_NAMES = "GONE_MAX Hints NOTHING ROW_OVERHEAD_BYTES _encode with_home"
 
 
 def __getattr__(name: str) -> Any:
