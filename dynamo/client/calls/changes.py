@@ -21,7 +21,7 @@ from dynamo.client.calls.call_context import CallContext, WriteArgs
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.view import Key
 from dynamo.client.causality.context_cache import logical_time
-from dynamo.client.encoding.codec import AUTO, Coder
+from dynamo.client.encoding.codec import AUTO, Coder, decode_set
 from dynamo.client.errors import CodecError, ConfigurationError, ValueTooLarge, WrongType
 from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import Op
@@ -246,7 +246,7 @@ def update(
 
 def value(calls: CallContext, key: Key, kind: int) -> Flow[Any]:
     """Read a CRDT. A missing key has the type's initial value."""
-    return _query(calls, key, kind, lambda payload: _shown(key, cv.decode(payload)))
+    return _query(calls, key, kind, lambda payload: _shown(key, kind, payload))
 
 
 def contains(calls: CallContext, key: Key, element: Hashable) -> Flow[bool]:
@@ -259,7 +259,7 @@ def contains(calls: CallContext, key: Key, element: Hashable) -> Flow[bool]:
                 is_found = bool(elements.get(_element(element)))
                 if is_found or _has_one_encoding(elements, element):
                     return is_found
-        return element in _shown(key, cv.decode(payload))
+        return element in _shown(key, cv.SET, payload)
 
     return _query(calls, key, cv.SET, search)
 
@@ -282,7 +282,10 @@ def _query(calls: CallContext, key: Key, kind: int, evaluate: Callable[[bytes], 
     return result
 
 
-def _shown(key: Key, state: cv.CrdtState) -> Any:
+def _shown(key: Key, kind: int, payload: bytes) -> Any:
+    if kind == cv.SET and (elements := decode_set(payload)) is not None:
+        return elements
+    state = cv.decode(payload)
     try:
         return cv.value(state, lambda encoded: PLAIN.decode(key, encoded))
     except TypeError:  # written by a client in another language

@@ -18,10 +18,12 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from copy import copy
 from dataclasses import is_dataclass
 from enum import Enum
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import Any, Protocol, get_origin
 
 import msgspec
@@ -35,6 +37,7 @@ from dynamo.core.base.sort_keys import SortKey
 AUTO, RAW, JSON, UTF8, CONVERGENT, PICKLE = 1, 2, 3, 4, 5, 6
 CUSTOM_TAG_MIN, CUSTOM_TAG_MAX = 128, 255
 _convert = msgspec.convert
+_tag_of, _without_tag = itemgetter(0), itemgetter(slice(1, None))
 
 
 class Codec(Protocol):
@@ -90,8 +93,27 @@ def _utf8_decode(data: bytes) -> str:
 def _convergent_decode(data: bytes) -> Any:
     from dynamo.core.values import crdt
 
-    state = crdt.decode(crdt.CRDT_TAG + data)
-    return crdt.value(state, lambda held: _DECODE[held[0]](held[1:]))
+    payload = crdt.CRDT_TAG + data
+    if (elements := decode_set(payload)) is not None:
+        return elements
+    return crdt.value(crdt.decode(payload), lambda held: _DECODE[held[0]](held[1:]))
+
+
+def decode_set(payload: bytes) -> set[Any] | None:
+    """Decode a set CRDT without running Python code for each element.
+
+    Returns None for another type, for elements with another codec than "auto", and for invalid
+    data. The caller then uses `crdt.decode`, which reports the exact error.
+    """
+    from dynamo.core.values import crdt, packed
+
+    with suppress(Exception):  # decoding an extension type may raise anything
+        state = packed.decode(payload)
+        if state.kind == crdt.SET:
+            elements = packed.set_elements(state)
+            if set(map(_tag_of, elements)) <= {AUTO}:
+                return set(map(values.decode, map(_without_tag, elements)))
+    return None
 
 
 _TAG_OF = {"auto": AUTO, "raw": RAW, "json": JSON, "utf8": UTF8, "pickle": PICKLE}

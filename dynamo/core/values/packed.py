@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import reduce
+from itertools import chain
+from operator import le
 from typing import Any, NamedTuple
 
 from msgspec import Raw
@@ -70,6 +72,31 @@ def encode(state: PackedState) -> bytes:
 
 def _decoded(store: Stored) -> Flat:
     return cv.unpack_store(store) if isinstance(store, Raw) else store
+
+
+def set_elements(state: PackedState) -> list[bytes]:
+    """The encoded elements of a set. Raises `Malformed` for any store that `crdt.decode` rejects.
+
+    Each check covers the whole store, so no Python code runs for each element.
+    """
+    store = _decoded(state.store)
+    elements, leaves = store[::2], store[1::2]
+    if len(store) % 2 or set(map(type, elements)) - {bytes} or not _are_flags(leaves, state.known):
+        raise Malformed("not a valid set")
+    return elements
+
+
+def _are_flags(leaves: list[Any], known: Context) -> bool:
+    """Whether each leaf is a list of whole dots that the version vector covers."""
+    if set(map(type, leaves)) - {list} or any(size % 3 for size in set(map(len, leaves))):
+        return False
+    flat = list(chain.from_iterable(leaves))
+    if set(map(type, flat)) - {int} or min(flat, default=0) < 0:
+        return False
+    places, counters, latest = flat[::3], flat[1::3], list(known.values())
+    if 0 in counters or max(places, default=-1) >= len(latest):
+        return False
+    return all(map(le, counters, map(latest.__getitem__, places)))
 
 
 def with_known(state: PackedState, known: Context) -> PackedState:
