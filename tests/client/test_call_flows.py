@@ -173,7 +173,7 @@ def test_an_entry_of_an_absent_key() -> None:
 def test_bucket_merge_function_resolves_a_get_and_is_written_back() -> None:
     client = ScriptedClient(merge.union)
     assert client.get(get_ok(b"c2", ["b"], ["a"]), put_ok(b"c3")) == ["a", "b"]
-    assert client.last == (m.CAUSAL, b"c2", ["a", "b"])
+    assert client.last == (m.AUTO, b"c2", ["a", "b"])
     client.put([], put_ok(b"c4"))
     assert client.last[:2] == (m.CAUSAL, b"c3")
 
@@ -184,7 +184,7 @@ def test_per_call_merge_is_not_written_back_unless_asked() -> None:
     assert len(client.ops) == 1
     eager = ScriptedClient(write_back=True)
     assert eager.get(get_ok(b"c2", 1, 2), put_ok(b"c3"), merge=max) == 2
-    assert eager.last == (m.CAUSAL, b"c2", 2)
+    assert eager.last == (m.AUTO, b"c2", 2)
 
 
 def test_a_failed_write_back_does_not_fail_the_get() -> None:

@@ -178,6 +178,14 @@ class CallContext:
         ring = None if engine is None else engine.discovery.ring
         return ring is not None and sum(site.state != m.EMPTY for site in ring.sites) > 1
 
+    def site_position(self) -> int:
+        """Return the number of sites with replicas that precede the client's site by name."""
+        engine = self.driver.engine
+        ring = None if engine is None else engine.discovery.ring
+        if ring is None:
+            return 0
+        return sum(site.state != m.EMPTY and site.name < ring.site for site in ring.sites)
+
     def use_one_coordinator(self) -> None:
         """Make a `via` node forward this view's writes to the replica that other clients use."""
         if self.options.via:

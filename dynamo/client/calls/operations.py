@@ -34,6 +34,7 @@ from dynamo.client.calls.responses import Expiry, Identical, response_of
 from dynamo.client.calls.results import Entry, LiveEntry, Written, expiry_of
 from dynamo.client.calls.scan import ScannedKey
 from dynamo.client.calls.trace import summary
+from dynamo.client.calls.write_back import write_back
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import ConflictError, DynamoError, KeyMissing, WrongType
@@ -84,33 +85,12 @@ def get(
     chosen = calls.merge_function(merge)
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
-    expiry = Expiry.of(values)
-    merged = writing.merge_siblings(calls, key, siblings, context, chosen, expiry)
-    write_back = calls.options.write_back
+    merged = writing.merge_siblings(calls, key, siblings, context, chosen, Expiry.of(values))
+    option = calls.options.write_back
     # After a degraded read, it would give an outdated value the newest timestamp.
-    if (merge is None if write_back is None else write_back) and not response.degraded:
-        yield from _write_back(calls, key, full, until, context, merged, expiry)
+    if (merge is None if option is None else option) and not response.degraded:
+        yield from write_back(calls, key, full, until, response, merged)
     return merged
-
-
-def _write_back(
-    calls: CallContext,
-    key: Key,
-    full: bytes,
-    until: int,
-    context: bytes,
-    merged: Any,
-    expiry: Expiry,
-) -> Flow[None]:
-    """Replace siblings with their merged value. A failure does not fail the read."""
-    params = calls.put_params(payload=calls.coder.encode(key, merged))
-    contexts = calls.context_cache()
-    op = calls.put_op(full, until, writing.with_expiry(params, expiry), context)
-    yield op
-    if op.response is not None:
-        writing.record_write(calls, key, full, op, response_of(op), contexts)
-    else:
-        writing.record_unknown_outcome(calls, op, contexts)
 
 
 def get_item(calls: CallContext, key: Key) -> Flow[Any]:

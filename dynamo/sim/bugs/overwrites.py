@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from dynamo.client.calls import overwrite, writing
+from dynamo.client.calls import overwrite, write_back, writing
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
@@ -21,6 +21,8 @@ bug = BugRegistry()
 UNREAD = scenario_with("isolate", wandering=True, weights={"read": 1, "blind": 2, "auto": 4})
 # Clients read a key and then save it repeatedly while others write to it.
 SAVING = scenario_with(weights={"save": 4, "blind": 1})
+# Readers merge the siblings of frequent writers, which reject most write-backs.
+MERGING = scenario_with(weights={"save": 2, "read": 1, "blind": 6}, merges=True, keys=1, lanes=4)
 # Each client has its own coordinator, and the replicas stay divergent for a long time.
 APART = scenario_with(
     apart=True,
@@ -127,6 +129,29 @@ def turn_handed_on_with_siblings(patcher: Patcher) -> None:
         return following
 
     patcher.set(Queues, "ended", ended)
+
+
+@bug("D4", "I35", trigger=MERGING)
+def rejected_write_back_counts_as_read(patcher: Patcher) -> None:
+    """After a rejected write-back, the caller's next put replaces the values in the CONFLICT."""
+    real = writing.record_unknown_outcome
+
+    def record(calls: Any, op: Op, contexts: Any) -> None:
+        if isinstance(op.response, m.Conflict):
+            contexts.put(op.key, op.response.context, op.ended_ms, True)
+        real(calls, op, contexts)
+
+    patcher.set(writing, "record_unknown_outcome", record)
+
+
+@bug("D4", "I35", trigger=MERGING, rare=True)
+def write_back_replaces_newer_values(patcher: Patcher) -> None:
+    """A rejected write-back is repeated with the context of the CONFLICT."""
+
+    def next_round(op: Op, context: bytes, mode: int, flags: int) -> Op:
+        return overwrite.next_round(op, op.response.context, mode, flags)
+
+    patcher.set(write_back, "next_round", next_round)
 
 
 def _never_apart(patcher: Patcher) -> None:

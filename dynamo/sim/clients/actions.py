@@ -321,7 +321,7 @@ def bulk(client: SimClient) -> Lane:
     """Some keys are written without a read, and some reads overflow a small cache."""
     keys = [full(f"bulk{i}") for i in client.rng.sample(range(BULK_KEYS), 8)]
     call = ObservedCall.new(client)
-    call.is_read = True
+    call.is_read = call.is_get = True
     if call.caller.session is None:  # a batch reports too late which reads its session rejected
         with suppress(DynamoError):
             yield from call.run(operations.get_many(call.calls, keys[2:], ReadArgs()))

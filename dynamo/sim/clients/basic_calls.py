@@ -30,7 +30,7 @@ def get(
 ) -> Steps[KnownState | None]:
     """Read a key, and return None if that fails. With a merge function, it may write back."""
     call = call or ObservedCall.new(client, levels)
-    call.is_read = True
+    call.is_read = call.is_get = True
     call.flags = m.REPAIR_FIRST if client.rng.random() < REPAIRED_FIRST else 0
     is_entry = client.rng.random() < 0.3
     flow = operations.read(call.calls, key) if is_entry else operations.get(call.calls, key, None)

@@ -74,7 +74,7 @@ def _read_siblings(client: SimClient, keys: list[bytes]) -> Lane:
     """Read the keys that had siblings, because only a put that replaces all can be in a batch."""
     keys = [key for key in keys if client.kept(key) and len(client.kept(key)[-1].payloads) > 1]
     call = ObservedCall.new(client)
-    call.is_read = True
+    call.is_read = call.is_get = True
     if keys and call.caller.session is None:  # a batch reports its session's rejections too late
         with suppress(DynamoError):
             yield from call.run(operations.get_many(call.calls, keys, ReadArgs()))

@@ -45,6 +45,7 @@ class ObservedCall(SimulatedBucket):
     """One call or batch. Its options are those of `SimulatedBucket`."""
 
     is_read = False  # whether its caller sees the values of its gets and conflicts
+    is_get = False  # its puts are write-backs, whose conflicts its caller does not see
     is_automatic = False  # whether it is a put or delete without `context=`
     is_queued = True  # otherwise it races with this client's other calls, like a separate process
     delay_ms = 0  # until its thread handles a response
@@ -194,6 +195,12 @@ class ObservedCall(SimulatedBucket):
         write, op.waiter = client.oracle.writes[last.waiter], last.waiter
         if op.flags & m.UNREAD:
             client.world.mark("put beside siblings that nobody read")
+        if self.is_get:
+            client.world.mark("write-back repeated")
+            if op.context != last.context:
+                client.oracle.accuse(
+                    "I35", op.key, f"{write} replaces values that it did not merge"
+                )
         if op.context != last.context:
             write.last_round_ms = client.world.now_ms
         shown = [uid_of(payload) for _, payload, *_ in values]
@@ -238,8 +245,11 @@ class ObservedCall(SimulatedBucket):
     def _put_ended(self, op: Op) -> None:
         progress = self.progress[op.key]
         if isinstance(op.response, m.Conflict):
-            self.known[op.key] = self._client.on_conflict(op)
-            progress.refused, progress.read = copy(op), (op, self.known[op.key])
+            known, progress.refused = self._client.on_conflict(op), copy(op)
+            if self.is_get:
+                self._client.world.mark("write-back rejected")
+            else:
+                self.known[op.key], progress.read = known, (op, known)
             return
         result = self.end_write(op)
         if op.response is not None:

@@ -1,0 +1,64 @@
+"""Replaces the siblings that a get has read with their merged value.
+
+The put is conditional. Otherwise the values of overlapping readers would become siblings of each
+other, and later readers would merge them again, without end. A rejected put changes nothing: the
+caller's next write is still based on its read, because it has not seen the values in the CONFLICT.
+
+Frequent writers would make every conditional put fail, while their siblings accumulate. A rejected
+put is therefore repeated without the condition if many of the siblings that it replaces remain.
+
+Each site has its own coordinator, so each accepts one merged value. These siblings are equal, and
+the sites would keep merging them at the same time. All sites but the first therefore wait.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from dynamo.client.calls import writing
+from dynamo.client.calls.batch import Flow, Key
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.overwrite import next_round
+from dynamo.client.calls.responses import Expiry, response_of
+from dynamo.client.protocol.op import Op
+from dynamo.core.base import messages as m
+
+MANY_SIBLINGS = 8
+SITE_DELAY_MS = 2_000  # for each site that precedes the client's; longer than a round trip
+
+
+def write_back(
+    calls: CallContext, key: Key, full: bytes, until: int, read: m.GetOk, merged: Any
+) -> Flow[None]:
+    """Store the merged value of a read, unless the key has changed. A failure raises nothing."""
+    payload, contexts = calls.coder.encode(key, merged), calls.context_cache()
+    if _is_left_to_another_site(calls, read, payload):
+        return
+    params = calls.put_params(payload=payload, flags=m.IF_SAME)
+    params = writing.with_expiry(params, Expiry.of(read.values))
+    op = calls.put_op(full, until, params, read.context, m.AUTO)
+    yield op
+    if type(op.response) is m.Conflict and _must_repeat(op, read):
+        op = next_round(op, read.context, m.CAUSAL, op.flags & ~m.IF_SAME)
+        yield op
+    if type(op.response) is m.PutOk:
+        writing.record_write(calls, key, full, op, response_of(op), contexts)
+    else:
+        writing.record_unknown_outcome(calls, op, contexts)
+
+
+def _must_repeat(rejected: Op, read: m.GetOk) -> bool:
+    conflict: m.Conflict = rejected.response
+    if conflict.context == read.context:
+        return True  # a 0.1.0 node reports a conflict although nothing has changed
+    return sum(value in conflict.values for value in read.values) >= MANY_SIBLINGS
+
+
+def _is_left_to_another_site(calls: CallContext, read: m.GetOk, payload: bytes) -> bool:
+    """Whether all siblings equal their merged value, and an earlier site may be replacing them."""
+    delay_ms = SITE_DELAY_MS * calls.site_position()
+    if not delay_ms or any(value[m.VALUE_PAYLOAD] != payload for value in read.values):
+        return False
+    oldest_ms: int = min(value[m.VALUE_STAMP_MS] for value in read.values)
+    # The local clock may be wrong in either direction.
+    return len(read.values) < MANY_SIBLINGS and abs(calls.clock.wall_ms() - oldest_ms) < delay_ms
