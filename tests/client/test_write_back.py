@@ -96,6 +96,8 @@ def test_a_rejected_write_back_leaves_the_newer_value(read):
     store_siblings(kv, 1, 2)
     kv.overtake("k", 0)
     assert READS[read](kv) == 2
+    with dynamo.request():
+        assert kv.read("k").siblings == [0]
     assert sorted(kv.put("k", 3).siblings) == [0, 3]  # the caller has not seen the 0
 
 

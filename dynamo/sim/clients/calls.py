@@ -199,7 +199,7 @@ class ObservedCall(SimulatedBucket):
             client.world.mark("write-back repeated")
             if op.context != last.context:
                 client.oracle.accuse(
-                    "I35", op.key, f"{write} replaces values that it did not merge"
+                    "I35", op.key, f"{write} replaces values it did not merge"
                 )
         if op.context != last.context:
             write.last_round_ms = client.world.now_ms
