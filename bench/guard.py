@@ -1,8 +1,8 @@
 """`python -m bench.guard`: the performance regression check of `.ci/run`.
 
-It counts the bytecodes and calls per operation (see `bench.micro.counts`), and fails if a count
-differs from `micro/counts.json` by 3% or more. A decrease fails too, because an outdated baseline
-would hide a later regression. After a deliberate change, run `python -m bench.guard --save`.
+It counts the bytecodes, calls and bytes per operation (see `bench.micro.counts`), and fails if a
+count differs from `micro/counts.json` by 3% or more. A decrease fails too, because an outdated
+baseline would hide a later regression. After a deliberate change, run it with `--save`.
 
 Counts miss the time inside a C function, such as a hash or a copy of all keys. A few ratios of
 thread CPU time detect large regressions there. Their limits are wide, because a busy machine alone

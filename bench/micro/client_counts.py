@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
 from unittest.mock import patch
 from uuid import uuid4
 
@@ -56,6 +56,8 @@ VALUE = b"v" * 100
 _TAG = b"scripted"
 _PAYLOAD = Coder().encode("", VALUE)
 _STAMP_MS = 1_800_000_000_000
+
+Nodes = TypeVar("Nodes", bound="ScriptedNodes")
 
 
 class ScriptedNodes:
@@ -119,9 +121,9 @@ def _response(node: str, request: m.Request) -> m.Message:
 
 
 @contextmanager
-def _scripted_nodes() -> Iterator[ScriptedNodes]:
-    """Connect new clients to scripted nodes, and make the blocking driver's waits serve them."""
-    with closing(ScriptedNodes()) as nodes, ExitStack() as stack:
+def connecting_to(nodes: Nodes) -> Iterator[Nodes]:
+    """Connect new clients to these nodes, and make the blocking driver's waits serve them."""
+    with closing(nodes), ExitStack() as stack:
 
         def connect(_: Sockets, socket: zmq.Socket[bytes], address: str) -> None:
             socket.connect(nodes.endpoint(address))
@@ -142,7 +144,7 @@ def _scripted_nodes() -> Iterator[ScriptedNodes]:
         yield nodes
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class VirtualLoop(asyncio.SelectorEventLoop):
     """An event loop in the nodes' time, in which they respond whenever it is idle."""
 
     def __init__(self, nodes: ScriptedNodes) -> None:
@@ -202,9 +204,9 @@ def measure(workload: str, meter: Meter, scale: int = 1) -> int:
     count = scale * (SINGLE_REQUESTS if is_single else REQUESTS)
     first = [f"old{number}" for number in range(count)]
     keys = first if "get" in workload else [f"new{number}" for number in range(count)]
-    with _scripted_nodes() as nodes, ExitStack() as stack:
+    with connecting_to(ScriptedNodes()) as nodes, ExitStack() as stack:
         if workload.startswith(("async", "tasks")):
-            loop = stack.enter_context(closing(_Loop(nodes)))
+            loop = stack.enter_context(closing(VirtualLoop(nodes)))
             client = dynamo.connect_async(URL, key="")
             stack.callback(lambda: loop.run_until_complete(client.aclose()))
             loop.run_until_complete(_run_tasks(client, workload, first))

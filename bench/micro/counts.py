@@ -15,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from bench.micro import client_counts, components, node_counts
+from bench.micro import client_counts, components, node_counts, shared_counts
 from bench.micro.meters import InstructionMeter, Meter, WorkMeter, run_under_callgrind
 from dynamo import sources
 
@@ -30,6 +30,7 @@ Counts = dict[str, float]  # per operation, by unit
 def workloads() -> dict[str, Workload]:
     by_name = {f"nodes: {x}": partial(node_counts.measure, x) for x in node_counts.WORKLOADS}
     by_name |= {f"client: {x}": partial(client_counts.measure, x) for x in client_counts.WORKLOADS}
+    by_name |= {name: partial(shared_counts.measure, name) for name in shared_counts.WORKLOADS}
     for name, per_call, call in components.all_cases():
         if not name.startswith(UNCOUNTED_COMPONENTS):
             by_name[name] = partial(_measure_component, call, per_call)
@@ -56,10 +57,12 @@ def _run(workload: Workload, meter: Meter) -> int:
 
 
 def count(workload: Workload) -> Counts:
-    """Return the bytecodes and calls per operation."""
+    """Return the bytecodes and calls per operation, and the bytes if the workload counts them."""
     meter = WorkMeter()
     operations = _run(workload, meter)
     totals = {"bytecodes": sum(meter.bytecodes.values()), "calls": meter.calls}
+    if meter.frame_bytes:
+        totals["bytes"] = meter.frame_bytes
     return {unit: round(total / operations, 3) for unit, total in totals.items()}
 
 

@@ -31,6 +31,8 @@ void finish(void) { CALLGRIND_DUMP_STATS; CALLGRIND_STOP_INSTRUMENTATION; }
 class Meter(Protocol):
     """Counts work between each `start` and the next `stop`."""
 
+    frame_bytes: int  # set by a workload that also counts its traffic
+
     def start(self) -> None: ...
     def stop(self) -> None: ...
 
@@ -45,7 +47,7 @@ class WorkMeter:
         # By id, because hashing a code object is slow. `functions` keeps the ids in use.
         self.functions: dict[int, CodeType] = {}
         self.bytecodes: dict[int, int] = {}
-        self.calls = 0
+        self.calls = self.frame_bytes = 0
 
     def start(self) -> None:
         monitoring = sys.monitoring
@@ -76,7 +78,7 @@ class InstructionMeter:
     """Counts machine instructions, in a process that `run_under_callgrind` has started."""
 
     def __init__(self, folder: Path) -> None:
-        self._folder = folder
+        self._folder, self.frame_bytes = folder, 0
         self._requests = ctypes.PyDLL(str(folder / "requests.so"))
         self.stop = self._requests.toggle
 

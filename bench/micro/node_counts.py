@@ -38,6 +38,7 @@ CLUSTER = ClusterIdentity("bench", SECRET)
 CLIENT = b"client"
 
 Frames = list[tuple[str, bytes]]  # the receiving node, and a frame from the client
+Response = tuple[str, bytes, bytes]  # the node, the client and the frame
 
 
 class Workload(NamedTuple):
@@ -62,7 +63,7 @@ class FramedRing:
 
     def __init__(self, stores: dict[str, Store]) -> None:
         config = Config(partitions=PARTITIONS)
-        members = [ring.Member(name, "127.0.0.1", 1, 2) for name in stores]
+        members = [ring.Member(name, "127.0.0.1", i, 100 + i) for i, name in enumerate(stores, 1)]
         self._nodes = {
             me.name: Node(config, me, members, CLUSTER, stores[me.name], random.Random(me.name), 0)
             for me in members
@@ -70,8 +71,10 @@ class FramedRing:
         self._tag = CLUSTER.tag
         self._now_ms = 0
         self._request_ids = count()
-        self._received: dict[str, list[tuple[bool, bytes]]] = defaultdict(list)
-        self._responses: list[bytes] = []
+        # By node: the client that sent a frame, or b"" for a peer, and the frame.
+        self._received: dict[str, list[tuple[bytes, bytes]]] = defaultdict(list)
+        self._responses: list[Response] = []
+        self.frame_bytes = 0
         while self._now_ms < STARTUP_MS:
             self._advance(100)
         assert all(node.ready for node in self._nodes.values()), "the nodes have not started"
@@ -91,44 +94,70 @@ class FramedRing:
 
     def send(self, sent: Frames) -> None:
         for name, frame in sent:
-            self._received[name].append((True, frame))
+            self.receive(name, CLIENT, frame)
         self._advance(1)
+
+    def receive(self, name: str, client: bytes, frame: bytes) -> None:
+        self._received[name].append((client, frame))
+        self.frame_bytes += len(frame)
+
+    def tick(self) -> list[Response]:
+        """Let a millisecond pass, in which each frame makes one hop, and return the responses."""
+        self._pass_time(1)
+        arrived, self._received = self._received, defaultdict(list)
+        for name, received in arrived.items():
+            self._turn(name, received)
+        responses, self._responses = self._responses, []
+        return responses
+
+    def stop(self, name: str, wait_ms: int) -> None:
+        """Stop a node, and let the others notice it."""
+        del self._nodes[name]
+        for _ in range(wait_ms // 100):
+            self._advance(100)
 
     def responses(self) -> list[Any]:
         """Return the responses since the last call, in the order of the requests."""
         received, self._responses = self._responses, []
-        decoded = (frames.decode_frame(frame, self._tag, m.TO_CLIENT)[3] for frame in received)
+        decoded = (frames.decode_frame(frame, self._tag, m.TO_CLIENT)[3] for *_, frame in received)
         return sorted((x for messages in decoded for x in messages), key=lambda x: x.req)
 
     def _advance(self, ms: int) -> None:
         """Advance the time, and run the nodes until no frame is in transit."""
-        self._now_ms += ms
-        for name, node in self._nodes.items():
-            if node.next_due_ms() <= self._now_ms:
-                self._received.setdefault(name, [])
+        self._pass_time(ms)
         while self._received:
             name = next(iter(self._received))
             self._turn(name, self._received.pop(name))
 
-    def _turn(self, name: str, received: list[tuple[bool, bytes]]) -> None:
+    def _pass_time(self, ms: int) -> None:
+        self._now_ms += ms
+        for name, node in self._nodes.items():
+            if node.next_due_ms() <= self._now_ms:
+                self._received.setdefault(name, [])
+
+    def _turn(self, name: str, received: list[tuple[bytes, bytes]]) -> None:
+        if name not in self._nodes:
+            return
         node, now_ms, inbox = self._nodes[name], self._now_ms, []
-        for is_from_client, frame in received:
-            allowed = m.FROM_CLIENT if is_from_client else m.FROM_PEER
-            peer, _, _, messages = frames.decode_frame(frame, self._tag, allowed)
-            if not is_from_client:
+        for client, frame in received:
+            # A new client does not know the ring's tag.
+            tag, allowed = (b"", m.FROM_CLIENT) if client else (self._tag, m.FROM_PEER)
+            peer, _, _, messages = frames.decode_frame(frame, tag, allowed)
+            if not client:
                 messages = node.lineage.admit(peer, messages, now_ms)
-            sender = CLIENT if is_from_client else peer
-            inbox += [(sender, message, now_ms) for message in messages]
+            inbox += [(client or peer, message, now_ms) for message in messages]
         by_receiver = defaultdict(list)
         for receiver, message in self._step(node, inbox):
             by_receiver[receiver].append(message)
         for receiver, messages in by_receiver.items():
-            stamped = messages if receiver == CLIENT else node.lineage.stamp(messages)
+            is_client = type(receiver) is bytes
+            stamped = messages if is_client else node.lineage.stamp(messages)
             frame = frames.encode_frame(self._tag, name, node.boot, now_ms, stamped)
-            if receiver == CLIENT:
-                self._responses.append(frame)
+            self.frame_bytes += len(frame)
+            if is_client:
+                self._responses.append((name, receiver, frame))
             else:
-                self._received[receiver].append((False, frame))
+                self._received[receiver].append((b"", frame))
 
     def _step(self, node: Node, inbox: list[Any]) -> list[tuple[Any, m.Message]]:
         """Run a step, unless the inbox is a single read that does not need one."""
@@ -136,7 +165,7 @@ class FramedRing:
         if len(inbox) == 1 and type(inbox[0][1]) is m.Get and now_ms < node.next_due_ms():
             response = node.read_between_steps(now_ms, inbox[0][1], now_ms, wall_ms)
             if response is not None:
-                return [(CLIENT, response)]
+                return [(inbox[0][0], response)]
         return node.step(now_ms, inbox, wall_ms)
 
 
@@ -153,7 +182,7 @@ def _messages(request: str, req: int, key: bytes, context: bytes) -> list[m.Mess
 
 
 @contextmanager
-def _framed_ring(nodes: int) -> Iterator[FramedRing]:
+def framed_ring(nodes: int) -> Iterator[FramedRing]:
     """Start a ring whose stores see no time pass, so that they never adapt to a slow disk."""
     import_module("dynamo.storage.rocks")  # loads the modules that read the clock
     with ExitStack() as stack:
@@ -183,7 +212,7 @@ def _prepare(nodes: FramedRing, workload: Workload, prefix: bytes) -> list[Frame
 def measure(name: str, meter: Meter) -> int:
     """Run a workload after a warm-up, and return the number of requests that `meter` counted."""
     workload = WORKLOADS[name]
-    with _framed_ring(workload.nodes) as nodes:
+    with framed_ring(workload.nodes) as nodes:
         warm_up, measured = (_prepare(nodes, workload, prefix) for prefix in (b"old", b"new"))
         for sent in warm_up:
             nodes.send(sent)

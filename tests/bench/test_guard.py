@@ -126,7 +126,7 @@ def test_counts_depend_neither_on_the_hash_seed_nor_on_earlier_workloads() -> No
         printed = subprocess.check_output(command, cwd=ROOT, env=environment, text=True)
         return printed.splitlines()
 
-    names = ("nodes: put with TTL, 64", "client: tasks_get")
+    names = ("nodes: put with TTL, 64", "client: tasks_get", "nodes: 32 readers")
     first = rows("1", *names)
     assert len(first) == len(names)
     assert rows("2", "nodes: put, 1", *names)[1:] == first

@@ -198,9 +198,7 @@ class ObservedCall(SimulatedBucket):
         if self.is_get:
             client.world.mark("write-back repeated")
             if op.context != last.context:
-                client.oracle.accuse(
-                    "I35", op.key, f"{write} replaces values it did not merge"
-                )
+                client.oracle.accuse("I35", op.key, f"{write} replaces values it did not merge")
         if op.context != last.context:
             write.last_round_ms = client.world.now_ms
         shown = [uid_of(payload) for _, payload, *_ in values]
