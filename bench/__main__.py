@@ -145,7 +145,7 @@ def _write_page(results: list[Json], folder: Path, png: bool) -> list[Path]:
 
 def _manual(options: Namespace) -> int:
     hdr.require("hdrh", "matplotlib")
-    outcome = manual.run(options.out.resolve(), options.only or (), options.fast)
+    outcome = manual.run(options.out.resolve(), options.only or (), options.fast, options.partial)
     return FAILED if outcome.failures else NOT_VALID if outcome.warnings else OK
 
 

@@ -158,7 +158,7 @@ def _load_commands(command: Callable[..., Command]) -> None:
     common = f"--keys --size --seconds --warm-up --repeats --processes --seed {OUTPUT}"
     add = command("peers", "compare dynamo with other stores", peers.Config, common)
     add("--stores", listed(str), "stores from `list` (default: all that are installed)")
-    add("--workloads", listed(str), "workloads from `list`")
+    add("--workloads", listed(str), "workloads from `list`, or shared: YCSB A from 16 processes")
     add("--in-flight", listed(IN_FLIGHT), "numbers of concurrent operations")
     add("--durability", ("fsync", "interval", "both"), "when writes reach the disk")
     add("--slow-disk", bool, "add 2 ms to every sync and 0.5 ms to every round trip (Linux)")
@@ -332,6 +332,7 @@ def parse(argv: list[str] | None) -> Namespace:
     add("--out", Path, about, required=True)
     part = pattern(f"({'|'.join(PARTS)})", "slow-disk", str)
     add("--only", listed(part), f"measure these parts, even if finished: {', '.join(PARTS)}")
+    add("--partial", bool, "update the pages even if some parts are not finished")
     add("--fast", bool, "try the command with tiny runs, and write the pages to the --out folder")
     add = command("report", "print results and combine them in one HTML page", None, "--png")
     add("files", str, "result files or folders", nargs="+")

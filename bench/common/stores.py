@@ -18,6 +18,7 @@ from dynamo.embedded.ring import Ring
 STORES = {
     "dynamo": "bench.common.stores:Dynamo",
     "dynamo-auth": "bench.common.stores:AuthenticatedDynamo",
+    "dynamo-lww": "bench.common.stores:LastWriteWinsDynamo",
     "etcd": "bench.peers.etcd:Etcd",
     "redis": "bench.peers.redis:Redis",
     "nats": "bench.peers.nats:Nats",
@@ -29,6 +30,7 @@ DURABILITY = {
     "interval": "written, and synced within a second,",
     "memory": "held in memory",
 }
+SIBLINGS = "siblings are kept"
 
 
 @dataclass
@@ -91,7 +93,19 @@ class AuthenticatedDynamo(Dynamo):
     secure = True
 
 
+class LastWriteWinsDynamo(Dynamo):
+    """A ring whose bucket overwrites values, as the other stores do, and keeps no siblings."""
+
+    @contextmanager
+    def start(self, nodes: int, durability: str, options: Json) -> Iterator[RunningStore]:
+        with super().start(nodes, durability, options) as running:
+            with dynamo.connect(running.spec["url"], key="", timeout=10) as kv:
+                kv.set_properties(conflicts="newest")
+            running.guarantee = running.guarantee.replace(SIBLINGS, "the last write wins")
+            yield running
+
+
 def guarantee(nodes: int, durability: str, settings: Json) -> str:
     n = min(nodes, settings.get("n", 3))
     w, r = (settings.get(name) or n // 2 + 1 for name in ("w", "r"))
-    return f"{DURABILITY[durability]} on {w} of {n} replicas; reads from {r}; siblings are kept"
+    return f"{DURABILITY[durability]} on {w} of {n} replicas; reads from {r}; {SIBLINGS}"

@@ -19,11 +19,9 @@ def workload(result: Json) -> str:
 
 def peers(result: Json) -> str:
     failed = sum(map(failed_of, result["cells"]))
+    if any(cell["ratio"] is None and "dynamo" not in cell["store"] for cell in result["cells"]):
+        return "a store completed no operation in one of the rounds"
     return all_stores(result) or workload(result) or _errors(failed, 0)
-
-
-def compiled_peers(result: Json) -> str:
-    return "dynamo was not compiled" if "not compiled" in result["about"] else peers(result)
 
 
 def cold_reads(result: Json) -> str:

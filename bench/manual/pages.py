@@ -18,6 +18,13 @@ PAGES = (Path("README.md"), PERFORMANCE, Path("dynamo/docs/internals/measurement
 MARKED = re.compile(r"^(<!-- measured: (\S+) -->\n\n)(?:.+\n)+", re.MULTILINE)
 
 
+def current() -> Blocks:
+    """Return the text after each mark."""
+    texts = [(ROOT / page).read_text("utf-8") for page in PAGES]
+    matches = [match for text in texts for match in MARKED.finditer(text)]
+    return {match[2]: match[0].removeprefix(match[1]).rstrip("\n") for match in matches}
+
+
 def update(blocks: Blocks, plots: Iterable[Path], destination: Path) -> None:
     """Write the pages and plots below `destination`. Raises ValueError if the marks differ."""
     texts = {page: (ROOT / page).read_text("utf-8") for page in PAGES}

@@ -30,7 +30,6 @@ class Part(NamedTuple):
     runs: list[Run]
     blocks: Callable[..., tables.Blocks]  # takes the result of each run
     plots: tuple[str, ...] = ()  # of the first run
-    is_compiled: bool = False
 
 
 FAST_PEERS = "--repeats 1 --seconds 0.2 --warm-up 0 --keys 100"
@@ -50,22 +49,22 @@ PARTS = {
         plots=("slow-member",),
     ),
     "throughput": Part(
-        7.5,  # including the compilation
+        9.0,
         [
             Run(
-                "bench peers --durability fsync --stores dynamo,dynamo-auth,etcd,nats,redis "
-                "--workloads put,get,a,b --in-flight 1,64",
-                "--repeats 8 --seconds 0.5 --warm-up 0.2",
+                "bench peers --durability fsync "
+                "--stores dynamo,dynamo-auth,dynamo-lww,etcd,nats,redis "
+                "--workloads put,get,a,shared,b --in-flight 1,64",
+                "--repeats 7 --seconds 0.5 --warm-up 0.2",
                 FAST_PEERS,
-                checks.compiled_peers,
+                checks.peers,
             )
         ],
         tables.throughput,
         plots=("peers-throughput", "peers-single-calls"),
-        is_compiled=True,
     ),
     "compiled": Part(
-        0.6,
+        3.5,  # including the compilation
         [Run(f"bench compare . {COMPILED} --durability fsync", "--pairs 10", "--pairs 1")],
         tables.compiled,
     ),

@@ -27,18 +27,17 @@ class RunFailed(ValueError):
     """A command did not produce a usable result."""
 
 
-def measure(run: Run, is_fast: bool, is_compiled: bool, folder: Path, build: Path) -> Json:
+def measure(run: Run, is_fast: bool, folder: Path, build: Path) -> Json:
     """Return the checked result of a run. A suite also saves its report and plots in `folder`."""
     words = run.words(is_fast)
-    if is_compiled or COMPILED in words:
+    if COMPILED in words:
         _compile(build, is_fast)
     words = [str(build) if word == COMPILED else word for word in words]
-    checkout = build if is_compiled else ROOT
-    environment = {"PYTHONPATH": str(checkout)}
+    environment = {"PYTHONPATH": str(ROOT)}
     if words[0] != "bench":
-        output = _python(words, checkout, environment, stdout=subprocess.PIPE)
+        output = _python(words, environment, stdout=subprocess.PIPE)
         return {"arguments": words[1:], "output": json.loads(output)}
-    _python([*words, "--out", str(folder), "--png"], checkout, environment, EXIT_CODES_WITH_RESULT)
+    _python([*words, "--out", str(folder), "--png"], environment, EXIT_CODES_WITH_RESULT)
     if not files.locate(str(folder)).is_file():
         raise RunFailed(f"{shlex.join(words)} saved no result")
     result = files.read(str(folder))
@@ -49,7 +48,6 @@ def measure(run: Run, is_fast: bool, is_compiled: bool, folder: Path, build: Pat
 
 def _python(
     words: list[str],
-    cwd: Path,
     environment: dict[str, str],
     exit_codes: tuple[int, ...] = (0,),
     stdout: int = 2,
@@ -60,7 +58,7 @@ def _python(
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(unwanted)}
     with subprocess.Popen(
         [sys.executable, "-m", *words],
-        cwd=cwd,
+        cwd=ROOT,
         env=inherited | environment,
         stdin=subprocess.DEVNULL,
         stdout=stdout,
@@ -89,7 +87,7 @@ def _compile(build: Path, is_fast: bool) -> None:
         shutil.rmtree(build, ignore_errors=True)
         environment = {"DYNAMO_COMPILED": "1"} | ({"CFLAGS": "-O0"} if is_fast else {})
         with tempfile.TemporaryDirectory(prefix="bench-wheel-") as folder:
-            _python(["pip", "wheel", "--no-deps", "--wheel-dir", folder, "."], ROOT, environment)
+            _python(["pip", "wheel", "--no-deps", "--wheel-dir", folder, "."], environment)
             with zipfile.ZipFile(next(Path(folder).glob("*.whl"))) as wheel:
                 wheel.extractall(build)
         finished.touch()

@@ -1,7 +1,8 @@
 """`manual`: measures the parts that are not finished, prints their tables, and updates the pages.
 
 Each finished part is saved with its conditions, and is used again only under the same ones. The
-pages are updated once all parts are finished, so their results share a release and a machine.
+pages are updated once all parts are finished, so their results share a release and a machine. With
+`--partial`, the finished parts replace their results, and the others stay.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Outcome(NamedTuple):
     warnings: dict[str, str]
 
 
-def run(out: Path, only: Sequence[str], is_fast: bool) -> Outcome:
+def run(out: Path, only: Sequence[str], is_fast: bool, is_partial: bool = False) -> Outcome:
     conditions = _conditions(is_fast)
     pending = [*only] or [name for name in PARTS if not _saved(out, name, conditions)]
     if pending and not only and (missing := _missing()):
@@ -49,7 +50,7 @@ def run(out: Path, only: Sequence[str], is_fast: bool) -> Outcome:
         except processes.RunFailed as error:
             failures[name] = str(error)
     records = {name: record for name in PARTS if (record := _saved(out, name, conditions))}
-    _publish(out, records, conditions)
+    _publish(out, records, conditions, is_partial)
     warnings = {name: text for name, record in records.items() if (text := _warning(record))}
     for label, reasons in (("warning", warnings), ("error", failures)):
         for name, reason in reasons.items():
@@ -100,9 +101,7 @@ def _measure(out: Path, name: str, conditions: Json) -> None:
         os.sync()  # earlier writes that are still on their way to the disk would delay the syncs
     before = machine.Usage.now()
     results = [
-        processes.measure(
-            run, conditions["fast"], part.is_compiled, folder / str(number), out / "build"
-        )
+        processes.measure(run, conditions["fast"], folder / str(number), out / "build")
         for number, run in enumerate(part.runs, 1)
     ]
     used = machine.Usage.now().since(before)
@@ -128,16 +127,17 @@ def _warning(record: Json) -> str:
     return ""
 
 
-def _publish(out: Path, records: dict[str, Json], conditions: Json) -> None:
-    blocks = tables.conditions(conditions) | {"commands": commands_table()}
+def _publish(out: Path, records: dict[str, Json], conditions: Json, is_partial: bool) -> None:
+    missing = [name for name in PARTS if name not in records]
+    blocks = {"commands": commands_table()} | ({} if missing else tables.conditions(conditions))
     for name, record in records.items():
         blocks |= PARTS[name].blocks(*record["results"])
     for name, text in blocks.items():
         print(f"\n<!-- measured: {name} -->\n\n{text}", flush=True)
-    if missing := [name for name in PARTS if name not in records]:
+    if missing and not (is_partial and records):
         print(f"\nThe pages are unchanged. Not finished: {', '.join(missing)}", file=sys.stderr)
         return
-    plots = [out / name / "1" / f"{x}.png" for name, part in PARTS.items() for x in part.plots]
+    plots = [out / name / "1" / f"{x}.png" for name in records for x in PARTS[name].plots]
     destination = out / "pages" if conditions["fast"] else machine.ROOT
-    pages.update(blocks, plots, destination)
+    pages.update(pages.current() | blocks if missing else blocks, plots, destination)
     print(f"\nUpdated the pages and plots in {destination}.", file=sys.stderr)

@@ -12,6 +12,7 @@ from statistics import median
 
 from bench.compare.stats import ratio_and_range
 from bench.gateway.suite import IN_FLIGHT, NAMES
+from bench.peers.suite import RATIOS, SHARED, SHARED_PROCESSES
 from bench.soak.checks import last_quarter
 from dynamo.bench.results.report import digits, latency, rate_and_latencies
 from dynamo.bench.results.summary import Json, failed_of
@@ -21,6 +22,7 @@ COLUMNS = 100
 STORES = {
     "dynamo": "dynamo",
     "dynamo-auth": "dynamo, authenticated",
+    "dynamo-lww": "dynamo, last write wins",
     "etcd": "etcd",
     "nats": "NATS KV",
     "redis": "Redis, `WAIT 1`",
@@ -29,6 +31,7 @@ WORKLOADS = {
     "put": "puts",
     "get": "gets",
     "a": "YCSB A, 50% gets",
+    SHARED: f"YCSB A, {SHARED_PROCESSES} processes",
     "b": "YCSB B, 95% gets",
     "mixed": "50% puts",
 }
@@ -56,8 +59,8 @@ def _p50_and_p99(p50_ms: float, p99_ms: float) -> str:
 
 def conditions(measured: Json) -> Blocks:
     machine = (
-        "All results are for dynamo {dynamo} on Python {python}. One machine ran every server and "
-        "client: {cpu}, with {cores} cores and {memory_gib:.0f} GiB of memory."
+        "Unless noted, results are for dynamo {dynamo} on Python {python}. One machine ran every "
+        "server and client: {cpu}, with {cores} cores and {memory_gib:.0f} GiB of memory."
     )
     software = "The results were measured with pyzmq {pyzmq}, msgspec {msgspec} and rocksdict "
     software += "{rocksdict}."
@@ -77,8 +80,8 @@ def _cells(peers: Json) -> dict[tuple[str, int], dict[str, Json]]:
     return cells
 
 
-def _ratios(row: dict[str, Json]) -> list[str]:
-    return [ratio_and_range(row[store]["ratio"]) for store in ("etcd", "nats")]
+def _ratios(row: dict[str, Json], variant: str = "dynamo") -> list[str]:
+    return [ratio_and_range(row[store][RATIOS[variant]]) for store in ("etcd", "nats")]
 
 
 def throughput(peers: Json) -> Blocks:
@@ -88,15 +91,20 @@ def throughput(peers: Json) -> Blocks:
         for (workload, in_flight), row in cells.items()
         if in_flight == most
     ]
-    ratios = [[workload, str(count), *_ratios(row)] for (workload, count), row in cells.items()]
+    ratios = []
+    for (workload, count), row in cells.items():
+        ratios.append([workload, str(count), *_ratios(row)])
+        if workload in (WORKLOADS["a"], WORKLOADS[SHARED]):
+            ratios.append([f"{workload}, last write wins", str(count), *_ratios(row, "dynamo-lww")])
     etcd, nats, redis = (
         re.findall(r"\d+\.\d+\.\d+", peers["peer_versions"][program])[0]
         for program in ("etcd", "nats-server", "redis-server")
     )
+    versions = "This run used dynamo {dynamo} on Python {python}, ".format(**peers["versions"])
     return {
         "throughput": table(["operations/s", *STORES.values()], rates),
         "ratios": table(["workload", "in flight", "over etcd", "over NATS"], ratios),
-        "versions": f"The other stores are etcd {etcd}, NATS {nats} and Redis {redis}.",
+        "versions": paragraph(f"{versions}etcd {etcd}, NATS {nats} and Redis {redis}."),
     }
 
 

@@ -32,6 +32,7 @@ LABELS = {
     "fsync": {
         "dynamo": "dynamo fsync",
         "dynamo-auth": "dynamo fsync, authenticated",
+        "dynamo-lww": "dynamo fsync, last write wins",
         "etcd": "etcd fsync",
         "redis": "Redis WAIT 1, always",
         "nats": "NATS KV x3, sync always",
@@ -41,6 +42,7 @@ LABELS = {
     "interval": {
         "dynamo": "dynamo interval",
         "dynamo-auth": "dynamo interval, authenticated",
+        "dynamo-lww": "dynamo interval, last write wins",
         "redis": "Redis WAIT 1, everysec",
         "nats": "NATS KV x3, default",
         "rocksdb": "RocksDB local, no sync",
@@ -48,7 +50,13 @@ LABELS = {
     },
 }
 # The field of a cell that holds the ratio of each variant of dynamo to the cell's store.
-RATIOS = {"dynamo": "ratio", "dynamo-auth": "ratio_authenticated"}
+RATIOS = {
+    "dynamo": "ratio",
+    "dynamo-auth": "ratio_authenticated",
+    "dynamo-lww": "ratio_last_write_wins",
+}
+# YCSB A from separate client processes, which do not know each other's causal contexts.
+SHARED, SHARED_PROCESSES = "shared", 16
 EMBEDDED = ("rocksdb", "lmdb")  # their calls block, so only one can be in flight
 
 
@@ -90,8 +98,14 @@ def candidates(config: Config) -> tuple[list[Candidate], list[str]]:
     return present, [f"{name}: {why}" for name, why in missing.items() if why]
 
 
+def _load(name: str) -> Workload:
+    return replace(load("a"), name=SHARED) if name == SHARED else load(name)
+
+
 def run(config: Config, progress: Progress) -> Json:
-    loads = [w.changed(min(config.keys, w.count), config.size) for w in map(load, config.workloads)]
+    loads = [
+        w.changed(min(config.keys, w.count), config.size) for w in map(_load, config.workloads)
+    ]
     if special := [each.name for each in loads if each.adds or each.groups]:
         raise ValueError(f"workload {special[0]} needs merges or groups, which only dynamo has")
     present, missing = candidates(config)
@@ -123,6 +137,10 @@ def run(config: Config, progress: Progress) -> Json:
         about += (
             f"; syncs {slow_disk.SYNC_MS} ms and round trips {slow_disk.ROUND_TRIP_MS} ms longer"
         )
+    if SHARED in config.workloads:
+        about += (
+            f"; {SHARED} is YCSB A with processes={min(SHARED_PROCESSES, max(config.in_flight))}"
+        )
     build = "compiled" if sources.compiled() else "not compiled"
     return document(
         "peers",
@@ -144,6 +162,10 @@ def _alternate(
 ) -> dict[int, Rounds]:
     """Measure one workload at each concurrency, reversing the order of the stores each round."""
     runs: dict[int, Rounds] = defaultdict(lambda: defaultdict(list))
+    if workload.name == SHARED:
+        setup = replace(setup, processes=SHARED_PROCESSES)
+        config = replace(config, in_flight=(max(config.in_flight),))
+        trials = {each: trial for each, trial in trials.items() if each.name not in EMBEDDED}
     with ExitStack() as stack:
         pools = {}
         for candidate, trial in trials.items():
@@ -218,5 +240,6 @@ def report(result: Json) -> Report:
     notes.append("Only the store marked as authenticated uses authentication and encryption.")
     notes.append("A ratio is the median of the rounds' throughput ratios, with their range.")
     notes += [f"Not measured: {text}" for text in result["missing"]]
-    table = Table([*names, "dynamo / store", "authenticated / store", "notes"], rows, 3)
+    ratios = [f"{variant} / store" for variant in ("dynamo", "authenticated", "last write wins")]
+    table = Table([*names, *ratios, "notes"], rows, 3)
     return reports.compose(result, verdicts + reports.others_busy(result["cells"]), [table], notes)

@@ -6,7 +6,7 @@ from itertools import chain
 from statistics import median
 from typing import Any
 
-from bench.peers.suite import EMBEDDED, RATIOS
+from bench.peers.suite import EMBEDDED, RATIOS, SHARED, SHARED_PROCESSES
 from dynamo.bench.results import plots
 from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
 from dynamo.bench.results.report import digits, rate_and_latencies
@@ -114,7 +114,10 @@ def peers(result: Json) -> list[Plot]:
         for name, (title, metric) in titles.items()
     ]
     if 1 in loads:
-        panels = [[(w, 1, f"response.{p}_ms") for w in workloads] for p in ("p50", "p99")]
+        single = [cell["workload"] for cell in result["cells"] if cell["in_flight"] == 1]
+        panels = [
+            [(w, 1, f"response.{p}_ms") for w in dict.fromkeys(single)] for p in ("p50", "p99")
+        ]
         title = "Latency of single calls [ms], less is better"
         pictures.append(_bars(result, "single-calls", title, panels))
     return pictures
@@ -133,6 +136,8 @@ def _bars(result: Json, name: str, title: str, panels: list[list[tuple[str, int,
             if cell["workload"] == workload and cell["in_flight"] == in_flight
         }
         shown = f"YCSB {workload.upper()}" if len(workload) == 1 else workload
+        if workload == SHARED:
+            shown = f"YCSB A, {min(SHARED_PROCESSES, in_flight)} processes" if values else shown
         detail = metric[-6:-3] if name == "single-calls" else f"{in_flight} in flight"
         axis.set_title(f"{shown}, {detail}", fontsize=9.5)
         _panel(axis, stores, values)

@@ -100,6 +100,15 @@ def test_one_part_can_be_measured_again(measured, tmp_path):
     assert (blocks["bulk"], blocks["django"]) == ("Run 3.", "Run 2.")
 
 
+def test_a_partial_update_keeps_the_other_results_and_their_conditions(measured, tmp_path):
+    assert manual(tmp_path / "out", "--only", "bulk") == 0
+    assert not (tmp_path / "out/pages").exists()
+    assert manual(tmp_path / "out", "--only", "bulk", "--partial") == 0
+    blocks = marked(tmp_path / "out/pages")
+    assert blocks["bulk"] == "Run 2."
+    assert blocks["django"] == blocks["conditions"] == "old\ntext"
+
+
 def test_an_interrupted_repeat_keeps_the_earlier_result(measured, tmp_path, monkeypatch):
     manual(tmp_path)
     fail_on_django(monkeypatch, KeyboardInterrupt)
@@ -148,6 +157,11 @@ def test_a_mark_without_a_result_is_an_error(tmp_path):
     [
         (checks.all_stores, {"missing": {}}, {"missing": {"etcd": "not installed"}}),
         (checks.peers, {"missing": [], "good": True, "cells": []}, {"good": False}),
+        (
+            checks.peers,
+            {"missing": [], "good": True, "cells": []},
+            {"cells": [{"store": "etcd fsync", "ratio": None}]},
+        ),
         (checks.growth, {"good": False, "failed": 0, "wrong": 0}, {"wrong": 1}),
         (
             checks.cold_reads,
@@ -182,7 +196,7 @@ def test_the_readme_repeats_rows_of_the_table_of_faults():
 @pytest.mark.heavy
 @pytest.mark.net
 def test_a_real_part_is_measured_and_formatted(tmp_path):
-    result = processes.measure(PARTS["crdts"].runs[0], True, False, tmp_path, tmp_path)
+    result = processes.measure(PARTS["crdts"].runs[0], True, tmp_path, tmp_path)
     names = [line.split("|")[1] for line in tables.crdts(result)["crdts"].splitlines()]
     assert names == [line.split("|")[1] for line in marked()["crdts"].splitlines()]
 

@@ -136,6 +136,29 @@ def test_stores_alternate_and_are_compared_with_both_variants_of_dynamo(
 
 @pytest.mark.heavy
 @pytest.mark.net
+def test_separate_processes_create_siblings_unless_the_last_write_wins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runs, run = {}, measure.Trial.run
+
+    def recording(trial: measure.Trial, pool: Any, setup: measure.Setup) -> Any:
+        measured = run(trial, pool, setup)
+        has_siblings = any(log.extras for log in trial.history.reads.values())
+        runs["last write wins" in trial.running.guarantee] = len(pool.processes), has_siblings
+        return measured
+
+    monkeypatch.setattr(measure.Trial, "run", recording)
+    words = "peers --stores dynamo,dynamo-lww,rocksdb --workloads shared --in-flight 1,3 --png"
+    words += " --durability fsync --seconds 0.5 --warm-up 0 --repeats 1 --keys 5"
+    assert command.main([*words.split(), "--out", str(tmp_path)]) in (command.OK, command.NOT_VALID)
+    assert runs == {False: (3, True), True: (3, False)}
+    default, _ = json.loads((tmp_path / "result.json").read_text())["cells"]
+    assert default["in_flight"] == 3
+    assert default["ratio_last_write_wins"]["ratio"] > 0
+
+
+@pytest.mark.heavy
+@pytest.mark.net
 def test_an_engine_whose_calls_block_is_compared_at_one_in_flight_only(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

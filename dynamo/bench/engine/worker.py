@@ -108,6 +108,8 @@ class Worker:
         asyncio.get_running_loop().add_reader(self._parent, self._receive)
         async with connected(plan.driver) as driver:
             executor = Executor(plan.workload, driver, plan.writer, plan.seed)
+            gc.collect()  # otherwise many workers would all do this as their first run begins
+            gc.freeze()
             self.send(Reply())
             while (command := await self._commands.get()).verb != "stop":
                 reply = Reply()
