@@ -1,15 +1,19 @@
 # A dynamo node or gateway. See docs/operating/containers.md. Build it from the root of a clone:
 #
 #     docker build -f dynamo/deploy/Dockerfile -t dynamo:local .
+#
+# With `--build-arg DYNAMO_COMPILED=1`, it compiles the package, which takes several minutes.
+ARG DYNAMO_COMPILED=0
 
-# The first stage compiles the package. Only its virtual environment reaches the image.
+# The first stage installs the package. Only its virtual environment reaches the image.
 FROM python:3.14-slim AS build
-RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
+ARG DYNAMO_COMPILED
+RUN [ "$DYNAMO_COMPILED" = 0 ] \
+    || { apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev; }
 WORKDIR /src
 COPY pyproject.toml setup.cfg README.md ./
 COPY dynamo dynamo
-RUN python -m venv /opt/dynamo \
-    && DYNAMO_COMPILED=1 /opt/dynamo/bin/pip install --no-cache-dir ".[metrics,web]"
+RUN python -m venv /opt/dynamo && /opt/dynamo/bin/pip install --no-cache-dir ".[metrics,web]"
 
 FROM python:3.14-slim
 RUN groupadd --gid 10001 dynamo \
@@ -18,8 +22,9 @@ RUN groupadd --gid 10001 dynamo \
         /var/lib/dynamo /var/lib/dynamo-backups /backups /etc/dynamo /etc/dynamo-gateway
 COPY --from=build /opt/dynamo /opt/dynamo
 ENV PATH=/opt/dynamo/bin:$PATH
-# Fail the build unless the compiled modules load.
-RUN dynamo version | grep -e -compiled
+# Fail the build unless the package loads, with its compiled modules if it has any.
+ARG DYNAMO_COMPILED
+RUN dynamo version && { [ "$DYNAMO_COMPILED" = 0 ] || dynamo version | grep -e -compiled; }
 # A subdirectory of the volume, because `dynamo restore` replaces it by renaming.
 ENV DYNAMO_NODE_DATA_DIR=/var/lib/dynamo/data
 ENV DYNAMO_NODE_METRICS=127.0.0.1:7201

@@ -378,7 +378,7 @@ def test_clock_difference_within_request_latency_is_not_skew() -> None:
         ("localhost", ("0a1b2c3d",) * 3, []),
     ],
 )
-def test_doctor_notes_uncompiled_nodes_unless_the_ring_is_on_loopback(
+def test_doctor_lists_uncompiled_nodes_only_in_json(
     monkeypatch: pytest.MonkeyPatch,
     capsys: Out,
     host: str,
@@ -397,9 +397,7 @@ def test_doctor_notes_uncompiled_nodes_unless_the_ring_is_on_loopback(
     assert report["uncompiled"] == uncompiled
     assert [finding["check"] for finding in report["findings"]] == ["versions"] * is_mixed
     text, _ = run_text(capsys, "doctor", code=code)
-    notes = [line for line in text.splitlines() if line.startswith("note")]
-    assert len(notes) == bool(uncompiled)
-    assert [name for name in NAMES if name in "".join(notes)] == uncompiled
+    assert "not compiled" not in text
 
 
 def test_doctor_counts_passed_checks_and_ends_with_the_worst_finding_and_its_whole_fix(

@@ -2,8 +2,8 @@
 
     pytest -m slow -n 0 tests/deploy/test_runtimes.py
 
-CONTAINER_TESTS_CACHE names a directory that keeps the downloads. CONTAINER_TESTS_COMPILE=0 builds
-the image without compiling, which saves several minutes.
+CONTAINER_TESTS_CACHE names a directory that keeps the downloads. CONTAINER_TESTS_COMPILE=1 builds
+a compiled image, which takes several minutes longer.
 """
 
 from __future__ import annotations

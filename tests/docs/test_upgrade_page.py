@@ -98,9 +98,9 @@ def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(workstation: Work
     follow_the_page(workstation)
 
 
-def test_installation_and_upgrade_use_the_same_compiled_wheel() -> None:
+def test_installation_and_upgrade_use_the_same_wheel() -> None:
     (install,) = commands(section(THREE_HOSTS, "1. Install"))
     (wheel,) = {
         *re.findall(r"dynamo_ring-\S+\.whl", install.text + section(PAGE, "Rolling upgrade"))
     }
-    assert wheel.startswith(f"dynamo_ring-{CURRENT}-cp3")
+    assert wheel == f"dynamo_ring-{CURRENT}-py3-none-any.whl"

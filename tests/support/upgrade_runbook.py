@@ -13,9 +13,8 @@ CURRENT, PREVIOUS = dynamo.__version__, "0.7.0"
 
 
 def shown_commands(heading: str) -> list[str]:
-    """Return the commands of a section, for uncompiled wheels."""
-    shown = (block.text.strip() for block in commands(section(PAGE, heading)))
-    return [text.replace("cp311-cp311-linux_x86_64", "py3-none-any") for text in shown]
+    """Return the commands of a section."""
+    return [block.text.strip() for block in commands(section(PAGE, heading))]
 
 
 INSTALL, UPGRADE, DOCTOR = shown_commands("Rolling upgrade")

@@ -65,7 +65,7 @@ def for_host(number: int, text: str, shown: int = 1) -> str:
 
 
 def for_wheel(release: str, text: str) -> str:
-    """Adapt commands that the manual shows for a compiled wheel to one of `build_wheels`."""
+    """Adapt commands from the manual to the wheel of a release."""
     return re.sub(r"dynamo_ring-\S+\.whl", f"dynamo_ring-{release}-py3-none-any.whl", text)
 
 

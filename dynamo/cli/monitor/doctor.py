@@ -14,10 +14,6 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.formatting import escaped, join_words, plural
 
-COMPILATION_ADVICE = (
-    "Compiled nodes need less CPU for each request; see `dynamo docs upgrade#rolling-upgrade`"
-)
-
 
 @command(
     examples="""
@@ -32,7 +28,7 @@ def doctor(shell: Shell, show_all: bool = False) -> int:
 
     Unlike `dynamo health`, also warns of problems that have no effect yet. Changes nothing. Exits
     with 0 if there are no findings other than transient ones, 5 if there are, and 3 if no node is
-    reachable. A note about uncompiled nodes does not affect the exit code.
+    reachable.
     """
     inputs = collect_all(shell.connection)
     by_check = findings(inputs)
@@ -73,10 +69,6 @@ def _print_passed(shell: Shell, inputs: CheckInput, passed: list[Check], show_al
 
 def _print_findings(shell: Shell, inputs: CheckInput, by_check: dict[str, list[Finding]]) -> None:
     """Print the most serious findings last, so that they stay on the screen."""
-    if names := uncompiled_nodes(inputs.survey):
-        verb = "is" if len(names) == 1 else "are"
-        note = f"{join_words(names)} {verb} not compiled. {COMPILATION_ADVICE}"
-        _print_row(shell, ("note", "cyan"), "build", note)
     rows = [(check.label, finding) for check in CHECKS for finding in by_check[check.name]]
     rows.sort(key=lambda row: (not row[1].transient, LEVELS.index(row[1].level)))
     for label, finding in rows:
