@@ -54,7 +54,7 @@ PARTS = {
             Run(
                 "bench peers --durability fsync "
                 "--stores dynamo,dynamo-auth,dynamo-lww,etcd,nats,redis "
-                "--workloads put,get,a,shared,b --in-flight 1,64",
+                "--workloads put,get,a,b,shared --in-flight 1,64",
                 "--repeats 7 --seconds 0.5 --warm-up 0.2",
                 FAST_PEERS,
                 checks.peers,

@@ -7,6 +7,7 @@ machine's speed affects the stores equally.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from itertools import groupby, product
@@ -98,6 +99,11 @@ def candidates(config: Config) -> tuple[list[Candidate], list[str]]:
     return present, [f"{name}: {why}" for name, why in missing.items() if why]
 
 
+def shared_processes(in_flight: Iterable[int]) -> int:
+    """Return the number of processes for SHARED. Each has at least one operation in flight."""
+    return min(SHARED_PROCESSES, max(in_flight))
+
+
 def _load(name: str) -> Workload:
     return replace(load("a"), name=SHARED) if name == SHARED else load(name)
 
@@ -138,9 +144,7 @@ def run(config: Config, progress: Progress) -> Json:
             f"; syncs {slow_disk.SYNC_MS} ms and round trips {slow_disk.ROUND_TRIP_MS} ms longer"
         )
     if SHARED in config.workloads:
-        about += (
-            f"; {SHARED} is YCSB A with processes={min(SHARED_PROCESSES, max(config.in_flight))}"
-        )
+        about += f"; {SHARED} is YCSB A with processes={shared_processes(config.in_flight)}"
     build = "compiled" if sources.compiled() else "not compiled"
     return document(
         "peers",
@@ -163,8 +167,9 @@ def _alternate(
     """Measure one workload at each concurrency, reversing the order of the stores each round."""
     runs: dict[int, Rounds] = defaultdict(lambda: defaultdict(list))
     if workload.name == SHARED:
-        setup = replace(setup, processes=SHARED_PROCESSES)
-        config = replace(config, in_flight=(max(config.in_flight),))
+        setup = replace(setup, processes=shared_processes(config.in_flight))
+        counts = tuple(max(count, setup.processes) for count in config.in_flight)
+        config = replace(config, in_flight=counts)
         trials = {each: trial for each, trial in trials.items() if each.name not in EMBEDDED}
     with ExitStack() as stack:
         pools = {}

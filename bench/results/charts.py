@@ -6,7 +6,7 @@ from itertools import chain
 from statistics import median
 from typing import Any
 
-from bench.peers.suite import EMBEDDED, RATIOS, SHARED, SHARED_PROCESSES
+from bench.peers.suite import EMBEDDED, RATIOS, SHARED, shared_processes
 from dynamo.bench.results import plots
 from dynamo.bench.results.plots import Plot, canvas, colour, draw_marks, plain, plain_ms
 from dynamo.bench.results.report import digits, rate_and_latencies
@@ -103,7 +103,8 @@ def compare(result: Json) -> Plot:
 def peers(result: Json) -> list[Plot]:
     """Throughput and latency of every store under every workload."""
     workloads = list(dict.fromkeys(cell["workload"] for cell in result["cells"]))
-    loads = sorted({cell["in_flight"] for cell in result["cells"]})
+    others = [cell for cell in result["cells"] if cell["workload"] != SHARED]
+    loads = sorted({cell["in_flight"] for cell in others or result["cells"]})
     titles = {
         "throughput": ("Throughput [operations/s], more is better", "ops_s"),
         "p50": ("Median latency [ms], less is better", "response.p50_ms"),
@@ -130,14 +131,15 @@ def _bars(result: Json, name: str, title: str, panels: list[list[tuple[str, int,
     figure, grid = canvas(len(panels), height, len(panels[0]), sharey=True)
     figure.suptitle(title, x=0.01, ha="left", fontsize=11)
     for axis, (workload, in_flight, metric) in zip(grid, chain(*panels), strict=True):
+        shown = f"YCSB {workload.upper()}" if len(workload) == 1 else workload
+        if workload == SHARED:
+            processes = shared_processes(result["config"]["in_flight"])
+            shown, in_flight = f"YCSB A, {processes} processes", max(in_flight, processes)
         values = {
             cell["store"]: rate_and_latencies(cell)[metric]
             for cell in result["cells"]
             if cell["workload"] == workload and cell["in_flight"] == in_flight
         }
-        shown = f"YCSB {workload.upper()}" if len(workload) == 1 else workload
-        if workload == SHARED:
-            shown = f"YCSB A, {min(SHARED_PROCESSES, in_flight)} processes" if values else shown
         detail = metric[-6:-3] if name == "single-calls" else f"{in_flight} in flight"
         axis.set_title(f"{shown}, {detail}", fontsize=9.5)
         _panel(axis, stores, values)
