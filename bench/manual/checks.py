@@ -19,7 +19,7 @@ def workload(result: Json) -> str:
 
 def peers(result: Json) -> str:
     failed = sum(map(failed_of, result["cells"]))
-    if any(cell["ratio"] is None and "dynamo" not in cell["store"] for cell in result["cells"]):
+    if any("stalled" in cell["marks"] for cell in result["cells"]):
         return "a store completed no operation in one of the rounds"
     return all_stores(result) or workload(result) or _errors(failed, 0)
 

@@ -32,7 +32,7 @@ class Part(NamedTuple):
     plots: tuple[str, ...] = ()  # of the first run
 
 
-FAST_PEERS = "--repeats 1 --seconds 0.2 --warm-up 0 --keys 100"
+FAST_PEERS = "--repeats 1 --seconds 0.5 --warm-up 0 --keys 100"
 PARTS = {
     "slow-member": Part(
         4.9,

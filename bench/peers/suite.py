@@ -199,6 +199,7 @@ def _cell(workload: str, in_flight: int, candidate: Candidate, runs: Rounds) -> 
     marks = {
         "client-bound": any(each["harness"]["client_bound"] for each in repeats),
         "harness-bound": not all(each["harness"]["valid"] for each in repeats),
+        "stalled": not all(each["ops"]["all"]["ops_s"] for each in repeats),
         "one at a time": candidate.name in EMBEDDED,
     }
     combined = combine(repeats)

@@ -160,7 +160,7 @@ def test_a_mark_without_a_result_is_an_error(tmp_path):
         (
             checks.peers,
             {"missing": [], "good": True, "cells": []},
-            {"cells": [{"store": "etcd fsync", "ratio": None}]},
+            {"cells": [{"marks": ["stalled"]}]},
         ),
         (checks.growth, {"good": False, "failed": 0, "wrong": 0}, {"wrong": 1}),
         (
