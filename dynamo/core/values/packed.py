@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import reduce
 from itertools import chain
+from math import gcd
 from operator import le
 from typing import Any, NamedTuple
 
@@ -88,7 +89,7 @@ def set_elements(state: PackedState) -> list[bytes]:
 
 def _are_flags(leaves: list[Any], known: Context) -> bool:
     """Whether each leaf is a list of whole dots that the version vector covers."""
-    if set(map(type, leaves)) - {list} or any(size % 3 for size in set(map(len, leaves))):
+    if set(map(type, leaves)) - {list} or gcd(*map(len, leaves)) % 3:  # a length is not 3 * n
         return False
     flat = list(chain.from_iterable(leaves))
     if set(map(type, flat)) - {int} or min(flat, default=0) < 0:
