@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import Mock
 
 import msgspec
 import pytest
 
+from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
@@ -18,6 +20,7 @@ from dynamo.sim.admin.operators import Operator, Step
 from dynamo.sim.checkers.degraded import DegradedChecker
 from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.lag import LagChecker
+from dynamo.sim.clients import undegraded
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.runs.drill import CALL_MS, Drill
 from tests.sim.test_checkers import KEY, SKEY, A, Bench, put_id, value
@@ -223,3 +226,11 @@ def test_client_of_a_destroyed_site_changes_scope_when_another_is_cut_off(bench:
     world.oracle.isolated_sites.add("us")
     assert client.is_displaced
     assert client.scope() != scope
+
+
+@pytest.mark.parametrize(("r", "is_violation"), [(m.ALL, False), (0, True)])
+def test_a_call_may_continue_after_its_session_fails_to_read_all_replicas(r, is_violation) -> None:
+    failed, following = Op(m.Get, b"k", 1, GetParams(r=r)), Op(m.Get, b"k", 1, GetParams())
+    failed.error, client = QuorumUnavailable("too few replicas"), Mock()
+    undegraded._check(client, b"k", Mock(ops=[failed, following]), "modify")
+    assert client.oracle.accuse.called == is_violation

@@ -15,6 +15,7 @@ from dynamo.client.calls import conditional, operations, writing
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.causality.context import AUTO
 from dynamo.client.errors import DynamoError
+from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import lww
 from dynamo.sim.checkers.exemptions import Exemption
@@ -93,7 +94,8 @@ def _check(
     client: SimClient, key: bytes, view: ObservedCall, verb: str, unless: Exemption | None = None
 ) -> None:
     """Check that no request was degraded, and that none followed a failed one."""
-    ops = view.ops
+    # A session asks all replicas for a version that it misses, and reads again if that fails.
+    ops = [op for op in view.ops if not (op.error and op.kind is m.Get and op.params.r == m.ALL)]
     if any(getattr(op.response, "degraded", 0) for op in ops) or any(op.error for op in ops[:-1]):
         client.oracle.accuse(
             "I22", key, f"{verb} by {client.name} continued without a quorum", unless
