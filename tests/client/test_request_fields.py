@@ -35,7 +35,7 @@ NOT_COMPARED_IN_QUEUES = {"payload", "ttl_ms", "expires_ms", "reservation"}
 # The client applies these itself when it asks the replicas directly.
 SERVED_BY_DIRECT_READS = {"r"}
 # These affect neither the choice of nodes nor the timers, or `ordinary_requests` applies them.
-ORDINARY = {"r", "w", "ttl_ms", "payload", "expires_ms", "stamp_ms", "reservation"}
+ORDINARY = {"r", "w", "ttl_ms", "payload", "expires_ms", "stamp_ms", "reservation", "omit"}
 ORDINARY_FLAGS = {
     m.Get: m.SLOPPY,
     m.Put: m.SLOPPY

@@ -222,8 +222,12 @@ def own_context(op: Op) -> bytes:
 def put_if_same(
     calls: CallContext, target: Target, payload: bytes, context: bytes, ticket: QueueTicket | None
 ) -> Flow[Op]:
-    """Write unless the coordinator holds a version beyond `context`; return the finished put."""
-    params = structs.replace(target.params.with_flags(m.IF_SAME), payload=payload)
+    """Write unless the coordinator holds a version beyond `context`; return the finished put.
+
+    The payloads of a CONFLICT may be truncated.
+    """
+    flags, omit = target.params.flags | m.IF_SAME, target.params.omit | m.OMIT_CONFLICTING
+    params = structs.replace(target.params, flags=flags, omit=omit, payload=payload)
     op = calls.put_op(target.full, target.until, params, context, m.AUTO)
     op.ticket = ticket
     yield op

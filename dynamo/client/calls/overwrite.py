@@ -20,7 +20,8 @@ The acknowledgement then lists both, and the client writes its value again, as a
     PUT v, with the context of both          stored, replacing them
 
 Unread siblings are kept unless they are identical plain puts or a merge function absorbs them.
-After one merge, every later round must merge too. A delete removes all siblings.
+After one merge, every later round must merge too. A delete removes all siblings. A CONFLICT has
+whole payloads only for a call that merges or reports them (see `core.base.omitted_payloads`).
 
 A 0.1.0 node responds with CONFLICT regardless of the context, so the same response twice means that
 nothing has changed.

@@ -109,7 +109,8 @@ def put(
             if is_forgotten:  # only the caller's own last write is safe to replace silently
                 token = seen.context if seen else b""
             else:
-                token, params = b"" if is_new else shared.last_context(full), _plain(params)
+                token = b"" if is_new else shared.last_context(full)
+                params = _plain(params, calls.merge)
             op = Op(m.Put, full, until, params, m.AUTO, token, calls.options.tries)
             op.ticket = None if is_forgotten else QueueTicket()  # a queue passes newer contexts on
             yield op
@@ -132,7 +133,7 @@ def put(
         mode, token = m.BLIND, b""
         seen = contexts.get(full, calls.clock.now_ms())
         if (seen is None or not seen.is_read) and not contexts.has_forgotten(full):
-            params = _plain(params)
+            params = _plain(params, calls.merge)
     elif isinstance(context, Context):
         mode, token = m.CAUSAL, bytes(context)
     else:
@@ -212,10 +213,17 @@ def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bo
     return (yield from deleting.remove_read_changes(calls, key, op))
 
 
-def _plain(params: PutParams) -> PutParams:
-    """Mark a put as not based on a read, so that it does not conflict with others of its kind."""
-    flags = params.flags
-    return replace(params, flags=flags | (m.RESERVE if flags & m.DELETE else m.RESERVE | m.PLAIN))
+def _plain(params: PutParams, merge: Merge | None) -> PutParams:
+    """Mark a put as not based on a read, so that it does not conflict with others of its kind.
+
+    It asks for the payloads of siblings only if `_overwrite_unread` would decode them.
+    """
+    if params.flags & m.DELETE:
+        flags, decodes = m.RESERVE, merge is merges.raise_
+    else:
+        flags, decodes = m.RESERVE | m.PLAIN, merge is not None
+    omit = params.omit if decodes else params.omit | m.OMIT_CONFLICTING
+    return replace(params, flags=params.flags | flags, omit=omit)
 
 
 def _report_forgotten(calls: CallContext, key: Key, op: Op) -> None:

@@ -257,6 +257,7 @@ class Op:
             sites=params.sites,
         )
         # CPython passes any further keyword through a dict, which doubles the time.
+        put.omit = params.omit
         if params.expires_ms or params.stamp_ms or params.reservation:
             put.expires_ms = params.expires_ms
             put.stamp_ms = params.stamp_ms

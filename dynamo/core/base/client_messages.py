@@ -79,6 +79,9 @@ def is_plain_overwrite(flags: int) -> bool:
 PREFERRED = 1  # it is the primary
 SUBSTITUTE = 2  # the replicas before it are slow (see `outliers`)
 
+# Put.omit: the payloads that the response may leave out
+OMIT_CONFLICTING = 1  # the client only counts the values of a CONFLICT
+
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these. Put.sites, Get.sites: a count, or ALL.
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
 QUORUM = -1
@@ -153,6 +156,7 @@ class Put(Request, tag=1):
     reservation: int = 0  # from the `Conflict` that ended the previous round
     sites: int = 0  # the sites that must meet W, including the local one. Ignored before 0.5.0
     routing: int = 0  # 0, PREFERRED or SUBSTITUTE. Ignored before 0.6.0
+    omit: int = 0  # see `omitted_payloads`. Ignored before 0.9.0
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `value` to be the last item
 
@@ -315,7 +319,10 @@ class GetOk(WithValues, tag=17):
 
 
 class Conflict(WithValues, tag=18):
-    """An AUTO put found values that its context does not cover, and stored nothing."""
+    """An AUTO put found values that its context does not cover, and stored nothing.
+
+    Their payloads are truncated if the client does not use them (see `omitted_payloads`).
+    """
 
     identical: int = 0  # as in `GetOk`
     reservation: int = 0  # with RESERVE: to be sent with the next round

@@ -13,7 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
 LARGE_BYTES = 200_000
-PREVIEW_BYTES = 100  # what a CONFLICT contains of a large value that a plain put will replace
+PREVIEW_BYTES = 100  # what a CONFLICT contains of a value that the client does not use
 SLOW_LINK_BYTES_PER_MS = 1_000  # assumed for a client's link, whose progress is not known
 # A transfer or put that has made progress has stalled after this many replica timeouts without any.
 STALL_TIMEOUTS = 3

@@ -29,6 +29,7 @@ OWN_FIELDS = (
     "context",
     "put_id",
     "value",
+    "omit",
 )
 OPTION_FIELDS = ("mode", "flags", "w", "ttl_ms", "expires_ms", "routing")
 

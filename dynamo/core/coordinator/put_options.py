@@ -12,6 +12,7 @@ MODES = (m.CAUSAL, m.AUTO, m.BLIND)
 # key. Every other field must be in `PutOptions`, or the overwritten put would ignore it.
 NOT_COMPARED = (
     *("req", "timeout_ms", "ver", "phase", "attempt", "reservation", "routing"),  # its delivery
+    "omit",  # the form of its response
     "key",  # only puts of the same key are compared
     *("context", "put_id", "value", "ttl_ms", "expires_ms"),  # the version that is overwritten
     "stamp_ms",  # only for puts that are never overwritten: backdated deletes and expiry changes

@@ -38,7 +38,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES
 from dynamo.core.base.messages import (
     AUTO,
     BAD_CONTEXT,
@@ -65,6 +64,7 @@ from dynamo.core.base.messages import (
     Malformed,
 )
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.omitted_payloads import only_counts_values, truncate_payloads
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
@@ -553,10 +553,8 @@ class Writes:
         self._stats["conflicts"] += 1
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
-        is_replaced_unread = len(values) == 1 and flags & m.PLAIN and m.is_plain_overwrite(flags)
-        if is_replaced_unread and len(values[0][m.VALUE_PAYLOAD]) > LARGE_BYTES:
-            # The client only counts the values.
-            values[0][m.VALUE_PAYLOAD] = values[0][m.VALUE_PAYLOAD][:PREVIEW_BYTES]
+        if only_counts_values(flags, op.request.omit, len(values)):
+            truncate_payloads(values)
         # After a concurrent delete, `pop` has nothing left to write.
         returns = flags & RESERVE and (visible or not flags & IF_SAME)
         reservation = self._reservations.reserve(op) if returns else 0

@@ -98,7 +98,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
-from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES
+from dynamo.core.base.large_messages import PREVIEW_BYTES
 from dynamo.core.base.messages import DELETE, KEEP_TTL, NO_TTL, UNREAD
 from dynamo.core.cluster.items import NEWEST, NO_PROPERTIES, Properties
 from dynamo.sim.checkers.exemptions import Exemption
@@ -450,10 +450,10 @@ class Oracle:
         return uids
 
     def completed(self, payload: bytes) -> bytes:
-        """Return the large value of which a payload is the preview, or else the payload."""
+        """Return the value of which a payload is the preview, or else the payload."""
         write = self.writes.get(uid_of(payload))
         whole = b"" if write is None else write.payload or b""
-        return whole if len(whole) > LARGE_BYTES and whole[:PREVIEW_BYTES] == payload else payload
+        return whole if whole[:PREVIEW_BYTES] == payload else payload
 
     def compare(self, key: bytes, write: Write | None, payload: bytes, where: str) -> None:
         """Check that a payload equals the bytes that were written.

@@ -527,9 +527,9 @@ class SimClient(Caller):
         """Check the values with which a round of a put was refused."""
         self.world.mark("auto put refused")
         values = op.response.values
-        if len(values) == 1 and op.flags & m.PLAIN:
-            stamp_ms, payload, *_ = values[0]
-            values = [(stamp_ms, self.oracle.completed(payload))]
+        is_unread = op.flags & (m.PLAIN | m.DELETE) and not op.flags & m.IF_SAME
+        if op.params.omit & m.OMIT_CONFLICTING or (len(values) == 1 and is_unread):
+            values = [(stamp, self.oracle.completed(payload)) for stamp, payload, *_ in values]
         return self._learn(op, values, 0, ())[0]
 
     def on_written(self, op: Op, write: Write) -> PutResult:

@@ -21,7 +21,7 @@ from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
 SAFE_FLAGS = (m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
 SAFE_FIELDS = (
     *("req", "timeout_ms", "key", "ver", "phase", "mode", "context", "put_id", "w", "flags"),
-    *("ttl_ms", "value", "expires_ms", "reservation", "routing"),
+    *("ttl_ms", "value", "expires_ms", "reservation", "routing", "omit"),
 )
 
 

@@ -1,0 +1,91 @@
+"""A put's response has only the payloads that its caller uses."""
+
+import pytest
+
+import dynamo
+import dynamo.sim
+from dynamo.core.base import messages as m
+from dynamo.core.base.large_messages import PREVIEW_BYTES, value_bytes
+from dynamo.core.coordinator.replies import Replies
+from tests.support.manual_ring import ManualRing
+
+FIRST, SECOND = "a" * 1_000, "b" * 1_000
+
+
+@pytest.fixture
+def ring():
+    with dynamo.sim.Ring(nodes=3, partitions=1) as ring:
+        yield ring
+
+
+@pytest.fixture
+def received(monkeypatch):
+    """The size of the payloads in each response, by type."""
+    sizes, reply = {m.Conflict: [], m.PutOk: []}, Replies.reply
+
+    def record(self, client, message, *args):
+        sizes.get(type(message), []).append(value_bytes(message))
+        reply(self, client, message, *args)
+
+    monkeypatch.setattr(Replies, "reply", record)
+    return sizes
+
+
+def store(ring, *values):
+    for value in values:
+        ring.client().put("k", value, context=None, w="all")
+
+
+@pytest.mark.parametrize("values", [[FIRST], [FIRST, SECOND]], ids=["one value", "siblings"])
+@pytest.mark.parametrize("call", [("delete", "k"), ("put", "k", "new")], ids=["delete", "put"])
+def test_a_write_without_a_read_receives_only_previews(ring, received, values, call):
+    store(ring, *values)
+    getattr(ring.client(), call[0])(*call[1:])
+    assert received[m.Conflict] == [PREVIEW_BYTES * len(values)]
+
+
+def test_a_conditional_write_that_loses_a_race_receives_only_a_preview(ring, received):
+    ring.run(*[lambda kv: kv.add("k", FIRST)] * 20)
+    assert set(received[m.Conflict]) == {PREVIEW_BYTES}
+
+
+def test_a_put_merges_whole_siblings(ring):
+    store(ring, FIRST, SECOND)
+    ring.client(merge=lambda values: "".join(sorted(values))).put("k", "c")
+    assert ring.client()["k"] == FIRST + SECOND + "c"
+
+
+def test_a_delete_reports_whole_siblings(ring):
+    store(ring, FIRST, SECOND)
+    with pytest.raises(dynamo.ConflictError) as raised:
+        ring.client(merge=dynamo.merge.raise_).delete("k")
+    assert sorted(raised.value.siblings) == [FIRST, SECOND]
+
+
+def test_a_modify_that_loses_a_race_continues_with_the_whole_value(ring, received):
+    store(ring, FIRST)
+    ring.run(*[lambda kv: kv.modify("k", lambda value: value + "+")] * 4)
+    assert received[m.Conflict]
+    assert ring.client()["k"] == FIRST + "++++"
+
+
+@pytest.mark.parametrize(
+    ("flags", "siblings", "size"),
+    [
+        pytest.param(m.DELETE | m.RESERVE, 1, PREVIEW_BYTES, id="delete"),
+        pytest.param(m.PLAIN | m.RESERVE, 1, PREVIEW_BYTES, id="put"),
+        pytest.param(m.DELETE | m.RESERVE, 2, 1_000, id="delete that may report siblings"),
+        pytest.param(m.PLAIN | m.RESERVE, 2, 1_000, id="put that may merge siblings"),
+        pytest.param(m.RESERVE, 1, 1_000, id="put that has merged siblings"),
+        pytest.param(m.DELETE | m.RESERVE | m.IF_SAME, 1, 1_000, id="pop"),
+        pytest.param(m.DELETE, 1, 1_000, id="before 0.5.0"),
+    ],
+)
+def test_a_client_of_an_earlier_release_receives_every_payload_that_it_may_use(
+    flags, siblings, size
+):
+    hand = ManualRing(3)
+    for value in [FIRST, SECOND][:siblings]:
+        hand.put("n1", value, put_id=value[0], mode=m.BLIND)
+    conflict = hand.put("n1", "new", flags=flags, again=False)
+    assert [len(value[m.VALUE_PAYLOAD]) for value in conflict.values] == [size] * siblings
