@@ -25,6 +25,7 @@ from dynamo.core.base.frames import pack
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator import batches
 from dynamo.core.coordinator.failback import FAILBACK_MS
+from dynamo.core.coordinator.request_order import gets_before_puts
 from dynamo.core.node import Node
 from dynamo.sim.hardware.machine import Disk
 from tests.support.manual_ring import CLUSTER
@@ -97,7 +98,10 @@ class NodePair:
             self._sync_ends_ms = now_ms + self.stores[0].sync_ms
         early, handled = self._prepare(now_ms, inbox, wall_ms)
         expanded = [(sender, x, sent_ms) for sender, each, sent_ms in handled for x in expand(each)]
-        with patch.object(batches, "BATCH_PUTS_MIN", 1 << 30):
+        with (
+            patch.object(batches, "BATCH_PUTS_MIN", 1 << 30),
+            patch("dynamo.core.node.gets_before_puts", list),
+        ):
             _assert_same_messages(early, self.copy.prepare(now_ms, expanded, wall_ms))
         committed = self.node.commit()
         _assert_same_messages(committed, self.copy.commit())
@@ -108,6 +112,8 @@ class NodePair:
     def _prepare(self, now_ms: int, inbox: m.Inbox, wall_ms: int) -> tuple[Outbox, m.Inbox]:
         """Begin the node's step. Also return its inbox in the order in which it was handled."""
         coordinate, handled = self.node.batches.coordinate, inbox[:]
+        if len(inbox) > 2:
+            handled = gets_before_puts(handled)
 
         def record_order(messages: m.Inbox, start: int) -> tuple[int, m.Inbox]:
             count, others = coordinate(messages, start)

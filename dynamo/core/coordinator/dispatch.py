@@ -183,7 +183,7 @@ class Dispatch:
     def with_bucket_defaults(self, request: m.Put | m.Get, forwarded: bool) -> m.Put | m.Get:
         """Return the request, with its bucket's properties as the defaults."""
         properties = properties_of(self._cluster.properties, request.key)
-        if properties is NO_PROPERTIES:
+        if properties is NO_PROPERTIES or (type(request) is m.Get and not properties.r):
             return request
         why = mismatch(properties, request)
         if why:

@@ -17,7 +17,7 @@ from tests.support.paired_ring import PairedRing
 
 KEYS = [full_key(bucket, b"k%d" % x) for bucket in (b"default", b"latest") for x in range(6)]
 DIRECT = m.Get(0, 1_000, b"", 1, 0, 0, 0, m.SLOPPY | m.DIRECT)
-BUDGET_BYTES, LARGE_VALUE_BYTES = 1 << 20, 60_000
+BUDGET_BYTES, LARGE_VALUE_BYTES = 2 << 20, 120_000
 UNUSUAL_GETS: list[dict[str, Any]] = [
     {"flags": m.SLOPPY},
     {"flags": m.DIRECT | m.WITH_DOTS},
