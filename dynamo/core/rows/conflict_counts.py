@@ -44,6 +44,7 @@ def conflict_end_s(values: list[dvv.Value], superseded: Iterable[bytes] = ()) ->
         return 0
     ends: dict[tuple[int, bytes], int] = {}
     by_put: dict[bytes, tuple[int, bytes]] = {}
+    permanent: set[tuple[int, bytes]] = set()
     for put_id, flags, _, expires_ms, payload in dvv.not_superseded(values, superseded):
         if flags & dvv.TOMBSTONE:
             continue
@@ -54,6 +55,10 @@ def conflict_end_s(values: list[dvv.Value], superseded: Iterable[bytes] = ()) ->
             same = by_put.setdefault(put_id, same)
         end_s = min((expires_ms + 999) // 1000, NEVER_S) if expires_ms else NEVER_S
         ends[same] = max(ends.get(same, 0), end_s)
+        if end_s == NEVER_S:
+            permanent.add(same)
+            if len(permanent) > 1:
+                return NEVER_S  # no further value can change the result
     return sorted(ends.values())[-2] if len(ends) > 1 else 0
 
 

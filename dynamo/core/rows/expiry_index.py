@@ -108,7 +108,7 @@ def _hint_key(storage_key: bytes, obj: bytes) -> bytes:
 
 def _sibling_key(storage_key: bytes, clock: dvv.Clock) -> bytes:
     """The key of the entry for a value that expires before the rest of its row, or b""."""
-    if len(dvv.values_of(clock)) < 2 or not (first_ms := dvv.first_expiry(clock)):
+    if not (first_ms := dvv.first_expiry(clock)) or len(dvv.values_of(clock)) < 2:
         return b""
     times = dvv.expiry_times(clock)
     return b"" if times and times[0] == first_ms else _entry_key(storage_key, SIBLING, first_ms)
@@ -193,11 +193,12 @@ class ExpiryIndex:
             if new_ms:
                 self._add(_entry_key(storage_key, EXPIRING, new_ms), now_ms)
             return
-        if old and (key := _possible_row_key(storage_key, old)):
+        may_have_entries = bool(old) and not self.is_empty
+        if may_have_entries and (key := _possible_row_key(storage_key, old)):
             self.remove(key)
         if key := _row_key(storage_key, new, superseded):
             self._add(key, now_ms)
-        if old and (key := _sibling_key(storage_key, old)):
+        if may_have_entries and (key := _sibling_key(storage_key, old)):
             self.remove(key)
         if key := _sibling_key(storage_key, new):
             self._add_once(key, now_ms)

@@ -241,8 +241,6 @@ class Replica:
 
     def _count_conflict(self, storage_key: bytes, old: dvv.Clock, new: dvv.Clock) -> None:
         """Update the conflict counts after a write."""
-        if len(dvv.values_of(old)) < 2 and len(dvv.values_of(new)) < 2:
-            return
         before, after = conflict_entry(storage_key, old), conflict_entry(storage_key, new)
         if before != after:
             self.trees.change_conflict(storage_key, before, after)
@@ -536,7 +534,7 @@ class Replica:
         elif differ_only_in_expiry(mine, theirs) and not self.may_renew():
             merged = theirs  # likewise, it keeps its expiry
         if not self.retire_if_peer_ahead(partition, mine, theirs):
-            if late := dvv.newly_superseded(theirs, merged):
+            if merged != theirs and (late := dvv.newly_superseded(theirs, merged)):
                 # The row may have superseded one dot of a put without seeing it. It may hold
                 # another, or receive one later if the put was resent.
                 held = dvv.ids_of(merged)
@@ -628,9 +626,9 @@ class Replica:
         For example, a fallback node writes (s1,1) to (s1,3), delivers the hint and deletes it. A
         context with (s1,1) later brings that actor back, and the next put would reuse (s1,2).
         """
-        prefix = self.identity.prefix(partition)
+        prefix, counters = self.identity.prefix(partition), dvv.context_of(clock)
         for actor, n in context.items():
-            if actor.startswith(prefix) and n > (counter := dvv.counter(clock, actor)):
+            if n > (counter := counters.get(actor, 0)) and actor.startswith(prefix):
                 if self.identity.retired_actors.note_reappearance(
                     actor, n, _seems_purged(partition, counter, [])
                 ):

@@ -127,7 +127,9 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
     while i < len(mine) and j < len(theirs):
         a, b = mine[i], theirs[j]
         if a[ACTOR] == b[ACTOR]:
-            merged.append(_sync(a, b) if a[COUNTER] >= b[COUNTER] else _sync(b, a))
+            if a != b:
+                a = _sync(a, b) if a[COUNTER] >= b[COUNTER] else _sync(b, a)
+            merged.append(a)
             i += 1
             j += 1
         elif a[ACTOR] < b[ACTOR]:
@@ -266,7 +268,8 @@ def overwrite_context(clock: Clock, context: Context) -> Context:
     all of an actor's earlier dots, so an UNREAD value above an ordinary one also stays; writes use
     separate actors to avoid that.
     """
-    if all(counter(clock, actor) >= n for actor, n in context.items()):
+    counters = context_of(clock)
+    if all(counters.get(actor, 0) >= n for actor, n in context.items()):
         plain = [value for value in values_of(clock) if not value[FLAGS] & (UNREAD | TOMBSTONE)]
         if len(plain) < 2:
             return context
