@@ -13,6 +13,9 @@ A put that turns out not to be ordinary has had no effect, and goes to `Writes` 
 Likewise, a replica handles each row that needs a merge as an individual REPLICATE. A key occurs
 only once in a batch, so the puts of one key keep their order.
 
+While a replica is down and no fallback node can store its hint, as in a ring of N nodes, the batch
+stores a hint for it with each row. If that is the primary, the next replica takes its place.
+
 A batch handles only plain acknowledgements. After any other response, and when the timer expires,
 a put becomes a `PutOperation` in the state that `Fanout` would have reached. Hints, retries,
 partition moves and rollbacks therefore have one implementation.
@@ -56,6 +59,7 @@ from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes, timely_timeout_ms
+from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.quorum.write_quorum import quorum_for_write
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
@@ -83,6 +87,7 @@ class PutBatch(Batch):
     __slots__ = (
         "_batches",
         "expires_ms",
+        "has_hints",
         "last_write_wins",
         "left_ms",
         "puts",
@@ -103,6 +108,7 @@ class PutBatch(Batch):
         self.stored_ms = turn.now_ms
         self.ttl_start_ms = turn.latest_ms
         self.last_write_wins = False
+        self.has_hints = False  # a replica of some put is down
         # The fields that all values share.
         self.value_flags = dvv.PLAIN if request.flags & m.PLAIN else 0
         self.stamp_ms = turn.wall_ms
@@ -139,6 +145,7 @@ class Batches:
         self._releases = context.component(Gossip).releases
         self._table = context.component(OwnershipTable)
         self._replica = context.component(Replica)
+        self._hints = context.component(Hints)
         self._detector = context.component(FailureDetector)
         self._sender = context.component(BackgroundSender)
         self._operations = context.component(Operations)
@@ -254,13 +261,19 @@ class Batches:
         reservations = self._reservations
         selected: list[Selected] = []
         is_contended = bool(reservations.reserved or reservations.waiting)
-        has_exceptions = is_contended or batch.request.w != 0 or self._detector.peers_not_up > 0
+        any_not_up = self._detector.peers_not_up > 0
+        has_exceptions = is_contended or batch.request.w != 0 or any_not_up
         has_exceptions = has_exceptions or self._failback.remaining_ms() > 0
         records = self._replica.records([*requests])
         for (storage_key, incoming), record in zip(requests.items(), records, strict=False):
             request, partition = incoming[1], storage_key[0] * 256 + storage_key[1]
             local = table.local(partition)
-            is_ready = local.steady_primary == me and serves_reads(partition)
+            if any_not_up and not all(map(self._detector.usable, local.peers)):
+                is_ready = self._may_store_hints(batch, local, partition)
+                batch.has_hints |= is_ready
+            else:
+                is_ready = local.steady_primary == me
+            is_ready = is_ready and serves_reads(partition)
             if is_ready and (has_exceptions or local.remote):
                 is_ready = self._may_send(batch, local, storage_key, request.put_id)
             if not is_ready:
@@ -278,16 +291,23 @@ class Batches:
     def _may_send(
         self, batch: PutBatch, local: LocalReplicas, storage_key: bytes, put_id: bytes
     ) -> bool:
-        """Whether a put can go to all replicas at once, without a lookup, hint, wait or error."""
+        """Whether a put can be replicated at once, without a lookup, wait or error."""
         if not m.ALL <= batch.request.w <= len(local.writers):
             return False
         if self._failback.substitute(local.readers):
             return False
         if local.remote and any(map(self._sender.is_congested, local.remote)):
             return False
-        if self._detector.peers_not_up and not all(map(self._detector.usable, local.peers)):
-            return False
         return self._reservations.is_free_for(storage_key, put_id)
+
+    def _may_store_hints(self, batch: PutBatch, local: LocalReplicas, partition: int) -> bool:
+        """Whether this node coordinates a put with a replica down, and needs no fallback node."""
+        usable = self._detector.usable
+        if not local.steady_primary or self._table.fallbacks(partition, usable):
+            return False
+        reachable = list(filter(usable, local.writers))
+        w = resolve_level(batch.request.w, local.default_w, len(local.writers))
+        return reachable[:1] == [self._me] and len(reachable) >= w
 
     def _replaced(
         self, batch: PutBatch, request: m.Put, record: bytes
@@ -318,6 +338,7 @@ class Batches:
         prepare_put, pending, puts = self._replica.prepare_put, operations.pending, batch.puts
         flags, stamp_ms, expires_ms = batch.value_flags, batch.stamp_ms, batch.expires_ms
         changes: list[RowChange] = []
+        to_hint: list[tuple[bytes, LocalReplicas, list[bytes]]] = []
         rows: defaultdict[str, list[m.BatchRow]] = defaultdict(list)
         w, req, held_bytes = batch.request.w, operations.last_req, 0
         for (client, request, _), storage_key, partition, local, record, clock, context in selected:
@@ -331,6 +352,9 @@ class Batches:
             changes.append((storage_key, record, obj))
             req += 1
             ownership, peers = ownerships[partition], local.peers
+            if batch.has_hints:
+                peers = tuple(filter(self._detector.usable, peers))
+                to_hint.append((storage_key, local, superseded))
             row = req, request.key, ownership.ver, ownership.phase, actor, superseded, obj
             for name in peers:
                 rows[name].append(row)
@@ -349,6 +373,8 @@ class Batches:
         operations.last_req = req
         self._budget.charge(None, held_bytes)
         self._replica.write_many(changes)
+        for storage_key, local, superseded in to_hint:
+            self._store_hints(storage_key, local, superseded)
         for name, its_rows in rows.items():
             self._replicate(name, its_rows, batch.left_ms)
         if puts:
@@ -356,6 +382,14 @@ class Batches:
         if self._reservations.reserved:
             for storage_key, _, _ in changes:
                 self._reservations.release(storage_key)
+
+    def _store_hints(self, storage_key: bytes, local: LocalReplicas, ids: list[bytes]) -> None:
+        """Store a hint for each replica that is down. `ids` are those that the row superseded."""
+        if local.steady_primary != self._me:
+            self._failback.has_substituted = True
+        for name in local.peers:
+            if not self._detector.usable(name):
+                self._hints.add_own(storage_key, name, self._turn.wall_ms, ids)
 
     def _replicate(self, name: str, rows: list[m.BatchRow], timeout_ms: int) -> None:
         ahead = self._replies.ahead

@@ -106,6 +106,11 @@ class Clients:
             "routing": rng.choices((0, m.PREFERRED, m.SUBSTITUTE), (10, 10, 1))[0],
         }
 
+    def _coordinator(self, via: str, partition: int) -> str:
+        """Return the first replica that is running, in the site of `via`."""
+        nodes = self.hand.nodes
+        return next(name for name in nodes[via].table.local(partition).targets if name in nodes)
+
     def _key(self, via: str, bucket: bytes, is_grouped: bool) -> bytes:
         """Return a key, which is usually one whose primary is `via`."""
         table = self.hand.nodes[via].table
@@ -115,7 +120,7 @@ class Clients:
             key = full_key(bucket, name)
             if is_grouped:
                 key = groups.prefix(bucket, name[:2]) + sort_keys.encode(name)
-            if table.local(partition_of(key, table.partitions)).targets[0] == via:
+            if self._coordinator(via, partition_of(key, table.partitions)) == via:
                 break
         return key
 
@@ -146,9 +151,8 @@ class Clients:
     def send_frame(self) -> None:
         hand, rng = self.hand, self.rng
         via, client, bucket = map(rng.choice, (list(hand.nodes), CLIENTS, self.buckets))
-        table = hand.nodes[via].table
-        primary = table.local(rng.randrange(table.partitions)).targets[0]
-        via = primary if primary in hand.nodes and not self._rarely(0.2) else via
+        primary = self._coordinator(via, rng.randrange(hand.config.partitions))
+        via = via if self._rarely(0.2) else primary
         options, is_grouped = self._options(), self._rarely(0.15)
         # These ages differ by more than `SLACK_MS`, within which puts share a deadline.
         age_ms = rng.choices((0, 30, 80), (18, 1, 1))[0]
@@ -198,7 +202,12 @@ def rotate_secret(hand: LossyRing) -> None:
 
 def stop_a_node(hand: LossyRing) -> None:
     hand.kill("n2")
-    hand.run(1_200)
+    hand.run(2_500)
+
+
+def stop_the_primary(hand: LossyRing) -> None:
+    hand.kill(hand.owners()[0])
+    hand.run(2_500)
 
 
 def skew_clocks(hand: LossyRing) -> None:
@@ -210,8 +219,10 @@ SCENARIOS: dict[str, tuple[dict[str, Any], Any]] = {
     "one node": ({"nodes": 1}, rotate_secret),
     "three nodes": ({"nodes": 3}, rotate_secret),
     "four nodes, of which one stops": ({"nodes": 4, "partitions": 8}, stop_a_node),
+    "three nodes, of which the primary stops": ({"nodes": 3}, stop_the_primary),
     "six nodes": ({"nodes": 6, "partitions": 8}, skew_clocks),
     "two sites": ({"nodes": 3}, skew_clocks),
+    "two sites, in which a node stops": ({"nodes": 3}, stop_a_node),
     "a replica without batches": ({"nodes": 3, "old_nodes": ["n1"]}, skew_clocks),
     "slow syncs": ({"nodes": 3, "sync_ms": 7}, rotate_secret),
     "few pending operations": ({"nodes": 3, "pending_ops_max": 60}, skew_clocks),
@@ -221,7 +232,7 @@ SCENARIOS: dict[str, tuple[dict[str, Any], Any]] = {
 def compare(scenario: str, seed: int, frames: int) -> None:
     arguments, halfway = SCENARIOS[scenario]
     hand = LossyRing(key_bytes_max=40, value_bytes_max=100, siblings_max=4, **arguments)
-    if scenario == "two sites":
+    if scenario.startswith("two sites"):
         hand.add_site("us", nodes=2, replicas=2)
         hand.run(5_000)
     rng = random.Random(f"{scenario} {seed}")

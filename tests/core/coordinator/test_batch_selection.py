@@ -154,6 +154,40 @@ def test_only_the_primary_batches_a_put(hand):
     assert batched(hand, new_puts(hand, 3), via="n2") == 0
 
 
+def stop(hand: PairedRing, name: str) -> None:
+    hand.kill(name)
+    hand.until(lambda: not any(x.detector.usable(name) for x in hand.nodes.values()))
+
+
+@pytest.mark.parametrize(("down", "via"), [("n3", "n1"), ("n1", "n2")])
+def test_a_batch_stores_a_hint_for_a_replica_that_is_down(hand, down, via):
+    puts = new_puts(hand, 3)
+    stop(hand, down)
+    assert batched(hand, puts, via) == 3
+    assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
+    assert hand.nodes[via].hints.counts() == {down: 3}
+    assert hand.nodes[via].writes._failback.has_substituted == (down == "n1")
+    hand.compare_contents()
+
+
+def test_only_the_first_replica_that_is_up_batches_a_put(hand):
+    puts = new_puts(hand, 3)
+    stop(hand, "n1")
+    assert batched(hand, puts, "n3") == 0
+
+
+def test_puts_that_need_a_replica_that_is_down_are_rejected(hand):
+    stop(hand, "n3")
+    assert [x.code for x in hand.send("n1", new_puts(hand, 3, w=m.ALL))] == [m.UNAVAILABLE] * 3
+
+
+def test_puts_are_not_batched_if_a_fallback_node_can_store_their_hints():
+    hand = one_partition(4)
+    stop(hand, "n3")
+    assert batched(hand, new_puts(hand, 3)) == 0
+    assert hand.nodes["n4"].hints.counts() == {"n3": 3}
+
+
 @pytest.mark.parametrize("was_substituted", [True, False])
 def test_a_restarted_primary_forms_no_batch_while_it_must_ask_a_substitute(hand, was_substituted):
     hand.kill("n1")
