@@ -6,6 +6,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import PREVIEW_BYTES, value_bytes
+from dynamo.core.base.omitted_payloads import restore_repeats
 from dynamo.core.coordinator.replies import Replies
 from tests.support.manual_ring import ManualRing
 
@@ -89,3 +90,24 @@ def test_a_client_of_an_earlier_release_receives_every_payload_that_it_may_use(
         hand.put("n1", value, put_id=value[0], mode=m.BLIND)
     conflict = hand.put("n1", "new", flags=flags, again=False)
     assert [len(value[m.VALUE_PAYLOAD]) for value in conflict.values] == [size] * siblings
+
+
+def test_equal_siblings_are_sent_once_and_listed_for_each_put(ring, received):
+    store(ring, FIRST, SECOND, FIRST, SECOND)
+    kv = ring.client()
+    assert sorted(kv.put("k", FIRST, context=None).siblings) == [FIRST] * 3 + [SECOND] * 2
+    written = kv.put_many({"k": SECOND, "other": SECOND}, context=None).found["k"]
+    assert sorted(written.siblings) == [FIRST] * 3 + [SECOND] * 3
+    assert max(received[m.PutOk]) == received[m.PutOk][1]
+
+
+def test_a_client_of_an_earlier_release_receives_equal_siblings_whole():
+    hand = ManualRing(3)
+    hand.put("n1", FIRST, put_id="first")
+    response = hand.put("n1", FIRST, put_id="second", mode=m.BLIND)
+    assert (value_bytes(response), response.sources) == (2 * len(FIRST), None)
+
+
+@pytest.mark.parametrize("values", [[], [[1]], [[1, b""]], [7], [b"value"]], ids=str)
+def test_malformed_repeats_do_not_raise_in_the_engine(values):
+    restore_repeats(values, [0, 5])

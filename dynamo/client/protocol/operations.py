@@ -19,6 +19,7 @@ from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.wheel import TimerQueue
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import NUMBERS, Message
+from dynamo.core.base.omitted_payloads import restore_repeats
 
 
 class OperationTable:
@@ -59,6 +60,8 @@ class OperationTable:
         """Finish an operation, and withdraw its open attempts."""
         assert not op.done  # CL1
         if op.kind is m.Put:
+            if type(response) is m.PutOk and response.sources:
+                restore_repeats(response.values, response.sources)
             if op.open:
                 op.uncertain = op.maybe_applied
             # Following a rejected put would send even more requests to an overloaded primary.

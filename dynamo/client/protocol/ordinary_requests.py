@@ -186,7 +186,9 @@ class OrdinaryRequests:
             if not item.flags:
                 if awaited > 1 or type(message) is not (PutOk if op.kind is Put else GetOk):
                     return message
-                if op.kind is Put:
+                if type(message) is PutOk:
+                    if message.sources:
+                        return message  # its payloads must be restored
                     if op.ticket is not None and not operations.queues.leave_if_alone(op):
                         return message
                     self._written.add(op.key, now_ms)

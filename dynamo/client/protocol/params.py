@@ -53,7 +53,7 @@ class PutParams(Params, frozen=True):
     stamp_ms: int = 0
     reservation: int = 0
     sites: int = m.DEFAULT
-    omit: int = 0
+    omit: int = m.OMIT_REPEATED
 
     def with_flags(self, flags: int) -> PutParams:
         """Return a copy that also has these flags."""

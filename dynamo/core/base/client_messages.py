@@ -81,6 +81,7 @@ SUBSTITUTE = 2  # the replicas before it are slow (see `outliers`)
 
 # Put.omit: the payloads that the response may leave out
 OMIT_CONFLICTING = 1  # the client only counts the values of a CONFLICT
+OMIT_REPEATED = 2  # the client understands `PutOk.sources`
 
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these. Put.sites, Get.sites: a count, or ALL.
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
@@ -296,6 +297,8 @@ class PutOk(WithValues, tag=16):
     overwritten: int = 0
     stamp_ms: int = 0  # the put's timestamp, if it is the only visible value; 0 before 0.5.0
     behind: int = 0  # 1: its coordinator had missed the other `values` (`forks`); 0 before 0.7.0
+    # With OMIT_REPEATED, if payloads are equal: for each value, the first that has its payload.
+    sources: list[int] | None = None
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 

@@ -14,6 +14,8 @@ So is the wait for a busy one (see `busy_nodes`), and for one that is still rece
 (see `streams`). That transfer may outlast the client's timeout, up to `timeout_ms_max`, because
 abandoning it would mean sending the object again.
 
+A put may also carry earlier puts of its key, which share its outcome (see `shared_replication`).
+
 The replicas of other sites get the same message, but count only for a put with `sites`. Their hints
 stay on the coordinator, which leaves the fallback nodes to the local replicas. While the link to
 one is congested, it gets only the hint, whose delivery has flow control.
@@ -59,6 +61,7 @@ from dynamo.core.base.messages import (
     TIMED_OUT,
 )
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.omitted_payloads import without_repeats
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
@@ -109,19 +112,22 @@ class Fanout:
         self._forwarded: dict[str, deque[tuple[bytes, int]]] = {}
 
     def begin(self, op: PutOperation) -> None:
-        """Start replicating a put that was just stored locally."""
+        """Take over a put that was just stored locally. Call `send_all` for it in the same step."""
         op.enter(REPLICATE, self)
         op.step = self._turn.step
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
         row_bytes = len(op.replication.obj)
         if row_bytes > op.size + self._budget.small_bytes:  # it has siblings, or is a CRDT
             self._operations.resize(op, row_bytes)
-        if row_bytes > LARGE_BYTES:
-            self._begin_large(op)
         if op.request.attempt or op.maybe_applied:
             self._mark_resent(op)
         elif isinstance(op.client, tuple):
             self._record_forwarded(op.client[0], op)
+
+    def send_all(self, op: PutOperation) -> None:
+        """Send a new put to all replicas."""
+        if len(op.replication.obj) > LARGE_BYTES:
+            self._begin_large(op)
         self.replicate(op)
         self.progress(op)
 
@@ -166,7 +172,11 @@ class Fanout:
     def _begin_large(self, op: PutOperation) -> None:
         op.replication.respond_by_ms = op.deadline_ms
         op.deadline_ms += max(0, self._config.timeout_ms_max - op.request.timeout_ms)
-        self._forwarding.report_progress(op)
+        self._report_progress(op)
+
+    def _report_progress(self, op: PutOperation) -> None:
+        for put in (*op.replication.carried, op):
+            self._forwarding.report_progress(put)
 
     def replicate(self, op: PutOperation) -> None:
         """Send the object to every other replica, or to its fallback node."""
@@ -363,12 +373,12 @@ class Fanout:
         """
         state, streams = op.replication, self._streams
         if not op.done and now_ms >= state.respond_by_ms:
-            self.replies.fail(op, op.timeout_response(), keep_open=True)
+            self._fail(op, op.timeout_response(), keep_open=True)
         self._defer_transfers(op, now_ms)
         due_times = {name: streams.due_ms(name, op.req) for name in op.waiting}
         receiving = [name for name, due_ms in due_times.items() if due_ms > now_ms]
         if receiving and not op.done:
-            self._forwarding.report_progress(op)
+            self._report_progress(op)
         has_fallback = bool(self._unused_fallbacks(op))
         if op.done or not has_fallback or op.quorum.is_met_by(state.acked_by.keys() | receiving):
             # No hint is needed for W, and one for a node that has only paused would be costly.
@@ -419,6 +429,13 @@ class Fanout:
         state = op.replication
         for hint_target in list(state.outstanding) if state.respond_by_ms else op.local.remote:
             self._store_own_hint(op, hint_target)
+        if state.carried:
+            self._fail(op, op.timeout_response())
+
+    def _fail(self, op: PutOperation, response: m.Failed, keep_open: bool = False) -> None:
+        for other in op.replication.carried:
+            self.replies.fail(other, replace(response, req=other.client_req))
+        self.replies.fail(op, response, keep_open=keep_open)
 
     def on_stale_epoch(self, op: PutOperation, peer: str) -> None:
         """Retry after an epoch rejection, with the new replicas if ownership has changed."""
@@ -437,6 +454,8 @@ class Fanout:
         if message.status != STORED:
             self._not_stored(op, sender, hint_target, message.status)
             return
+        if message.obj and op.replication.carried:
+            self._separate_missing(op, message.obj)
         if message.seen >= op.replication.n > 0 and self._handle_rollback(op, message.obj):
             return
         if message.obj:
@@ -445,6 +464,16 @@ class Fanout:
         if not op.done:
             op.count_ack(sender, hint_target)
         self.progress(op)
+
+    def _separate_missing(self, op: PutOperation, returned: bytes) -> None:
+        """Replicate each carried put that a replica's row lacks. Its dot may have been reused."""
+        held, carried = set(dvv.ids_of(dvv.decode(returned))), op.replication.carried
+        op.replication.carried = [x for x in carried if x.value[dvv.PUT_ID] in held]
+        for other in [x for x in carried if x.value[dvv.PUT_ID] not in held]:
+            self._stats["carried_puts_separated"] += 1
+            other.replication.obj = dvv.encode(other.replication.clock)
+            self._operations.add(other, self._turn.now_ms + self._config.replica_timeout_ms)
+            self.send_all(other)
 
     def _not_stored(self, op: PutOperation, sender: str, hint_target: str, status: int) -> None:
         state = op.replication
@@ -465,13 +494,14 @@ class Fanout:
         self._stats["puts_taught"] += 1
         theirs = dvv.decode(returned)
         self.copy.merge_remote(op, returned)
-        op.replication.clock = dvv.drop_superseded(
-            dvv.merge(op.replication.clock, theirs), self._replica.superseded_ids
-        )
-        if is_ahead:
-            op.replication.missed_ids += tuple(dvv.ids_of(theirs))
-        else:
-            self._replica.forks.add(op.value[dvv.PUT_ID])
+        for put in (*op.replication.carried, op):
+            state = put.replication
+            merged = dvv.merge(state.clock, theirs)
+            state.clock = dvv.drop_superseded(merged, self._replica.superseded_ids)
+            if is_ahead:
+                state.missed_ids += tuple(dvv.ids_of(theirs))
+            else:
+                self._replica.forks.add(put.value[dvv.PUT_ID])
 
     def _was_behind(self, op: PutOperation, visible: list[dvv.Value]) -> bool:
         """Whether a put has siblings only because this node had missed them (see `forks`)."""
@@ -555,7 +585,7 @@ class Fanout:
                 return
             text = "no other node can store the write"
             why = Rejected(TIMED_OUT, text, op.quorum.w, len(op.acked))
-            self.replies.fail(op, why.response(op.client_req, acked=op.acked, maybe_applied=True))
+            self._fail(op, why.response(op.client_req, acked=op.acked, maybe_applied=True))
 
     def _cancel_transfers(self, op: PutOperation) -> None:
         for name in op.waiting:
@@ -570,6 +600,10 @@ class Fanout:
 
     def _respond(self, op: PutOperation) -> None:
         state = op.replication
+        for other in state.carried:
+            other.acked, other.step = op.acked[:], op.step
+            other.replication.fallbacks = state.fallbacks[:]
+            self._respond(other)
         visible: list[dvv.Value] = []
         if op.update is None:
             visible = self._visibility.visible_values(state.clock, op.last_write_wins)
@@ -596,7 +630,8 @@ class Fanout:
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
             behind=1 if values and self._was_behind(op, visible) else 0,
         )
-        self.replies.succeed(op, response, op.step)
+        may_omit = values and op.request.omit & m.OMIT_REPEATED and type(op.client) is bytes
+        self.replies.succeed(op, without_repeats(response) if may_omit else response, op.step)
         if state.overwritten is not None:
             for other in state.overwritten:
                 if other.open:

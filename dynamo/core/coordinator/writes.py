@@ -94,6 +94,7 @@ from dynamo.core.coordinator.requests import (
 )
 from dynamo.core.coordinator.reservations import Reservations
 from dynamo.core.coordinator.routing import Routing
+from dynamo.core.coordinator.shared_replication import SharedReplication
 from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plain
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.rows.put_ids import PUT_ID_BYTES
@@ -137,6 +138,7 @@ class Writes:
         self._table = context.component(OwnershipTable)
         self._copy = context.component(LocalCopy)
         self._fanout = context.component(Fanout)
+        self._shared = context.component(SharedReplication)
         self._reservations = context.component(Reservations)
         self._failback = context.component(Failback)
         self.lookup = IdLookup(context, self._store_after_waiting)
@@ -421,10 +423,8 @@ class Writes:
         except Rejected as refusal:
             self._refuse(op, refusal)
             return
-        if is_stored:
-            self._fanout.begin(op)
-            if self._reservations.reserved or self._reservations.waiting:
-                self._reservations.release(op.storage_key)
+        if is_stored and (self._reservations.reserved or self._reservations.waiting):
+            self._reservations.release(op.storage_key)
 
     def _store_locally(self, op: PutOperation) -> bool:
         """Store the put. Return False if it has received CONFLICT or entered a waiting phase."""
@@ -435,7 +435,7 @@ class Writes:
             self._check_is_sloppy(op)
             record = b""
             obj = self._copy.obj(op.storage_key, is_owner=False)
-        clock = dvv.decode(obj) if obj else []
+        clock = self._shared.clock_of(op.storage_key, obj) if obj else []
         if op.options.flags & DELETE:
             self._check_delete(op, clock)
         reservations = self._reservations
@@ -457,6 +457,9 @@ class Writes:
         op.replication = Replication(stored, self._turn.now_ms, op.is_owner)
         if reservations.waiting and is_new:
             op.replication.overwritten = reservations.take_overwritten(op)
+        self._fanout.begin(op)
+        if not (clock and self._shared.defer(op, obj)):
+            self._fanout.send_all(op)
         return True
 
     def _is_expiry_change(self, op: PutOperation) -> bool:
