@@ -1,13 +1,15 @@
-"""Injected bugs in the coordination of puts in batches. They are sought in swarm seeds."""
+"""Injected bugs in batches of puts and in shared replication. They are sought in swarm seeds."""
 
 from __future__ import annotations
 
 from typing import Any
 
+from dynamo.client.protocol import operations as client_operations
 from dynamo.core.admin.site_lag import SiteLag
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.batches import Batches, PutBatch
 from dynamo.core.coordinator.requests import Batch, Operations
+from dynamo.core.coordinator.shared_replication import SharedReplication
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -29,6 +31,10 @@ def _in_stretches(*stretches: Stretch, **changes: Any) -> Trigger:
 
 CALM = _in_stretches(*[Stretch()] * 4)
 REPEATED_FRAMES = _in_stretches(*[Stretch("disorder", after_ms=-1, for_ms=200)] * 4, r=1, w=3)
+STAMPEDES = scenario_with(weights={"stampede": 1}, load_ms=500)
+STOPPED_REPLICAS = scenario_with(
+    "kill", nodes=3, clients=2, weights={"many": 1}, think_ms=150, forced=(SHORT_FAILBACK,)
+)
 SILENT_REPLICA = _in_stretches(Stretch("mute", on_replica=True, after_ms=-1, for_ms=100))
 UNSENT_BATCHES = with_sites(
     (3, 3),
@@ -109,3 +115,21 @@ def lag_ignores_batches(patcher: Patcher) -> None:
             operations.pending = pending
 
     patcher.set(SiteLag, "_update_own", _update_own)
+
+
+@bug("C8", "I12", trigger=STAMPEDES)
+def put_carried_with_other_options(patcher: Patcher) -> None:
+    """A put is acknowledged at the W of a later put of its key."""
+    patcher.set(SharedReplication, "_is_like", lambda self, op, first: True)
+
+
+@bug("A response lists the bytes that were written", "I14", trigger=STAMPEDES)
+def equal_payloads_not_restored(patcher: Patcher) -> None:
+    """A client leaves the omitted payloads of equal siblings empty."""
+    patcher.set(client_operations, "restore_repeats", lambda values, sources: None)
+
+
+@bug("C7: a batch stores its hints", "I9", trigger=STOPPED_REPLICAS, rare=True)
+def batch_without_hints(patcher: Patcher) -> None:
+    """A batch stores no hint for a replica that is down."""
+    patcher.set(Batches, "_store_hints", lambda *_: None)

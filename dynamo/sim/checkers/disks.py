@@ -364,7 +364,7 @@ def _covers(storage_key: bytes, record: bytes | None, clock: dvv.Clock) -> bool:
 class HintChecker(Checker):
     """Checks that a hint is deleted, or loses part of its clock, only once its target has the data
     (H1) or it was rerouted to all current owners (H5), and that every hint is delivered, rerouted
-    or pending.
+    or pending. A batch must store a hint for each replica that it leaves out.
 
     The data of a hint that refers to the local row is that row when the hint was last written.
     """
@@ -420,6 +420,18 @@ class HintChecker(Checker):
                 self._since_ms[host.name, storage_key] = self.world.now_ms
         if touched and host.node is not None:
             self._balance(host.name, host.node)
+        if host.node is not None and not host.node.stats["hints_refused"]:
+            self._check_new_batches(host, host.node, first)
+
+    def _check_new_batches(self, host: Host, node: Node, first: Changes) -> None:
+        for req, batch in node.operations.pending.items():
+            if not isinstance(batch, PutBatch) or batch.step != node.turn.step:
+                continue
+            put = batch.puts[req]
+            left_out = [name for name in put.local.peers if name not in put.awaited]
+            if left_out and (HINTS, put.storage_key) not in first:
+                text = f"{host.name} neither sends a put to {left_out[0]} nor stores a hint"
+                self.oracle.accuse("I9", put.request.key, text)
 
     def _check(self, host: Host, storage_key: bytes, gone: list[str], owed: bytes) -> None:
         since_ms = self._since_ms.get((host.name, storage_key), 0)

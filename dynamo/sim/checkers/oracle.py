@@ -35,7 +35,7 @@ Violations are reported under these ids, each checked in whole or in part:
                 maps and sets stored as siblings (an add sent to two nodes may arrive late and
                 restore its element: see `crdts`)
   I9   whole    no hint is deleted before its target replica has the data; created always equals
-                delivered plus pending; no hint remains at rest
+                delivered plus pending; no hint remains at rest; a batch omits no hint
   I10  whole    a partition's owners are distinct, records never regress, switched versions form
                 one chain per partition (`ownership`), and all tables are equal at rest
   I11  whole    a departed node never rejoins and owns nothing at rest; incarnations and boot

@@ -7,6 +7,7 @@ auto      put or delete without reading first: in a new request, or after the ca
 script    overwrite a new key several times, also from short-lived clients; see `scripts`
 storm     `auto` on a key that all clients write, but with no other action
 crowd     several such puts at once, as from separate processes
+stampede  several workers read one key, and write it at once; see `stampedes`
 save      read once, then write repeatedly; other clients' writes must survive
 overlap   read and write one key concurrently in one request or session
 reread    write at `w=1`, and read at `r=1` from any node, which only a session makes safe
@@ -86,6 +87,7 @@ from dynamo.sim.clients.repeats import repeat
 from dynamo.sim.clients.reusing import reuse
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
+from dynamo.sim.clients.stampedes import stampede
 from dynamo.sim.clients.undegraded import discard, guard, revise
 from dynamo.sim.clients.updates import count, fill, last, tag
 from dynamo.sim.clients.workload import KnownState, Lane, Levels, PutResult, SimClient, strict
@@ -470,6 +472,7 @@ ACTIONS: dict[str, Action] = {
     "range": read_range,
     "storm": storm,
     "crowd": crowd,
+    "stampede": stampede,
     "invalidate": invalidate,
     "empty": empty,
     "reuse": reuse,

@@ -122,6 +122,9 @@ ACTIONS = {
         seen=("put overwritten", "put overwritten in its client"),
         chance=0.35,
     ),
+    "stampedes": _feature(
+        dedicated_clients(500, lanes=2, stampede=1), seen="puts_carried", chance=0.35
+    ),
 }
 CALL_OPTIONS = {
     "always_available": _feature(
