@@ -47,6 +47,4 @@ def _put_equal_value(client: SimClient, key: bytes) -> Lane:
         client.world.mark("equal payloads omitted")
         payloads = {payload.removeprefix(CODEC) for _, payload, *_ in response.values}
         if not payloads.issubset(EQUAL_VALUES):
-            client.oracle.accuse(
-                "I14", key, f"a PUT_OK lists the values {sorted(payloads)}"
-            )
+            client.oracle.accuse("I14", key, f"a PUT_OK lists the values {sorted(payloads)}")
