@@ -144,6 +144,24 @@ def test_a_value_that_is_replaced_before_its_put_returns_is_not_written_again(
     assert stored(ring) == left
 
 
+@pytest.mark.parametrize("old", ["old", "old" * 100], ids=["short", "longer than a preview"])
+def test_a_missed_value_is_replaced_although_a_sibling_arrives_before_the_repeat(
+    monkeypatch, ring, old
+):
+    writer = ring.client(timeout=3)
+    writer.ping()
+    _, second, _ = lag(monkeypatch, ring, 100)
+    other = ring.client(via=second)
+    other.put(KEY, old)
+
+    def add_sibling(_):
+        ring.advance(0.05)
+        other.put(KEY, "sibling", context=None)
+
+    ring.run(lambda _: writer.put(KEY, "new"), add_sibling)
+    assert stored(ring) == ["new", "sibling"]
+
+
 def test_a_missed_counter_is_not_replaced(
     monkeypatch: pytest.MonkeyPatch, ring: dynamo.sim.Ring
 ) -> None:

@@ -112,7 +112,9 @@ def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
         return op
     if any(payload[:1] == CRDT_TAG for payload in payloads):
         return op  # a put never replaces a CRDT
-    params = replace(op.params, flags=op.flags & ~(m.RESERVE | m.UNREAD), reservation=0)
+    flags = op.flags & ~(m.RESERVE | m.UNREAD)
+    omit = op.params.omit & ~m.OMIT_CONFLICTING  # the values of a CONFLICT are compared below
+    params = replace(op.params, flags=flags, omit=omit, reservation=0)
     repeat = follow_up(op, params.with_flags(m.IF_SAME), m.AUTO)
     if not is_pinned and not op.sites:
         fallbacks = dict(response.stand_ins)
