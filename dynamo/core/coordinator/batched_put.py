@@ -42,7 +42,7 @@ def has_batched_options(request: m.Put) -> bool:
     """Whether a put's options allow it to be in a batch."""
     if request.flags & ~BATCHED_FLAGS or any(_other_fields(request)):
         return False
-    return request.mode in MODES and request.routing != m.SUBSTITUTE
+    return request.mode in MODES
 
 
 class BatchedPut(msgspec.Struct, gc=False):

@@ -103,7 +103,7 @@ class Clients:
             "ttl_ms": rng.choices((0, 2, 300, 60_000), (6, 1, 2, 1))[0],
             "expires_ms": expires_ms * self._rarely(0.15),
             "timeout_ms": rng.choices((1_000, 400, 100, 50_000), (16, 2, 1, 1))[0],
-            "routing": rng.choices((0, m.PREFERRED, m.SUBSTITUTE), (10, 10, 1))[0],
+            "routing": rng.choices((0, m.PREFERRED, m.SUBSTITUTE), (10, 10, 5))[0],
         }
 
     def _coordinator(self, via: str, partition: int) -> str:

@@ -75,9 +75,9 @@ def test_a_put_with_an_undeclared_field_is_not_batched(hand, field):
     assert batched(hand, puts) == 2
 
 
-def test_invalid_modes_and_substitute_routing_are_not_batched(hand):
+def test_invalid_modes_and_puts_to_the_substitute_of_a_running_primary_are_not_batched(hand):
     assert batched(hand, new_puts(hand, 2, mode=3)) == 0
-    assert batched(hand, new_puts(hand, 2, routing=m.SUBSTITUTE)) == 0
+    assert batched(hand, new_puts(hand, 2, routing=m.SUBSTITUTE), via="n2") == 0
     assert batched(hand, new_puts(hand, 2, b"other", routing=m.PREFERRED)) == 2
 
 
@@ -159,9 +159,13 @@ def stop(hand: PairedRing, name: str) -> None:
     hand.until(lambda: not any(x.detector.usable(name) for x in hand.nodes.values()))
 
 
-@pytest.mark.parametrize(("down", "via"), [("n3", "n1"), ("n1", "n2")])
-def test_a_batch_stores_a_hint_for_a_replica_that_is_down(hand, down, via):
-    puts = new_puts(hand, 3)
+@pytest.mark.parametrize(
+    ("down", "via", "routing"),
+    [("n3", "n1", m.PREFERRED), ("n1", "n2", 0), ("n1", "n2", m.SUBSTITUTE)],
+)
+def test_a_batch_stores_a_hint_for_a_replica_that_is_down(hand, down, via, routing):
+    """Clients send SUBSTITUTE once the ring has told them to avoid the primary."""
+    puts = new_puts(hand, 3, routing=routing)
     stop(hand, down)
     assert batched(hand, puts, via) == 3
     assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
