@@ -288,6 +288,25 @@ def test_hint_may_be_deleted_if_its_target_was_wiped_after_delivery(bench: Bench
     assert unbalanced(bench) == []
 
 
+@pytest.mark.parametrize(("counter", "violations"), [(1, 0), (2, 1)])
+def test_hint_that_only_copies_its_row_may_have_been_delivered_before_a_wipe(
+    bench, counter, violations
+):
+    disk, hint_target = bench.disk(), bench.owners[1]
+    for at in (0, 1):
+        bench.store((A, 1, [value("a1")]), at=at)
+    copy = dvv.encode([(A, counter, [value(f"a{counter}")])])
+    for obj in b"", copy:
+        disk.put(HINTS, SKEY, encode_record(SKEY, dvv.encode(([hint_target], 0, obj))))
+        disk.commit()
+        if not obj:
+            bench.world.wipe(hint_target)
+            bench.world.now_ms += 1
+    disk.delete(HINTS, SKEY)
+    disk.commit()
+    assert len(unbalanced(bench)) == violations
+
+
 @pytest.mark.parametrize("written_again", [False, True])
 def test_hint_for_the_local_row_covers_the_row_as_of_its_last_write(
     bench: Bench, written_again: bool

@@ -22,7 +22,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.cluster.items import REMOVED
+from dynamo.core.cluster.items import REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.operators import Step, StepRunner
@@ -555,6 +555,14 @@ def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
     cluster.run(1_500)
     cluster.world.wipe("n3")
     assert limits.may_lose("n2"), "n1 has caught up"
+
+
+def test_the_copy_on_a_removed_node_does_not_permit_the_loss_of_the_other():
+    cluster = Ring()
+    cluster.world.kill("n3")
+    cluster.put("n1")
+    cluster.world.census.wishes["n2"] = DesiredStatus(2, REMOVED, 1, 0)
+    assert not LossLimits(cluster.world, 2).may_lose("n1")
 
 
 def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:

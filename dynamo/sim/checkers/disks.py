@@ -414,14 +414,19 @@ class HintChecker(Checker):
                     own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
                     if obj or own:
                         self._check(host, storage_key, unserved, obj or own[CHECKSUM_BYTES:])
+            if now != obj and not (obj == b"" and now and self._is_own_row(host, storage_key, now)):
+                self._since_ms[host.name, storage_key] = self.world.now_ms
             if not (gone and left):  # it was written, not just delivered to some of its targets
                 self._rows.pop((host.name, storage_key), None)
-            if now != obj:
-                self._since_ms[host.name, storage_key] = self.world.now_ms
         if touched and host.node is not None:
             self._balance(host.name, host.node)
         if host.node is not None and not host.node.stats["hints_refused"]:
             self._check_new_batches(host, host.node, first)
+
+    def _is_own_row(self, host: Host, storage_key: bytes, obj: bytes) -> bool:
+        """Whether a hint's new contents are only a copy of the local row to which it referred."""
+        own = self._deliverable(host, storage_key, host.disk.peek(OBJECTS, storage_key))
+        return bool(own) and not why_regressed(clock_of(obj), clock_of(own[CHECKSUM_BYTES:]))
 
     def _check_new_batches(self, host: Host, node: Node, first: Changes) -> None:
         for req, batch in node.operations.pending.items():

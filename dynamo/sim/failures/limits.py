@@ -24,7 +24,7 @@ from collections.abc import Iterable
 
 from dynamo.core.base.spaces import HINTS, META, OBJECTS
 from dynamo.core.base.storage_keys import partition_of_storage_key
-from dynamo.core.cluster.items import Boot
+from dynamo.core.cluster.items import REMOVED, Boot
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.values import dvv
@@ -67,6 +67,10 @@ class LossLimits:
     def _allows(self, name: str, rows: list[dict[str, None]], only: bytes | None = None) -> bool:
         """Whether a disk may lose rows, each of which the listed hosts have already lost."""
         world, copies = self._world, self.copies(self._world.network.site_of(name))
+        # A running node that is replaced while it seems down is removed, which loses its copies.
+        removed = [x for x in world.running if world.census.status(x) == REMOVED]
+        self._lost.update(dict.fromkeys(removed))
+        self.isolated.update(removed)
         unseen = max(len(self._beside(name, {**self._lost, **hosts})) for hosts in (*rows, {}))
         # After N was raised, writes that are still hints have only the earlier W disks.
         w = resolve_level(0, world.config.w, min(copies, world.config.n))
