@@ -90,13 +90,10 @@ class Lookup:
         self.done = False  # set last, so a reader that sees it sees all the other fields
 
     @property
-    def is_overdue(self) -> bool:
-        return _now_ms() - self.began_ms >= LOOKUP_TIMEOUT_MS
-
-    @property
     def is_awaited(self) -> bool:
         """Whether DNS is slow to give the name's first address, but is not overdue yet."""
-        return self.dns_error == _SLOW and not self.address and not self.is_overdue
+        is_pending = self.dns_error == _SLOW and not self.address
+        return is_pending and _now_ms() - self.began_ms < LOOKUP_TIMEOUT_MS
 
 
 def is_name(address: str) -> bool:
@@ -195,10 +192,11 @@ if hasattr(os, "register_at_fork"):
 
 
 def await_any_address(addresses: Collection[str]) -> None:
-    """Block until one of these hosts has an address, or all lookups are done or overdue."""
-    while all(map(is_name, addresses)):
+    """Block until one of these hosts has an address, all lookups are done, or they are overdue."""
+    until_ms = _now_ms() + LOOKUP_TIMEOUT_MS
+    while all(map(is_name, addresses)) and _now_ms() < until_ms:
         lookups = [shared_resolver().lookup(address, LOOKUP_TIMEOUT_MS) for address in addresses]
-        if any(x.address for x in lookups) or all(x.done or x.is_overdue for x in lookups):
+        if any(x.address for x in lookups) or all(x.done for x in lookups):
             return
         time.sleep(POLL_S)
 

@@ -56,7 +56,8 @@ class Callers:
         active = _current() if REQUEST_LOOKUPS else _entered.get()
         if active is not None:
             return active.request.memory(self)
-        loop, greenlet = self.loop, current_greenlet() if "greenlet" in sys.modules else None
+        greenlet = current_greenlet() if "greenlet" in sys.modules else None
+        loop = self.loop
         if loop is None and (events := sys.modules.get("asyncio.events")) is not None:
             try:  # noqa: SIM105 - `suppress` is too slow for every call
                 loop = events._get_running_loop()  # a system call, so avoid it
