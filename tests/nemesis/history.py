@@ -13,6 +13,8 @@ from zlib import crc32
 
 import msgspec
 
+from dynamo.core.base.large_messages import PREVIEW_BYTES
+
 GET, PUT, DELETE, UPDATE = "get", "put", "delete", "update"
 ALONE = "alone"  # the key has a single writer
 LOYAL = "loyal"  # the call belongs to a session of its user
@@ -88,10 +90,12 @@ def text_of(uid: str) -> str:
     return f"{uid}\n{(uid * size)[:size]}"
 
 
-def uid_of(text: str) -> str:
+def uid_of(text: str, may_be_preview: bool = False) -> str:
     """Return the uid of a value, prefixed with CORRUPT if the value is corrupt."""
     uid = text.split("\n", 1)[0]
-    return uid if text == text_of(uid) else CORRUPT + uid
+    whole = text_of(uid)
+    is_preview = may_be_preview and text == whole[: PREVIEW_BYTES - 1]  # less the codec's tag
+    return uid if text == whole or is_preview else CORRUPT + uid
 
 
 def read_calls(directory: Path) -> list[Call]:

@@ -23,6 +23,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
+from dynamo.core.base.omitted_payloads import only_counts_values
 from dynamo.core.cluster.ring import split_key
 from dynamo.core.values.context import peek
 from dynamo.sim.checkers.crdts import BUCKET as MERGED
@@ -165,7 +166,10 @@ class HistoryWriter:
             step.voices = len(answer.acked)
             step.overwritten = isinstance(answer, m.PutOk) and bool(answer.overwritten)
         if split_key(op.key)[0] != MERGED:
-            step.shows = [uid_of(value[1][1:].decode()) for value in answer.values]
+            is_truncated = isinstance(answer, m.Conflict) and only_counts_values(
+                op.flags, op.params.omit, len(answer.values)
+            )
+            step.shows = [uid_of(value[1][1:].decode(), is_truncated) for value in answer.values]
             self._learn(op, step)
         return step
 
