@@ -1314,12 +1314,14 @@ def test_direct_read_asks_r_replicas_and_only_one_for_the_values():
 
 
 @pytest.mark.parametrize(
-    "other", [{"check": b"else"}, {"number": 2 << 10 | 2}], ids=["another copy", "another register"]
+    "other",
+    [{"check": b"else"}, {"number": 2 << 10 | 2}, {"name": "n1"}],
+    ids=["another copy", "another register", "one node at two addresses"],
 )
 def test_direct_read_falls_back_to_a_coordinator_when_replicas_differ(other):
     harness, op, asked = directly()
     harness.answer(A1, part(asked[0][1], "n1"))
-    harness.answer(A2, part(asked[1][1], "n2", **other))
+    harness.answer(A2, part(asked[1][1], **{"name": "n2"} | other))
     ((address, message),) = harness.sent()
     assert (address, message.flags) == (A1, m.SLOPPY)
     harness.answer(A1, m.GetOk(message.req, b"both", [[6, b"w"]], ["n1", "n2"]))

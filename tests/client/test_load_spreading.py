@@ -96,7 +96,8 @@ def test_rejected_reads_go_to_one_node_until_the_overload_ends() -> None:
             for address, (get,) in engine.outgoing(2):
                 assert isinstance(get, m.Get)
                 count += bool(get.flags & m.BRIEF)
-                response = m.GetOk(get.req, b"", [], [], 2 if get.flags & m.DIRECT else 0)
+                acked = [engine.discovery.nodes[address].name]
+                response = m.GetOk(get.req, b"", [], acked, 2 if get.flags & m.DIRECT else 0)
                 rejected = m.Failed(get.req, m.OVERLOADED, "", retry_after_ms=50)
                 engine.handle(2, address, [rejected if overloaded else response])
         return count

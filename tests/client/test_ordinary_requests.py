@@ -72,7 +72,7 @@ class History:
         value = bytes(rng.choice([190_000, 250_000])) if self.is_faulty() else rng.randrange(9)
         return operations.put(calls, key, value, rng.choice([dynamo.AUTO] * 4 + [None]), options)
 
-    def response_to(self, request):
+    def response_to(self, request, address):
         rng, req = self.rng, request.req
         if type(request) is m.Ring:
             self.ring_version += 1
@@ -94,7 +94,8 @@ class History:
             context, values = b"", []
         check = b"other" if self.is_faulty() else b"same"
         mode = self.is_last_write_wins
-        return m.GetOk(req, context, values, [f"r{req}"], part, check, last_write_wins=mode)
+        name = "another" if self.is_faulty() else MEMBERS[ADDRESSES.index(address)][0]
+        return m.GetOk(req, context, values, [name], part, check, last_write_wins=mode)
 
     def advance(self, flow, task, op=None):
         self.task = task
@@ -118,7 +119,7 @@ class History:
             if fault in ("repeated", "delayed"):
                 self.pending[address].append(request)
             if fault not in ("lost", "delayed"):
-                responses.append(self.response_to(request))
+                responses.append(self.response_to(request, address))
         if responses:
             self.harness.answer(address, *responses)
 

@@ -19,7 +19,7 @@ from tests.support.client_fakes import HOLD, FakeRing, failed, ring_is
 ADDRESSES = [f"{host}:{port}" for _, host, port in MEMBERS]
 
 
-def response_to(request, rng):
+def response_to(request, rng, address):
     if type(request) is m.Ring:
         return ring_is(request.req, MEMBERS)
     if rng.random() < 0.08:
@@ -31,7 +31,8 @@ def response_to(request, rng):
     part = 1 << 10 | (request.r or 2) if is_direct else 0
     values = [] if request.flags & m.BRIEF else [[1, b"value"]]
     checksum = b"other" if rng.random() < 0.03 else b"same"
-    return m.GetOk(request.req, b"context", values, [f"r{request.req}"], part, checksum)
+    name = "another" if request.req % 40 == 0 else MEMBERS[ADDRESSES.index(address)][0]
+    return m.GetOk(request.req, b"context", values, [name], part, checksum)
 
 
 def history(seed):
@@ -48,7 +49,7 @@ def history(seed):
                 ops.append(harness.put(timeout_ms, key=key))
         elif roll < 0.85 and pending:
             address, request = pending.pop(rng.randrange(len(pending)))
-            harness.answer(address, response_to(request, rng))
+            harness.answer(address, response_to(request, rng, address))
         elif roll < 0.86:
             engine.lost(harness.now, rng.choice(ADDRESSES))
         elif roll < 0.87:

@@ -94,7 +94,9 @@ class DirectReads:
             op.coordinator = item.node.name
         parts, whole = op.parts, op.full_response
         parts.append(response)
-        if response.part != parts[0].part or response.check != parts[0].check:
+        # With an outdated DNS result, two addresses can lead to one node, which must count once.
+        is_other_node = response.acked != [item.node.name]
+        if response.part != parts[0].part or response.check != parts[0].check or is_other_node:
             self.fallbacks.spend()
         elif whole is not None and len(parts) >= response.part & 0xFF:
             self._operations.end(now_ms, op, response=combine(whole, parts))

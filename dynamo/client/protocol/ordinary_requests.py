@@ -199,6 +199,8 @@ class OrdinaryRequests:
                     return message
                 if parts and (message.part != parts[0].part or message.check != parts[0].check):
                     return message
+                if message.acked != [node.name]:
+                    return message
                 whole = op.full_response if item.flags & BRIEF else message
                 if awaited > 1 and op.due_ms == op.retry_at_ms:
                     return message  # its hedging may have to be resumed

@@ -126,6 +126,8 @@ class SingleCall:
             return False
         if len(nodes) > 1:
             parts = op.parts
+            if response.acked != [node.name]:
+                return False
             if not parts:
                 if response.part & 0xFF != len(nodes):
                     return False
