@@ -8,6 +8,8 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from dynamo.admin import drain
+from dynamo.admin.errors import Refused
 from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams
@@ -151,6 +153,28 @@ def test_drill_checks_the_current_replicas_after_a_move(bench: Bench) -> None:
     world.forget(replica, OBJECTS, ring.storage_key(key, CONFIG.partitions))
     drill._check_replicas(is_healthy=True, bounds={})
     assert bench.numbers() == ["I31"]
+
+
+@pytest.mark.parametrize(("unsynced", "numbers"), [([0], []), ([], ["I30"])])
+def test_stop_guard_may_refuse_for_a_sync_that_ends_after_the_stop(
+    bench, monkeypatch, unsynced, numbers
+):
+    world = bench.world
+    world.judges = []
+    drill = Drill(world, 5_000)
+    survey = drill._survey
+
+    def with_unsynced_replica():
+        result = survey()
+        result.replies["n2"]["unsynced"] = unsynced if world.hosts["n1"].node else []
+        return result
+
+    monkeypatch.setattr(drill, "_survey", with_unsynced_replica)
+    monkeypatch.setattr(drill, "_call", lambda calls: dict.fromkeys(calls, True))
+    monkeypatch.setattr(drill, "_poll", Mock())
+    monkeypatch.setattr(drain, "check_safe_to_stop", Mock(side_effect=Refused("still syncing")))
+    drill._check_stop_guard("n1")
+    assert bench.numbers() == numbers
 
 
 # --- Membership and ownership ---------------------------------------------------------------------

@@ -197,6 +197,9 @@ class Drill:
         if self._ring.owners != owners:
             return  # the guard judged another ring
         broken = [call for call, is_ok in self._call(working).items() if not is_ok]
+        unsynced_before = {x: ids for x, ids in survey.unsynced().items() if x != name}
+        if refusal and unsynced_before != self._survey().unsynced():
+            return  # a replica has synced since, which the guard could not count on
         self._world.mark("unsafe stop checked" if refusal else "safe stop checked")
         if broken and not refusal:
             text = f"{name} is reported safe to stop, but then {broken[0]} fails"
