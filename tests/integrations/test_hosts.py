@@ -51,13 +51,16 @@ def running(command, environment, folder):
 
         def enqueue(item):
             queue.send_task("add", [item])
+            for message in (folder / "sent").iterdir():  # the worker must not see a partial file
+                message.rename(folder / "queue" / message.name)
 
         if is_celery := command.startswith("celery"):
             from tests.support.task_queue import task_queue
 
-            (folder / "queue").mkdir()
+            for name in "queue", "sent":
+                (folder / name).mkdir()
             environment["QUEUE"] = str(folder / "queue")
-            queue = stack.enter_context(task_queue(environment["QUEUE"]))
+            queue = stack.enter_context(task_queue(str(folder / "sent")))
         host = subprocess.Popen(
             [sys.executable, "-m", *command.format(fd=listener.fileno()).split()],
             cwd=ROOT,
