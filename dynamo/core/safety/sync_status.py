@@ -11,7 +11,8 @@ reveal corruption. Two other things are transferred with the rows:
 
   - Superseded put ids (D5), without which a retry would become a sibling of its replacement.
     They are buffered (`buffer_ids`) until that peer's rows have arrived (`apply_ids`). Otherwise a
-    read could return neither the old value nor the new one.
+    read could return neither the old value nor the new one. If the peer is unsynced by then, it
+    may have lost a row that superseded one of them, so they are fetched a second time.
   - Paxos promises (V7). Only peers with the same ownership record count; if the records
     differ, the older one is updated first.
 
@@ -91,6 +92,7 @@ class SyncStatus:
         self.to_reinstate: dict[int, bytes] = {}
         # (partition, peer) -> the peer's superseded put ids
         self._buffered_ids: dict[tuple[int, str], dict[bytes, None]] = {}
+        self._second_fetches: dict[tuple[int, str], bool] = {}  # -> whether it is still needed
 
     def counts(self, partition: int) -> bool:
         """Return whether this replica's responses for the partition count toward R."""
@@ -135,8 +137,11 @@ class SyncStatus:
         self.unsynced[partition] = {}
         self._ballots_from[partition] = {}
         self._forget_freshness(partition)
-        for name in self._table.owners(partition) if self._buffered_ids else ():
+        for name in (
+            self._table.owners(partition) if self._buffered_ids or self._second_fetches else ()
+        ):
             self._buffered_ids.pop((partition, name), None)
+            self._second_fetches.pop((partition, name), None)
         self._check_synced(partition)
 
     def record_sync(self, partition: int, peer: str, peer_synced: bool, freshness: int) -> None:
@@ -150,6 +155,10 @@ class SyncStatus:
             return
         if self._turn.is_paused and self._lacks_ids(partition, peer):
             del self._buffered_ids[partition, peer]  # ask again, because they expire
+            return
+        is_doubtful = not peer_synced and (partition, peer) not in self._second_fetches
+        if is_doubtful and self._lacks_ids(partition, peer):
+            self._second_fetches[partition, peer] = True
             return
         if self._is_outdated(partition):
             if freshness != CURRENT or peer not in self._table.owners(partition):
@@ -245,7 +254,9 @@ class SyncStatus:
         They are fetched once, since later ones arrive with writes. Scanning 50,000 ids per request
         would take a seventh of the peer's time.
         """
-        return (partition, name) not in self._buffered_ids and self.needs_sync_with(partition, name)
+        at = partition, name
+        is_wanted = at not in self._buffered_ids or self._second_fetches.get(at, False)
+        return is_wanted and self.needs_sync_with(partition, name)
 
     def buffer_ids(self, sender: str, rows: list[Any], copied: dict[int, Any]) -> None:
         """Buffer a peer's superseded put ids for partitions that are unsynced or in `copied`."""
@@ -261,6 +272,8 @@ class SyncStatus:
                 self._buffered_ids[partition, sender] = dict.fromkeys(
                     put_ids[:IDS_PER_RESPONSE_MAX]
                 )
+                if (partition, sender) in self._second_fetches:
+                    self._second_fetches[partition, sender] = False
 
     def buffered_ids(self, partition: int, sender: str) -> Collection[bytes]:
         """A peer's buffered put ids, which have not been applied yet."""
@@ -273,6 +286,7 @@ class SyncStatus:
 
     def apply_ids(self, partition: int, sender: str) -> None:
         """Apply a peer's buffered put ids, now that all its rows have arrived."""
+        self._second_fetches.pop((partition, sender), None)
         for put_id in self._buffered_ids.pop((partition, sender), ()):
             self._replica.ids.remember(put_id, partition)
 

@@ -37,6 +37,24 @@ def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
     assert hand.read(b) == ["acked", "other"]
 
 
+def test_an_id_is_not_applied_after_the_peer_has_lost_the_row_that_superseded_it():
+    """D5: the peer sent the id before it found that row corrupt, and became unsynced."""
+    hand = ManualRing(2, n=2)
+    (a, b), partition = hand.owners(), hand.partition()
+    hand.put(a, "acked")
+    for name in a, b:
+        hand.nodes[name].trust.report_corruption(partition)
+    hand.lose = lambda src, dst, message: True
+    hand.run()
+    hand.nodes[b].exchange.sync_status.buffer_ids(a, [[partition, [value_id("acked")]]], {})
+    hand.lose = lambda src, dst, message: src == b and type(message) is m.RootsAre
+    hand.run(2_000)
+    hand.heal()
+    hand.settle(2_000)
+    hand.put(b, "other", mode=m.BLIND)
+    assert hand.read(b) == ["acked", "other"]
+
+
 def test_duplicate_of_a_superseded_put_stays_hidden_after_a_restart():
     """D5: a node must remember a superseded id for as long as the row holds its value."""
     hand = ManualRing(timeout_ms_max=200)
