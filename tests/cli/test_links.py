@@ -507,7 +507,7 @@ def test_json_output_has_every_link_and_the_findings(show: Show) -> None:
         (NO_RESPONSE, "its machine is unreachable", "ping 127.0.0.1"),
         (OPEN, "its port is open, but the process", "check its log"),
         (REJECTED, "its port is open, but the handshake failed", "copy the secret file"),
-        (UNRESOLVED, "its host name does not resolve from here", "name resolution"),
+        (UNRESOLVED, "its host name does not resolve from here", "fix DNS"),
     ],
 )
 def test_a_node_that_is_down_has_a_reason_and_a_fix_that_fits(

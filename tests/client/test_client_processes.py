@@ -308,7 +308,7 @@ def test_client_works_in_both_child_and_parent_after_fork(ring: FakeRing) -> Non
         assert kv.get_many(["a", "b", "c"]).found == {"a": 1, "b": 2, "c": 3}
         ids = put_ids(ring)
         assert len(ids) == len(set(ids)) == 3
-        assert len({each[:8] for each in ids}) == 2, "those of one session begin alike"
+        assert len({each[:3] for each in ids}) == 2, "those of one session begin alike"
 
 
 BARE_FORK = """
@@ -358,7 +358,7 @@ def test_client_works_across_nested_forks(ring: FakeRing) -> None:
         assert in_a_fork(lambda: deeper(1)) == [0, 1, 3]
         assert kv["a"] == [0, 1, 3]
         ids = put_ids(ring)
-        assert len({each[:8] for each in ids}) == 3
+        assert len({each[:3] for each in ids}) == 3
 
 
 def test_fork_while_other_threads_are_making_calls(ring: FakeRing) -> None:

@@ -72,7 +72,9 @@ def test_calls_recover_after_the_clocks_stood_still_and_no_lower_quorum_is_advis
 
     ignore_stalls(monkeypatch)
     with dynamo.local(nodes=3, partitions=8, durability="memory") as ring, ring.client() as kv:
-        kv.put_many({str(number): 1 for number in range(20)}, timeout=30).check()
+        kv.put("a", 0, timeout=30)
+        while any(node.responded_ms < 0 for node in kv._driver.engine.ring.nodes):
+            kv.get("a", r="all", timeout=30)  # a node cannot tell that a first frame is late
         for module in frames, sockets:
             monkeypatch.setattr(module, "encode_frame", encode_late)
         hints = []
