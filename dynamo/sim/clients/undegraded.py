@@ -15,6 +15,7 @@ from dynamo.client.calls import conditional, operations, writing
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.causality.context import AUTO
 from dynamo.client.errors import DynamoError
+from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import lww
@@ -94,9 +95,15 @@ def _check(
     client: SimClient, key: bytes, view: ObservedCall, verb: str, unless: Exemption | None = None
 ) -> None:
     """Check that no request was degraded, and that none followed a failed one."""
-    # A session asks all replicas for a version that it misses, and reads again if that fails.
-    ops = [op for op in view.ops if not (op.error and op.kind is m.Get and op.params.r == m.ALL)]
+    ops = view.ops
+    if view.caller.session is not None:
+        # If its first read misses a version, it asks all replicas, and reads again if that fails.
+        ops = ops[:1] + [op for op in ops[1:] if not _is_failed_read_of_all(op)]
     if any(getattr(op.response, "degraded", 0) for op in ops) or any(op.error for op in ops[:-1]):
         client.oracle.accuse(
             "I22", key, f"{verb} by {client.name} continued without a quorum", unless
         )
+
+
+def _is_failed_read_of_all(op: Op) -> bool:
+    return op.error is not None and op.kind is m.Get and op.params.r == op.params.pr == m.ALL
