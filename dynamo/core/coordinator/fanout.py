@@ -25,6 +25,9 @@ siblings and adds a second context, covering only this put and what it replaced,
 keep writing without reading. For example, A puts 1, B blindly puts 2, and A puts 3 over {a:1},
 giving a:(3,[3,2]). If A received only {a:3}, its next put would overwrite 2 unread.
 
+A later put may replace a sibling before the response is sent. The response then lists the sibling
+or its replacement. With neither, the client could take a conflict for one value and overwrite it.
+
 REPLICATE_OK returns the receiver's row if it differs, and the receiver's counter if this node's
 store was rolled back (`Replica.seen`). In the latter case, the actor is retired and the value gets
 a new dot before the client gets a response.
@@ -81,6 +84,7 @@ from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal_context
 from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.visible import visible_values
 
 BACKLOG_SHARE = 16  # answered puts that wait for one peer may hold this part of `pending_bytes_max`
 FORWARDED_MAX = 256  # the latest puts that are remembered per forwarding node
@@ -116,6 +120,9 @@ class Fanout:
         op.enter(REPLICATE, self)
         op.step = self._turn.step
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
+        clock = op.replication.clock
+        if len(clock) != 1 or len(clock[0][dvv.VALUES]) > 1:  # an only value is never hidden
+            op.replication.hidden_ids = self._visibility.hidden_ids(clock)
         row_bytes = len(op.replication.obj)
         if row_bytes > op.size + self._budget.small_bytes:  # it has siblings, or is a CRDT
             self._operations.resize(op, row_bytes)
@@ -497,7 +504,12 @@ class Fanout:
         for put in (*op.replication.carried, op):
             state = put.replication
             merged = dvv.merge(state.clock, theirs)
+            if put.update is None and self._visibility.hidden_ids(merged):
+                # Later puts may have replaced these values, so the response depends on them (N1).
+                merged = dvv.merge(merged, dvv.decode(self.copy.obj(op.storage_key, op.is_owner)))
+                op.step = self._turn.step
             state.clock = dvv.drop_superseded(merged, self._replica.superseded_ids)
+            state.hidden_ids = self._visibility.hidden_ids(state.clock)
             if is_ahead:
                 state.missed_ids += tuple(dvv.ids_of(theirs))
             else:
@@ -548,6 +560,7 @@ class Fanout:
             op.on_deadline()
             return True
         state.clock, state.obj, state.actor, state.n, state.superseded = stored
+        state.hidden_ids = self._visibility.hidden_ids(state.clock)
         op.step = self._turn.step
         op.acked.clear()
         state.acked_by.clear()
@@ -606,7 +619,8 @@ class Fanout:
             self._respond(other)
         visible: list[dvv.Value] = []
         if op.update is None:
-            visible = self._visibility.visible_values(state.clock, op.last_write_wins)
+            wall_ms = self._turn.wall_ms
+            visible = visible_values(state.clock, op.last_write_wins, wall_ms, state.hidden_ids)
         if op.options.flags & m.EDIT:
             values, own_context = response_values(self._edited_values(op)), b""
         elif visible and (len(visible) > 1 or visible[0][dvv.PUT_ID] != op.value[dvv.PUT_ID]):

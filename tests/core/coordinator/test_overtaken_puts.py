@@ -1,10 +1,11 @@
-"""A replica distinguishes a missed value from a fork even if a repair delivers the put first."""
+"""A put reports its siblings correctly even if a repair or a later put overtakes it."""
 
 import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from tests.support.manual_ring import ManualRing
+from tests.support.paired_ring import one_partition
 
 
 @pytest.mark.parametrize(("missed", "is_behind"), [(["a"], True), (["a", "b"], False)])
@@ -26,3 +27,37 @@ def test_a_put_that_first_arrives_as_a_repair_reports_a_lagging_coordinator(
     response = hand.answer()
     assert isinstance(response, m.PutOk)
     assert response.behind == is_behind
+
+
+def payloads(response):
+    return sorted(value[m.VALUE_PAYLOAD] for value in response.values)
+
+
+@pytest.mark.parametrize("later_flags", [0, m.DELETE])
+def test_a_put_lists_a_sibling_that_a_later_put_replaces_before_the_response(later_flags):
+    # A client takes a single sibling for a value that the coordinator has missed, and replaces it.
+    hand = one_partition(3)
+    first = hand.put("n1", "a", w=m.ALL)
+    both = hand.put("n1", "b", mode=m.CAUSAL, w=m.ALL)
+    flags = m.SLOPPY | m.PLAIN | m.UNREAD
+    unread = hand.new_put(hand.full(), value=b"c", mode=m.AUTO, context=both.context, flags=flags)
+    later = hand.new_put(
+        hand.full(),
+        value=b"" if later_flags else b"d",
+        mode=m.CAUSAL,
+        context=first.context,
+        flags=m.SLOPPY | later_flags,
+    )
+    response, _ = hand.send("n1", [unread, later])
+    assert payloads(response) == [b"a", b"b", b"c"]
+
+
+def test_a_put_that_learns_of_a_sibling_lists_the_replacement_of_another():
+    hand = one_partition(3)
+    first = hand.put("n1", "a", w=m.ALL)
+    hand.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
+    hand.put("n2", "missed", mode=m.CAUSAL)
+    put = hand.new_put(hand.full(), value=b"c", mode=m.CAUSAL)
+    later = hand.new_put(hand.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3)
+    response, _ = hand.send("n1", [put, later])
+    assert payloads(response) == [b"c", b"d", b"missed"]
