@@ -581,8 +581,8 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
     hand = overtaken_get()
     assert [payload for _, payload in hand.answer().values] == [b"3"]
 
-    def hide_all(clock, wall_ms, dead=()):
-        return [v for v in dvv.values_of(clock) if v[0] not in dead]
+    def hide_all(values, wall_ms, dead=()):
+        return [v for v in values if v[0] not in dead]
 
     answer = Reads.respond
 
@@ -592,7 +592,7 @@ def test_get_overtaken_by_a_put_returns_the_new_value(monkeypatch):
             op.is_owner = False
             answer(self, op)
 
-    monkeypatch.setattr(dvv, "live", hide_all)
+    monkeypatch.setattr(dvv, "live_among", hide_all)
     monkeypatch.setattr(Reads, "respond", answer_from_what_was_read)
     hand = overtaken_get()
     assert hand.answer().values == []

@@ -319,16 +319,16 @@ class Batches:
             clock = dvv.decode(record[CHECKSUM_BYTES:])
         except Malformed:
             return None
+        needs_context = not batch.last_write_wins or request.flags & m.IF_SAME
+        if needs_context and (request.mode == m.BLIND or not dvv.is_covered(clock, context)):
+            return None
         if len(context) > len(clock) or put_id in self._replica.superseded_ids:
             return None
         for _, _, values in clock:
             for value in values:
                 if value[dvv.FLAGS] & dvv.CRDT or value[dvv.PUT_ID] == put_id:
                     return None
-        if batch.last_write_wins and not request.flags & m.IF_SAME:
-            return clock, context
-        is_covered = request.mode != m.BLIND and dvv.is_covered(clock, context)
-        return (clock, context) if is_covered else None
+        return clock, context
 
     # --- storing ----------------------------------------------------------------------------------
 

@@ -73,7 +73,7 @@ from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.core.coordinator import tracing
 from dynamo.core.coordinator.forwarding import Forwarding
 from dynamo.core.coordinator.local_copy import LocalCopy
-from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
+from dynamo.core.coordinator.put_state import REPLICATE, PutOperation, Replication
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Operations, Rejected, response_values
 from dynamo.core.coordinator.routing import Routing
@@ -120,9 +120,7 @@ class Fanout:
         op.enter(REPLICATE, self)
         op.step = self._turn.step
         op.count_ack(self._me, "" if op.is_owner else op.owners[0])
-        clock = op.replication.clock
-        if len(clock) != 1 or len(clock[0][dvv.VALUES]) > 1:  # an only value is never hidden
-            op.replication.hidden_ids = self._visibility.hidden_ids(clock)
+        self._record_siblings(op.replication)
         row_bytes = len(op.replication.obj)
         if row_bytes > op.size + self._budget.small_bytes:  # it has siblings, or is a CRDT
             self._operations.resize(op, row_bytes)
@@ -130,6 +128,12 @@ class Fanout:
             self._mark_resent(op)
         elif isinstance(op.client, tuple):
             self._record_forwarded(op.client[0], op)
+
+    def _record_siblings(self, state: Replication) -> None:
+        """Decide which values of a put's new clock its response will hide."""
+        ids = dvv.ids_of(state.clock)
+        state.has_siblings = len(ids) > 1
+        state.hidden_ids = self._replica.superseded_ids.keys() & ids if state.has_siblings else ()
 
     def send_all(self, op: PutOperation) -> None:
         """Send a new put to all replicas."""
@@ -499,17 +503,17 @@ class Fanout:
     def _merge_returned(self, op: PutOperation, returned: bytes, is_ahead: bool) -> None:
         # The receiver had more versions. The client receives them, as it would from a read.
         self._stats["puts_taught"] += 1
-        theirs = dvv.decode(returned)
+        theirs, superseded = dvv.decode(returned), self._replica.superseded_ids
         self.copy.merge_remote(op, returned)
         for put in (*op.replication.carried, op):
             state = put.replication
             merged = dvv.merge(state.clock, theirs)
-            if put.update is None and self._visibility.hidden_ids(merged):
+            if put.update is None and not superseded.keys().isdisjoint(dvv.ids_of(merged)):
                 # Later puts may have replaced these values, so the response depends on them (N1).
                 merged = dvv.merge(merged, dvv.decode(self.copy.obj(op.storage_key, op.is_owner)))
                 op.step = self._turn.step
-            state.clock = dvv.drop_superseded(merged, self._replica.superseded_ids)
-            state.hidden_ids = self._visibility.hidden_ids(state.clock)
+            state.clock = dvv.drop_superseded(merged, superseded)
+            self._record_siblings(state)
             if is_ahead:
                 state.missed_ids += tuple(dvv.ids_of(theirs))
             else:
@@ -560,7 +564,7 @@ class Fanout:
             op.on_deadline()
             return True
         state.clock, state.obj, state.actor, state.n, state.superseded = stored
-        state.hidden_ids = self._visibility.hidden_ids(state.clock)
+        self._record_siblings(state)
         op.step = self._turn.step
         op.acked.clear()
         state.acked_by.clear()

@@ -96,4 +96,4 @@ def _may_share(op: PutOperation) -> bool:
         return False
     if op.update is not None or op.value[dvv.FLAGS] & dvv.CRDT or op.options.flags & m.EXPLAIN:
         return False
-    return len(dvv.values_of(state.clock)) > 1
+    return state.has_siblings

@@ -40,10 +40,6 @@ class Visibility:
             return visible_values(clock, True, self._turn.wall_ms, self._replica.superseded_ids)
         return self.live_values(clock)
 
-    def hidden_ids(self, clock: dvv.Clock) -> set[bytes]:
-        """The put ids in `clock` that this node knows to be superseded (D5)."""
-        return self._replica.superseded_ids.keys() & dvv.ids_of(clock)
-
     def values_for_key(self, key: bytes, clock: dvv.Clock) -> list[dvv.Value]:
         """The values that a reader of this full key sees."""
         return self.visible_values(clock, self.is_last_write_wins(key))

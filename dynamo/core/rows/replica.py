@@ -12,6 +12,8 @@ Source: Dynamo §4.4.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import chain
+from operator import itemgetter
 from typing import Any
 
 from dynamo.core.base import groups
@@ -372,7 +374,7 @@ class Replica:
             self.retire_if_context_ahead(partition, clock, context)
         prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
         taken = {a for a, n, values in clock if separate_actor and values and context.get(a, 0) < n}
-        for actor in (*dvv.context_of(clock), *context, purged_actor):
+        for actor in chain(map(itemgetter(dvv.ACTOR), clock), context, [purged_actor]):
             is_free = actor.startswith(prefix) and actor not in taken
             if is_free and (final := retired.final(actor)) != UNKNOWN:
                 break

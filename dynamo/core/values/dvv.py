@@ -124,12 +124,15 @@ def merge(mine: Clock, theirs: Clock) -> Clock:
         return mine
     merged: Clock = []
     i = j = 0
-    while i < len(mine) and j < len(theirs):
+    my_count, their_count = len(mine), len(theirs)
+    while i < my_count and j < their_count:
         a, b = mine[i], theirs[j]
-        if a[ACTOR] == b[ACTOR]:
-            if a != b:
-                a = _sync(a, b) if a[COUNTER] >= b[COUNTER] else _sync(b, a)
+        if a == b:
             merged.append(a)
+            i += 1
+            j += 1
+        elif a[ACTOR] == b[ACTOR]:
+            merged.append(_sync(a, b) if a[COUNTER] >= b[COUNTER] else _sync(b, a))
             i += 1
             j += 1
         elif a[ACTOR] < b[ACTOR]:
@@ -350,6 +353,7 @@ def newly_superseded(before: Clock, after: Clock) -> list[bytes]:
     return [
         value[PUT_ID]
         for actor, n, values in before
+        if values
         for i, value in enumerate(values)
         if n - i <= low.get(actor, 0)
     ]
@@ -361,7 +365,11 @@ def live(clock: Clock, wall_ms: int, superseded: Iterable[bytes] = ()) -> list[V
     Values whose put id is in `superseded` are hidden (D5), but only if another value can replace
     them.
     """
-    values = clock[0][VALUES][:] if len(clock) == 1 else values_of(clock)
+    return live_among(values_of(clock), wall_ms, superseded)
+
+
+def live_among(values: list[Value], wall_ms: int, superseded: Iterable[bytes]) -> list[Value]:
+    """Like `live`, for a caller that has already listed the clock's values."""
     if len(values) == 1:  # the common case
         _, flags, _, expires_ms, _ = values[0]
         return [] if flags & TOMBSTONE or (expires_ms and expires_ms <= wall_ms) else values

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from dynamo.core.values import dvv, last_write_wins
-from dynamo.core.values.crdt_siblings import reconcile
+from dynamo.core.values.crdt_siblings import is_state, reconcile
 
 
 def visible_values(
@@ -21,8 +21,11 @@ def visible_values(
     `is_last_write_wins` is the mode of the key's bucket. `superseded` has the put ids that are
     known to be superseded (D5).
     """
-    if len(clock) != 1 or len(clock[0][dvv.VALUES]) != 1:
-        clock = reconcile(clock)
-    if is_last_write_wins:
-        return last_write_wins.visible_values(clock, wall_ms, superseded)
-    return dvv.live(clock, wall_ms, superseded)
+    values = dvv.values_of(clock)
+    if len(values) > 1:
+        if any(map(is_state, values)):
+            clock = reconcile(clock)
+            values = dvv.values_of(clock)
+        if is_last_write_wins:
+            return last_write_wins.visible_values(clock, wall_ms, superseded)
+    return dvv.live_among(values, wall_ms, superseded)

@@ -65,8 +65,8 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
 @bug("I6: a value is readable until its expiry", *UNREADABLE, trigger=EXPIRING, profile="swarm")
 def expiring_values_unreadable(patcher: Patcher) -> None:
     """No value with a TTL is ever returned."""
-    real = dvv.live
-    patcher.set(dvv, "live", lambda clock, wall_ms, *more: real(clock, wall_ms and NEVER_MS, *more))
+    real = dvv.live_among
+    patcher.set(dvv, "live_among", lambda values, at_ms, ids: real(values, at_ms and NEVER_MS, ids))
 
 
 @bug("I36: a value is absent after its expiry", "I36", "I20", trigger=EXPIRING, profile="swarm")
