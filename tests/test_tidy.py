@@ -52,7 +52,7 @@ PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpi
 BELOW = {
     "__main__": "cli",
     "_compat": "cli",
-    "cli": "demo gateway bench testing integrations",
+    "cli": "demo gateway bench testing integrations configfiles",
     "demo": "console dynamo",
     "console": "admin web",
     "gateway": "web",
@@ -63,6 +63,7 @@ BELOW = {
     "dynamo": "collector embedded merge",  # the public API in `dynamo/__init__.py`
     "collector": "client server",
     "bulk": "backups datafiles",
+    "configfiles": "backups",
     "backups": "admin server",
     "embedded": "admin server",
     "admin": "client",

@@ -15,7 +15,7 @@ import dynamo.admin
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common.exits import OK, REFUSED, UNHEALTHY, USAGE
-from dynamo.cli.nodes import config_overwrite
+from dynamo.configfiles import overwrite
 from tests.support.operator_ring import DATA, ring, run, succeed  # noqa: F401
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -192,7 +192,7 @@ class TestConfigInit:
 
         succeed(f"config init ring --nodes 3 {ring.ports}")
         before = files()
-        monkeypatch.setattr(config_overwrite, "write_user_file", write)
+        monkeypatch.setattr(overwrite, "write_user_file", write)
         assert "No space" in run(f"config init ring --nodes 4 --force {ring.ports}").err
         assert files() == before
 

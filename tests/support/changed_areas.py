@@ -23,6 +23,7 @@ HEAVY_ELSEWHERE = {
     "dynamo/backups/": "docs server system",
     "dynamo/cli/": "admin backups bulk docs system",
     "dynamo/client/": "integrations nemesis sim",
+    "dynamo/configfiles/": "backups cli docs system",
     "dynamo/core/": "backups core nemesis sim system",
     "dynamo/datafiles/": "bulk",
     "dynamo/deploy/": "docs system",

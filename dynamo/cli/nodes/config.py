@@ -229,7 +229,7 @@ def _print_checked(
 
 def _stored_differences(settings: Settings) -> list[str]:
     """Describe the settings that differ from those in the node's data directory."""
-    from dynamo.cli.nodes.stored_settings import read_stored
+    from dynamo.configfiles.stored_settings import read_stored
     from dynamo.core.cluster import fixed_settings
 
     label, stored, _ = read_stored(settings)
@@ -392,7 +392,7 @@ def init(
     that the replicas of a key are on different hosts. A joining node gets the zone of the other
     nodes on its host. A new host becomes a zone only if the ring's hosts are zones.
     """
-    from dynamo.cli.nodes.config_init import write, write_joiners
+    from dynamo.cli.nodes.config_init import write, write_copy, write_joiners, write_members
     from dynamo.core.base.config import check_site_name
 
     if wanted["site"] is not None:
@@ -415,7 +415,7 @@ def init(
         elif directory or nodes or wanted.pop("site"):
             raise click.UsageError("--members cannot be used with DIR, --nodes or --site")
         else:
-            _write_members(shell, join, members, places if hosts else [], zone=zone, **wanted)
+            write_members(shell, join, members, places if hosts else [], zone=zone, **wanted)
     elif members is not None:
         raise click.UsageError("--members requires --join")
     elif zone:
@@ -424,25 +424,12 @@ def init(
             "[[members]] entries in every configuration file before the first start"
         )
     elif from_backup is not None:
-        from dynamo.cli.nodes.config_copy import write_copy
-
         del wanted["site"]
-        places = places if hosts else []
-        write_copy(shell, directory or Path("."), from_backup, force, places, secure, **wanted)
+        wanted["hosts"] = places if hosts else []
+        write_copy(shell, directory or Path("."), from_backup, force=force, secure=secure, **wanted)
     else:
         wanted["limits_width"] = (nodes_per_host or 1) > 1
         write(shell, directory or Path("."), force, places, secure, **wanted)
-
-
-def _write_members(shell: Shell, join: Path, members: str, hosts: list[str], **wanted: Any) -> None:
-    from dynamo.cli.nodes.config_members import write_members
-
-    names = [name.strip() for name in members.split(",")]
-    if len({*names}) < len(names) or not all(name and "/" not in name for name in names):
-        raise click.UsageError(f"--members must be distinct node names, not {members!r:.50}")
-    if hosts and len(hosts) != len(names):
-        raise click.UsageError("with --members, list a host for each. A host can be repeated")
-    write_members(shell, join, names, hosts, **wanted)
 
 
 def _hosts(hosts: str | None, nodes: int | None, per_host: int | None) -> list[str]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
@@ -11,32 +11,15 @@ from urllib.parse import quote
 from dynamo.admin import suggest
 from dynamo.admin.suggest import shell_word
 from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes.config_inheritance import Inherited, setting_line
 from dynamo.client.formatting import escaped, join_words
 from dynamo.client.options import DEFAULT_URL
-from dynamo.server.security.initial_keys import INITIAL_ADMIN
+from dynamo.configfiles.addresses import Files, MemberAddresses
+from dynamo.configfiles.templates import ADMIN_FILE
 
 if TYPE_CHECKING:
     from dynamo.backups.layout import BackupLayout
 
-ADMIN_FILE = f"{INITIAL_ADMIN}.key"
 HOSTS_SCRIPT = "dynamo-hosts.sh"
-
-MemberAddresses = dict[str, str]  # name, client and peer of a node
-Files = dict[Path, MemberAddresses]
-
-
-def inheritance_notes(nodes: Mapping[str, Inherited], source: object) -> list[str]:
-    """Describe the unusual data directories of some nodes, and the settings that they lack."""
-    notes = [
-        f"{name} keeps its data in {node.settings['data_dir']}."
-        for name, node in nodes.items()
-        if node.settings.get("data_dir", name) != name
-    ]
-    omitted = {setting_line(*x): None for node in nodes.values() for x in node.omitted.items()}
-    if omitted:
-        notes.append(f"Not copied from {source}: {', '.join(omitted)}.")
-    return notes
 
 
 def print_new_ring(

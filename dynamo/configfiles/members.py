@@ -11,17 +11,24 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-import click
-
 from dynamo.admin.errors import Refused
-from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes import config_init, config_overwrite, config_steps
-from dynamo.cli.nodes.config_inheritance import Inherited, for_new_node, for_same_node
-from dynamo.cli.nodes.config_steps import MemberAddresses
-from dynamo.cli.nodes.stored_settings import read_stored
+from dynamo.configfiles import overwrite
+from dynamo.configfiles.addresses import Files, MemberAddresses, PlacementError, host_ranks
+from dynamo.configfiles.inheritance import Inherited, for_new_node, for_same_node, inheritance_notes
+from dynamo.configfiles.joining import known_peers, other_ring_url
+from dynamo.configfiles.stored_settings import read_stored
+from dynamo.configfiles.templates import NodeFile, joiner_text
 from dynamo.server.config import ConfigError, NodeSection, Settings, load, read_sections
 from dynamo.server.security.initial_keys import ALL_NODES
 from dynamo.textfile import read_text
+
+
+class RewrittenMembers(NamedTuple):
+    """The members' files, and what the operator needs to start from them."""
+
+    files: Files
+    url: str | None  # see `other_ring_url`
+    notes: list[str]
 
 
 class _Member(NamedTuple):
@@ -35,7 +42,6 @@ class _Member(NamedTuple):
 
 
 def write_members(
-    shell: Shell,
     join: Path,
     names: list[str],
     hosts: list[str],
@@ -43,7 +49,7 @@ def write_members(
     client_port: int | None,
     peer_port: int | None,
     **chosen: str | None,
-) -> None:
+) -> RewrittenMembers:
     """Write the files next to `join`. `hosts` is empty, or has the new host of each member."""
     known = load(join, {}, make=False)
     known = replace(known, config=read_stored(known).config)
@@ -52,31 +58,31 @@ def write_members(
     used = [x[kind] for x in moved for kind in ("client", "peer")]
     used += [] if known.name in names else [str(known.client), str(known.peer)]
     if len({*used}) < len(used):
-        raise click.UsageError("two members would share a port: add --client-port and --peer-port")
+        raise PlacementError("two members would share a port: add --client-port and --peer-port")
     former = {member.addresses["peer"] for member in members}
     former |= {f"{x.host}:{x.peer_port}" for x in known.members if x.name in names}
-    peers = [x for x in config_init.known_peers(join, known) if x not in former]
+    peers = [x for x in known_peers(join, known) if x not in former]
     peers += [addresses["peer"] for addresses in moved]
     texts, inherited = {}, {}
     for member, addresses in zip(members, moved, strict=True):
         name = addresses["name"]
         inherited[name] = _settings_of(member, addresses).overridden(chosen)
-        node = config_init.NodeFile(
+        node = NodeFile(
             member.file, addresses, inherited[name].settings, member.key_file, zone or member.zone
         )
         if not (seeds := [x for x in peers if x != addresses["peer"]]):
             raise Refused(f"{name} is the only node that {join} names, so it has no seeds")
-        texts[member.file] = config_init.joiner_text(node, known, member.sections, seeds)
-    config_overwrite.validate(texts)
-    kept = config_overwrite.write_all_and_keep(
+        texts[member.file] = joiner_text(node, known, member.sections, seeds)
+    overwrite.validate(texts)
+    kept = overwrite.write_all_and_keep(
         {file: text for file, text in texts.items() if not _is_unchanged(file, text)}
     )
     notes = [f"The previous file was kept as {file}." for file in kept]
-    notes += config_steps.inheritance_notes(inherited, join)
+    notes += inheritance_notes(inherited, join)
     if any(x.settings.get("durability") == "memory" for x in inherited.values()):
         notes.append("A ring in memory cannot form again from these files after all nodes stop.")
     files = {member.file: addresses for member, addresses in zip(members, moved, strict=True)}
-    config_steps.print_members(shell, files, config_init.other_ring_url(join, known), notes)
+    return RewrittenMembers(files, other_ring_url(join, known), notes)
 
 
 def _find_member(name: str, join: Path, known: Settings) -> _Member:
@@ -117,7 +123,7 @@ def _new_addresses(
     """A member keeps its host and its ports, unless others are given."""
     hosts = hosts or [member.addresses["client"].rpartition(":")[0] for member in members]
     moved = []
-    for member, host, rank in zip(members, hosts, config_init.host_ranks(hosts), strict=True):
+    for member, host, rank in zip(members, hosts, host_ranks(hosts), strict=True):
         addresses = dict(member.addresses)
         for kind, first in ("client", client_port), ("peer", peer_port):
             port = first + rank if first else addresses[kind].rpartition(":")[2]

@@ -8,19 +8,19 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count, filterfalse
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, unsafe
+from dynamo.admin.errors import Refused
+from dynamo.client.formatting import join_words
 from dynamo.fsync import write_synced, write_user_file
 from dynamo.net.tcp_probe import OPEN, probe_ports
 from dynamo.ownership import check_links
+from dynamo.server.config import ConfigError, Settings, load
 from dynamo.storage.engines import engine_of
 from dynamo.textfile import EncodingError, read_text
-
-if TYPE_CHECKING:
-    from dynamo.server.config import Settings
 
 PROBE_S = 1.0
 
@@ -34,6 +34,26 @@ class _ExistingNode(NamedTuple):
     has_data: bool  # on this machine
     members: set[tuple[str, str, int]]  # the name, zone and weight of each
     addresses: list[str]
+
+
+def refuse_existing(files: list[Path], force: bool) -> None:
+    there = [str(file) for file in files if file.exists()]
+    if there and not force:
+        verb = "exists" if len(there) == 1 else "exist"
+        raise Refused(
+            f"{join_words(there)} already {verb} and may belong to a node with data",
+            hint="Choose another directory, or overwrite with --force",
+            code="already_exists",
+        )
+
+
+def save(connection: AdminConnection, texts: dict[Path, str], key_files: list[Path]) -> Settings:
+    """Write all files or none, and return the first one's settings."""
+    with removing_on_failure(next(iter(texts)).parent, key_files):
+        settings = validate(texts)
+        check_existing_ring(connection, texts, settings)
+        write_all(texts)
+    return settings
 
 
 @contextmanager
@@ -51,8 +71,6 @@ def removing_on_failure(directory: Path, key_files: list[Path]) -> Iterator[None
 
 def validate(texts: dict[Path, str]) -> Settings:
     """Load a draft of each file, and return the settings of the first. Raises ConfigError."""
-    from dynamo.server.config import ConfigError, load
-
     settings = []
     for file, text in texts.items():
         draft = file.with_name(f"{file.name}.{os.urandom(4).hex()}.draft")

@@ -75,6 +75,19 @@ def for_copy(
     return inherited
 
 
+def inheritance_notes(nodes: Mapping[str, Inherited], source: object) -> list[str]:
+    """Describe the unusual data directories of some nodes, and the settings that they lack."""
+    notes = [
+        f"{name} keeps its data in {node.settings['data_dir']}."
+        for name, node in nodes.items()
+        if node.settings.get("data_dir", name) != name
+    ]
+    omitted = {setting_line(*x): None for node in nodes.values() for x in node.omitted.items()}
+    if omitted:
+        notes.append(f"Not copied from {source}: {', '.join(omitted)}.")
+    return notes
+
+
 def is_taken(address: Address, member: Section, taken: Collection[Address]) -> bool:
     """Whether a port of a new node is one of these addresses."""
     hosts = {host_zone(address.host), host_zone(_address(member, "client").host)}

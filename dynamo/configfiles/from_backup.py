@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-import click
-
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused
 from dynamo.backups.layout import BackupLayout, read_layout
-from dynamo.cli.common.shared import Shell
-from dynamo.cli.nodes import config_init, config_steps
-from dynamo.cli.nodes.config_inheritance import Inherited, for_copy, is_taken
-from dynamo.cli.nodes.config_init import DEFAULT_PEER_PORT, DEFAULT_PORT, HOST, NewRing
-from dynamo.cli.nodes.config_steps import MemberAddresses
 from dynamo.client.formatting import join_words, plural
+from dynamo.configfiles.addresses import (
+    DEFAULT_PEER_PORT,
+    DEFAULT_PORT,
+    HOST,
+    Files,
+    MemberAddresses,
+    PlacementError,
+    new_members,
+)
+from dynamo.configfiles.inheritance import Inherited, for_copy, inheritance_notes, is_taken
+from dynamo.configfiles.new_ring import write_ring
+from dynamo.configfiles.templates import NewRing
 from dynamo.core.cluster.hosts import host_zone
 from dynamo.net.addresses import Address
 from dynamo.server.config import parse_address
@@ -26,8 +32,17 @@ from dynamo.server.security.keyring import read_ring_file
 PORT_STEP, PORT_STEPS_MAX = 1_000, 50
 
 
+class RingCopy(NamedTuple):
+    """The files that were written, and how their ring differs from the backup's."""
+
+    files: Files
+    layout: BackupLayout
+    has_keys: bool
+    notes: list[str]
+
+
 def write_copy(
-    shell: Shell,
+    connection: AdminConnection,
     directory: Path,
     backup: Path,
     force: bool,
@@ -37,11 +52,11 @@ def write_copy(
     client_port: int | None,
     peer_port: int | None,
     **chosen: str | None,
-) -> None:
+) -> RingCopy:
     """Write and validate the files. `hosts` is empty, or has the host of each node."""
     layout = read_layout(backup)
     if hosts and len(hosts) != len(layout.names):
-        raise click.UsageError(
+        raise PlacementError(
             f"--hosts places {plural(len(hosts), 'node')}, but the ring of {backup} has "
             f"{join_words(layout.names)}: list a host for each. A host can be repeated"
         )
@@ -57,15 +72,14 @@ def write_copy(
     weights = {x.name: x.weight for x in layout.members.values()}
     ring = NewRing(name, layout.n, layout.first_site, sections, layout.partitions, weights)
     files = {directory / f"{member['name']}.toml": member for member in members}
-    settings = config_init.write_ring(shell, files, ring, force, secure)
-    notes = [*config_steps.inheritance_notes(inherited, "the backup"), *_layout_notes(layout, name)]
+    settings = write_ring(connection, files, ring, force, secure)
+    notes = [*inheritance_notes(inherited, "the backup"), *_layout_notes(layout, name)]
     if reused := [member["name"] for member in members if _has_taken_port(member, taken)]:
         notes.append(
             f"The original ring had the addresses that you gave for {join_words(reused)}. Use "
             "these files only if that ring is gone."
         )
-    config_steps.print_copy(shell, files, layout, settings.key is not None, notes)
-    config_init.warn_of_ports(shell, members)
+    return RingCopy(files, layout, settings.key is not None, notes)
 
 
 def _refuse_original_secret(directory: Path, layout: BackupLayout) -> None:
@@ -98,13 +112,13 @@ def _members(
     """On this machine, the default ports avoid those of the original ring."""
     for step in range(0, PORT_STEP * PORT_STEPS_MAX, PORT_STEP):
         ports = client_port or DEFAULT_PORT + step, peer_port or DEFAULT_PEER_PORT + step
-        members = config_init.new_members(hosts, 1, *ports)
+        members = new_members(hosts, 1, *ports)
         is_local = all(is_loopback(host_zone(host)) for host in hosts)
         if not is_local or not any(_has_taken_port(member, taken) for member in members):
             break
     else:  # a port that was given is taken
         ports = client_port or DEFAULT_PORT, peer_port or DEFAULT_PEER_PORT
-        members = config_init.new_members(hosts, 1, *ports)
+        members = new_members(hosts, 1, *ports)
     return [x | {"name": name} for x, name in zip(members, layout.names, strict=True)]
 
 
