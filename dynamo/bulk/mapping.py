@@ -25,6 +25,8 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.datafiles import cells, dialects, find_field
 
 Warn = Callable[[str, str], None]  # receives a short label and advice
+_Expiry = tuple[object, object]  # seconds to live and a point in time, each as written or None
+_NO_EXPIRY: _Expiry = (None, None)
 TTL_S_MAX = 10**9  # a larger number is almost certainly a Unix time
 UNIX_S_MAX = 10**11  # a larger number is a Unix time in milliseconds
 NAMES_MAX = 1_000
@@ -128,41 +130,70 @@ class RecordMapper:
         """
         if type(fields) is not dict:
             raise BadLine("not a record", "each record must be a JSON object")
-        options, converted = self._options, self.dialect != dialects.PLAIN
-        if converted:
-            fields = self._converted(fields, warn)
-        ttl = expires = None
-        if self._has_expiry_option:
-            ttl = self._optional(fields, options.ttl_field)
-            expires = self._optional(fields, options.expires_field)
+        typed = self._tabular
+        if self.dialect != dialects.PLAIN:
+            fields, typed = self._converted(fields, warn), True
+        expiry = self._named_expiry(fields) if self._has_expiry_option else _NO_EXPIRY
         if self.key:
-            if self.dialect == dialects.REDIS:
-                ttl = fields.get("ttl")
-            elif not self._has_expiry_option:
-                expires = self._implied_expiry(fields, warn)
-            record = self._document(fields, converted or self._tabular, warn, source)
+            expiry = self._document_expiry(fields, expiry, warn)
+            record = self._document(fields, typed, warn, source)
         else:
             if self._tabular:
-                names = {find_field(fields, name): name for name in _SHORT_FORM}
-                fields = {names.get(name, name): cell for name, cell in fields.items()}
-                if fields.get("bucket") == "":
-                    del fields["bucket"]
-                _check_key_cell(fields.get("key"), warn)
-            record = self._key_value(fields, converted or self._tabular, warn)
-            if record.plain and not options.ttl_field:
-                if self.dialect != dialects.DYNAMODB:
-                    ttl = fields.get("ttl")
-                elif not options.expires_field:
-                    expires = self._dynamodb_ttl(fields, warn)
-        if self.dialect == dialects.REDIS and _REPLACEMENT in record.full + record.payloads[0]:
-            advice = (
-                "the dump tool has probably corrupted binary data, such as pickled or compressed "
-                "values. Import from the server instead: dynamo import redis://HOST:PORT/DB"
-            )
-            warn("replacement characters (U+FFFD)", advice)
+                fields = _short_form(fields, warn)
+            record = self._key_value(fields, typed, warn)
+            if record.plain:
+                expiry = self._key_value_expiry(fields, expiry, warn)
+        if self.dialect == dialects.REDIS:
+            _check_binary_data(record, warn)
+        return (record, 0) if expiry == _NO_EXPIRY else self._apply_expiry(record, expiry, warn)
+
+    # --- expiry -----------------------------------------------------------------------------------
+
+    def _named_expiry(self, fields: dict[str, Any]) -> _Expiry:
+        """Return the fields that --ttl-field and --expires-field name."""
+        ttl = self._optional(fields, self._options.ttl_field)
+        return ttl, self._optional(fields, self._options.expires_field)
+
+    def _document_expiry(self, fields: dict[str, Any], named: _Expiry, warn: Warn) -> _Expiry:
+        """Redis's TTL always applies to a document, and DynamoDB's unless a field is named."""
+        if self.dialect == dialects.REDIS:
+            _, expires = named
+            return fields.get("ttl"), expires
+        if self._has_expiry_option:
+            return named
+        if self.dialect == dialects.DYNAMODB and (expires := self._dynamodb_ttl(fields, warn)):
+            return None, expires
+        self._warn_of_expiry_fields(fields, warn)
+        return _NO_EXPIRY
+
+    def _key_value_expiry(self, fields: dict[str, Any], named: _Expiry, warn: Warn) -> _Expiry:
+        """Use the field "ttl" by default. It holds seconds, but in DynamoDB a point in time."""
+        if self._options.ttl_field:
+            return named
+        if self.dialect != dialects.DYNAMODB:
+            _, expires = named
+            return fields.get("ttl"), expires
+        return named if self._options.expires_field else (None, self._dynamodb_ttl(fields, warn))
+
+    def _apply_expiry(self, record: Record, expiry: _Expiry, warn: Warn) -> tuple[Record, int]:
+        """Return the record and its time to live in ms. A point in time takes precedence."""
+        ttl, expires = expiry
         if expires not in (None, "", 0, "0") and (end_ms := self._end_ms(expires, warn)):
             record = record._replace(ends_ms=dict.fromkeys(record.payloads, end_ms))
         return record, 0 if ttl is None or record.ends_ms else self._ttl_ms(ttl, warn)
+
+    def _ttl_ms(self, ttl: object, warn: Warn) -> int:
+        seconds = _number(ttl)
+        if ttl == "" or seconds == -1:
+            return 0
+        if self.dialect == dialects.REDIS and seconds <= 0:
+            raise BadLine(records.EXPIRED)
+        if not 0 <= seconds <= (UNIX_S_MAX if self.dialect == dialects.REDIS else TTL_S_MAX):
+            advice = "expected seconds, or -1 for none; for a point in time, use --expires-field"
+            raise BadLine("an invalid ttl", f"found {ttl!r:.40}: {advice}")
+        if not seconds:
+            warn("a ttl of 0", "the value is stored without an expiry of its own")
+        return math.ceil(seconds * 1000)
 
     def _end_ms(self, value: object, warn: Warn) -> int:
         """Return when a record expires, or 0. One that its source would keep is never skipped."""
@@ -182,26 +213,25 @@ class RecordMapper:
         advice = f"found {value!r:.40}: {dialects.TTL_RULES[self.dialect]}"
         warn(f"an expiry that the source ignores, {outcome}", advice)
 
-    def _implied_expiry(self, fields: dict[str, Any], warn: Warn) -> object:
-        """Return DynamoDB's TTL attribute, and mention other likely expiry fields."""
-        if expires := self._dynamodb_ttl(fields, warn):
-            return expires
+    def _warn_of_expiry_fields(self, fields: dict[str, Any], warn: Warn) -> None:
+        """Mention each field that looks like an expiry, once."""
         if len(self._names) < NAMES_MAX and not self._names.issuperset(fields):
             for name in filter(_EXPIRY_NAME.search, fields.keys() - self._names):
                 advice = "to apply it, use --expires-field for a time or --ttl-field for seconds"
                 warn(f"field {name[:40]!r} does not expire the key", advice)
             self._names.update(fields)
-        return None
 
     def _dynamodb_ttl(self, fields: dict[str, Any], warn: Warn) -> object:
         """Return the conventional TTL attribute. An export does not name the table's own."""
-        name = find_field(fields, "ttl") if self.dialect == dialects.DYNAMODB else None
+        name = find_field(fields, "ttl")
         if not name or fields[name] is None:
             return None
         self._names.add(name)
         if (moment := dialects.expiry(self.dialect, fields[name])) is None:
             self._warn_of_expiry("stored without it", fields[name], warn)
         return moment
+
+    # --- keys and values --------------------------------------------------------------------------
 
     def _converted(self, fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
         try:
@@ -236,7 +266,7 @@ class RecordMapper:
             if record.plain and not options.literal and records.is_wrapper(fields["value"]):
                 advice = "to store the object as it is written, use --literal"
                 warn('ambiguous value, read as a "raw" or "b64" export wrapper', advice)
-        if self.other_bucket(record):
+        if options.bucket_given and self.other_bucket(record):
             advice = "--bucket applies only to records that do not name a bucket; see --into"
             warn("stored in the bucket that the record names", advice)
         if not used.issuperset(fields):
@@ -317,18 +347,24 @@ class RecordMapper:
             if name not in used and name not in known and (name, value) != ("context", None):
                 warn(f"unused field {name[:40]!r}", advice)
 
-    def _ttl_ms(self, ttl: object, warn: Warn) -> int:
-        seconds = _number(ttl)
-        if ttl == "" or seconds == -1:
-            return 0
-        if self.dialect == dialects.REDIS and seconds <= 0:
-            raise BadLine(records.EXPIRED)
-        if not 0 <= seconds <= (UNIX_S_MAX if self.dialect == dialects.REDIS else TTL_S_MAX):
-            advice = "expected seconds, or -1 for none; for a point in time, use --expires-field"
-            raise BadLine("an invalid ttl", f"found {ttl!r:.40}: {advice}")
-        if not seconds:
-            warn("a ttl of 0", "the value is stored without an expiry of its own")
-        return math.ceil(seconds * 1000)
+
+def _short_form(fields: dict[str, Any], warn: Warn) -> dict[str, Any]:
+    """Return a table's row as a record with "key" and "value", whatever the header's case."""
+    names = {find_field(fields, name): name for name in _SHORT_FORM}
+    fields = {names.get(name, name): cell for name, cell in fields.items()}
+    if fields.get("bucket") == "":
+        del fields["bucket"]
+    _check_key_cell(fields.get("key"), warn)
+    return fields
+
+
+def _check_binary_data(record: Record, warn: Warn) -> None:
+    if _REPLACEMENT in record.full + record.payloads[0]:
+        advice = (
+            "the dump tool has probably corrupted binary data, such as pickled or compressed "
+            "values. Import from the server instead: dynamo import redis://HOST:PORT/DB"
+        )
+        warn("replacement characters (U+FFFD)", advice)
 
 
 def _check_key_cell(cell: object, warn: Warn) -> None:
