@@ -381,14 +381,26 @@ class Gossip:
         self._send_items(sender, last if whole else PART, items, sent)
 
     def on_items(self, sender: str, message: m.Items, sent_at_ms: int) -> None:
+        """Validate and merge a peer's items, then continue or complete the exchange."""
         items = message.items
         if len(items) > ITEMS_MAX or not all(_is_pair(entry) for entry in items):
             raise Malformed("cluster state must be a list of keys and items")
         wanted = self._hashes(message.buckets)
         if not self._accepts_from(sender, message.promise, message.life, message.level, items):
             if wanted and message.promise == self._settings and self._cluster.has_departed(sender):
-                self._send_back(sender, wanted, items, NEWS)
+                self._send_back(sender, wanted, items, NEWS)  # see `notify_departed`
             return
+        merged, refused = self._merge_items(sender, message)
+        if items:
+            self._check_address(sender, items)
+        self._continue_exchange(sender, message, wanted, has_learned=merged > 0)
+        self.on_state(sender, message, sent_at_ms)
+        if self.is_complete(message):
+            self._complete_exchange(sender, is_same=not refused)
+
+    def _merge_items(self, sender: str, message: m.Items) -> tuple[int, int]:
+        """Update the cluster state. Return the numbers of new and rejected items."""
+        items = message.items
         if message.grouped:
             groups.mark_in_use(self._cluster.store, self._cluster.turn)
         if self._cluster.has_departed(self._cluster.name):
@@ -401,26 +413,32 @@ class Gossip:
         self.stats["gossip_items_taken"] += merged
         if refused:
             self._cluster.events.append(("refused what a node tells of the ring", sender, refused))
-        if items:
-            self._check_address(sender, items)
+        return merged, refused
+
+    def _continue_exchange(
+        self, sender: str, message: m.Items, wanted: dict[int, int], has_learned: bool
+    ) -> None:
+        """Send what the sender lacks, and request more while the exchange makes progress."""
         if message.step != NEWS:
             self._peer_records[sender].unanswered = 0
-        continues = message.step == PART and merged > 0
+        continues = message.step == PART and has_learned
         if wanted:
             # Only one side continues. Otherwise, each exchange would start two more.
-            self._send_back(sender, wanted, items, NEWS if continues else message.step)
+            self._send_back(sender, wanted, message.items, NEWS if continues else message.step)
         if continues:
             self._send_hashes(sender)
-        self.on_state(sender, message, sent_at_ms)
-        if self.is_complete(message):
-            self._peer_records[sender].same = not refused
-            if self._cluster.is_member(sender):
-                self.exchanged[sender] = self.now_ms
-                # G5. A sender that has lost its disk too may know only that it is a member.
-                if self._cluster.knows_all_partitions:
-                    self._cluster.confirm()
-                if self._is_querying_all():
-                    self.replied[sender] = None
+
+    def _complete_exchange(self, sender: str, is_same: bool) -> None:
+        """Record that this node has received everything that the sender had."""
+        self._peer_records[sender].same = is_same
+        if not self._cluster.is_member(sender):
+            return
+        self.exchanged[sender] = self.now_ms
+        # G5. A sender that has lost its disk too may know only that it is a member.
+        if self._cluster.knows_all_partitions:
+            self._cluster.confirm()
+        if self._is_querying_all():
+            self.replied[sender] = None
 
     def _send_back(
         self, sender: str, wanted: dict[int, int], items: list[list[Any]], step: int
