@@ -57,6 +57,20 @@ ROUNDS_MAX = 8
 OWNERSHIPS_SENT_MAX = 64  # maximum ownership records sent in reply to one response
 
 
+class _RootsReply:
+    """A ROOTS_ARE message, indexed by partition. Raises `Malformed`."""
+
+    def __init__(self, sender: str, message: m.RootsAre, sent_at_ms: int) -> None:
+        self.sender = sender
+        self.req = message.req
+        self.sent_at_ms = sent_at_ms
+        self.differing = {x for x in message.differing if type(x) is int}
+        self.unsynced = {x for x in message.unsynced if type(x) is int}
+        self.unknown = {x for x in message.unknown if type(x) is int}  # the sender has no tree yet
+        self.coverage = parse_coverage(message.coverage)
+        self.outdated = parse_outdated(message.outdated)
+
+
 class Exchange:
     """Schedules and runs anti-entropy rounds."""
 
@@ -356,46 +370,45 @@ class Exchange:
             self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
 
     def on_roots_are(self, sender: str, message: m.RootsAre, sent_at_ms: int) -> None:
-        differ = {partition: None for partition in message.differing if type(partition) is int}
-        peer_unsynced = {
-            partition: None for partition in message.unsynced if type(partition) is int
-        }
-        missing = {partition: None for partition in message.unknown if type(partition) is int}
+        """Advance the transfers that asked, or record each partition as equal or differing."""
         self.sync_status.buffer_ids(sender, message.dead, self.copies.by_partition)
-        coverage, outdated = parse_coverage(message.coverage), parse_outdated(message.outdated)
-        is_paused = self._replica.turn.is_paused  # if so, a transfer asks again after its timeout
-        for copy in () if is_paused else self.copies.answered(message.req, sender):
-            known = copy.partition not in missing and self._replica.trees.known(copy.partition)
-            equal, synced = copy.partition not in differ, copy.partition not in peer_unsynced
-            self.copies.on_roots(copy, sender, equal, synced and known, sent_at_ms)  # M3: retried
-            if equal and synced and known:
-                self.sync_status.apply_ids(copy.partition, sender)
-                self._ledger.record_sync(copy.partition, sender, coverage[copy.partition], True)
-            self.wake()
+        reply = _RootsReply(sender, message, sent_at_ms)
+        if not self._replica.turn.is_paused:  # else a transfer asks again after its timeout
+            self._advance_copies(reply)
         partition_ids, immediate, peer = self._answered(message.req, sender)
         if peer is None:
             return
-        other = self._learn(sender, message.ballots)
+        other_epochs = self._learn(sender, message.ballots)
         for partition in partition_ids:
-            if partition in missing or not self._replica.trees.known(partition):
+            if not self._are_trees_known(reply, partition):
                 continue  # M3
             peer.unsynced.pop(partition, None)
-            if partition in peer_unsynced:
+            if partition in reply.unsynced:
                 peer.unsynced[partition] = None
-            if partition in other:
+            if partition in other_epochs:
                 continue
-            freshness = outdated.get(partition, CURRENT)
+            freshness = reply.outdated.get(partition, CURRENT)
             self.sync_status.record_freshness(partition, sender, freshness, sent_at_ms)
-            if partition in differ:
+            if partition in reply.differing:
                 self._differs(sender, peer, partition, immediate, sent_at_ms)
             else:
-                peer.found_equal(partition, sent_at_ms)
-                self.verification.on_equal(partition, sender, message.req)
-                is_synced = partition not in peer.unsynced
-                self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
-                if freshness != IS_OUTDATED:  # else its rows are not in its tree
-                    self._ledger.record_sync(partition, sender, coverage[partition], is_synced)
-                self.sync_status.record_sync(partition, sender, is_synced, freshness)
+                self._matches(reply, peer, partition, freshness)
+
+    def _are_trees_known(self, reply: _RootsReply, partition: int) -> bool:
+        return partition not in reply.unknown and self._replica.trees.known(partition)
+
+    def _advance_copies(self, reply: _RootsReply) -> None:
+        """Pass the result to the transfers that asked. Only a synced source counts."""
+        sender = reply.sender
+        for copy in self.copies.answered(reply.req, sender):
+            partition = copy.partition
+            is_equal = partition not in reply.differing
+            counts = self._are_trees_known(reply, partition) and partition not in reply.unsynced
+            self.copies.on_roots(copy, sender, is_equal, counts, reply.sent_at_ms)  # M3: retried
+            if is_equal and counts:
+                self.sync_status.apply_ids(partition, sender)
+                self._ledger.record_sync(partition, sender, reply.coverage[partition], True)
+            self.wake()
 
     def _learn(self, sender: str, ballots: list[Any]) -> dict[int, None]:
         """Adopt a peer's Paxos promises, and exchange the ownership records that differ."""
@@ -405,6 +418,17 @@ class Exchange:
             update = m.Register(next(self._reqs), partition, **ownership.fields)
             self._outbox.append((sender, update))
         return other
+
+    def _matches(self, reply: _RootsReply, peer: PeerSync, partition: int, freshness: int) -> None:
+        """Record equal roots as a completed sync."""
+        sender, sent_at_ms = reply.sender, reply.sent_at_ms
+        peer.found_equal(partition, sent_at_ms)
+        self.verification.on_equal(partition, sender, reply.req)
+        is_synced = partition not in peer.unsynced
+        self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
+        if freshness != IS_OUTDATED:  # else its rows are not in its tree
+            self._ledger.record_sync(partition, sender, reply.coverage[partition], is_synced)
+        self.sync_status.record_sync(partition, sender, is_synced, freshness)
 
     def _differs(
         self, name: str, peer: PeerSync, partition: int, immediate: bool, now_ms: int
