@@ -73,7 +73,9 @@ def restore_ignores_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def any_sync_counts_as_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
     def is_repaired(outcomes: LossOutcomes, partition: int, loss: object) -> bool:
-        return bool(outcomes._other_replicas(partition)) and outcomes._sync_status.counts(partition)
+        return bool(outcomes._other_replicas(partition)) and outcomes._trust.counts_toward_r(
+            partition
+        )
 
     monkeypatch.setattr(LossOutcomes, "_is_repaired", is_repaired)
 

@@ -75,7 +75,7 @@ class ExchangeReplies:
         same = peer is not None and self._peer_progress.state(peer)[1] == message.hash
         partition_ids = peer.partition_ids if peer is not None else {}
         unsynced = [
-            partition for partition in partition_ids if not self._sync_status.counts(partition)
+            partition for partition in partition_ids if not self._trust.counts_toward_r(partition)
         ]
         self._outbox.append((sender, m.StateIs(req=message.req, same=int(same), unsynced=unsynced)))
 
@@ -86,7 +86,7 @@ class ExchangeReplies:
         try:
             unknown = [row[0] for row in theirs if not trees.known(row[0])]
             differing = [row[0] for row in theirs if trees.root(row[0]) != row[1]]
-            unsynced = [row[0] for row in theirs if not sync_status.counts(row[0])]
+            unsynced = [row[0] for row in theirs if not self._trust.counts_toward_r(row[0])]
             outdated = [[row[0], x] for row in theirs if (x := self._trust.freshness(row[0]))]
             ballots = [sync_status.ballot(row[0]) for row in theirs if len(row) > 2]
             new = [row[0] for row in theirs if len(row) > 2 and row[2]]
@@ -119,7 +119,7 @@ class ExchangeReplies:
         if not 0 <= partition < self._config.partitions or len(message.parents) != GROUP_BYTES:
             raise Malformed("PARENTS must have 64 hashes for a valid partition")
         wait_ms = self._sender.repair_wait_ms(sender) if message.may_wait else 0
-        if wait_ms and self._sync_status.counts(partition):
+        if wait_ms and self._trust.counts_toward_r(partition):
             response = m.Leaves(req=message.req, known=0, counts=0, groups=[], wait_ms=wait_ms)
             self._outbox.append((sender, response))
             return
@@ -128,7 +128,7 @@ class ExchangeReplies:
         if known:
             tree = self._replica.trees.tree(partition)
             groups = [[at, tree.leaves(at)] for at in unequal(tree.parents(), message.parents)]
-        counts = int(self._sync_status.counts(partition))
+        counts = int(self._trust.counts_toward_r(partition))
         coverage = self._replica.coverage([partition])
         reply = m.Leaves(
             req=message.req,
@@ -171,7 +171,7 @@ class ExchangeReplies:
             if storage_key < upto and mine.get(storage_key, b"")[:CHECKSUM_BYTES] != check
         ]
         # Check this last: reading the page may have found a corrupt row (see `sync_status`).
-        counts = int(self._sync_status.counts(message.arc))
+        counts = int(self._trust.counts_toward_r(message.arc))
         coverage = self._replica.coverage([message.arc])
         response = m.KeysAre(
             req=message.req,

@@ -18,7 +18,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from dynamo.core.antientropy.exchange import Exchange
 from dynamo.core.base import reports
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import META, OBJECTS
@@ -67,7 +66,7 @@ class LossOutcomes:
         self._cluster = context.component(ClusterState)
         self._replica = context.component(Replica)
         self._rollback = context.component(RollbackDetector)
-        self._sync_status = context.component(Exchange).sync_status
+        self._trust = context.trust
         self._ledger = self._replica.ledger
         self._ledger.open_partitions(self._cluster.table)
         # When the latest permanent loss was found, in wall-clock time, or 0.
@@ -193,7 +192,7 @@ class LossOutcomes:
         for storage_key in self._newly_corrupt:
             if storage_key not in self._replica.missing:
                 continue
-            if self._sync_status.counts(partition_of_storage_key(storage_key)):
+            if self._trust.counts_toward_r(partition_of_storage_key(storage_key)):
                 self._record_time(max(1, self._turn.wall_ms))
             else:
                 waiting.append(storage_key)
@@ -239,7 +238,7 @@ class LossOutcomes:
     def _is_repaired(self, partition: int, loss: Loss) -> bool:
         is_complete = loss.counted and not loss.missing
         is_covered = not loss.uncovered and not loss.is_short
-        return (is_complete or is_covered) and self._sync_status.counts(partition)
+        return (is_complete or is_covered) and self._trust.counts_toward_r(partition)
 
     def _is_permanent(self, partition: int, loss: Loss) -> bool:
         """Whether a loss that has not been repaired is this node's to report, and beyond repair."""
@@ -247,7 +246,7 @@ class LossOutcomes:
             self._is_reporter(partition, loss)
             and not self._rollback.may_have_first_table
             and self._me in self._cluster.table.owners(partition)
-            and self._sync_status.counts(partition)
+            and self._trust.counts_toward_r(partition)
             and self._other_replicas(partition) <= self._ledger.compared.get(partition, set())
         )
 

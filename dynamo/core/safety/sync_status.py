@@ -70,7 +70,11 @@ def parse_outdated(rows: list[Any] | None) -> dict[int, int]:
 
 
 class SyncStatus:
-    """Tracks the peers that each unsynced partition has synced with."""
+    """Tracks the peers that each unsynced partition has synced with.
+
+    `DiskTrust` alone decides whether a partition counts. `unsynced` holds the syncs in progress, in
+    the order in which they began, and only for the partitions of which this node is a replica.
+    """
 
     def __init__(self, context: NodeContext) -> None:
         self._config = context.config
@@ -93,10 +97,6 @@ class SyncStatus:
         # (partition, peer) -> the peer's superseded put ids
         self._buffered_ids: dict[tuple[int, str], dict[bytes, None]] = {}
         self._second_fetches: dict[tuple[int, str], bool] = {}  # -> whether it is still needed
-
-    def counts(self, partition: int) -> bool:
-        """Return whether this replica's responses for the partition count toward R."""
-        return self._trust.counts_toward_r(partition) and partition not in self.unsynced
 
     def needs_sync_with(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""
