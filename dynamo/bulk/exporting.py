@@ -26,8 +26,8 @@ from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.client.options import Level, bucket_name
+from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
-from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values.context import peek
 
@@ -55,7 +55,7 @@ class ExportJob:
         match = _match(connection, bucket, prefix)
         self._raw = Raw(connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES))
         self._connection = connection
-        self._prefix = match[1 + match[0] :] if match else b""
+        self._prefix = groups.split(match).key
         self._r = r
         self._file: ExportFile | None = None
         self._position: Position | None = None

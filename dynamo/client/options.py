@@ -23,7 +23,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, check_site_name
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 from dynamo.core.base.messages import ALL, DEFAULT, QUORUM
-from dynamo.core.cluster.ring import BUCKET_BYTES_MAX
+from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, full_key
 
 CONTEXT_BYTES_DEFAULT = 128 << 20
 CACHE_BYTES_DEFAULT = 32 << 20
@@ -185,8 +185,7 @@ def bucket_name(name: str, value: Any) -> str:
 
 def bucket_prefix(name: Any) -> bytes:
     """Validate a bucket's name, and return the prefix of its full keys."""
-    raw = bucket_name("bucket", name).encode()
-    return bytes([len(raw)]) + raw
+    return full_key(bucket_name("bucket", name).encode(), b"")
 
 
 # --- values from text -------------------------------------------------------------------------

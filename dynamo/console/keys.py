@@ -23,7 +23,7 @@ from dynamo.client.calls.scan import PAGE_ROWS, TRIES, WINDOW_MAX, from_cursor, 
 from dynamo.client.deadlines import until_ms
 from dynamo.client.errors import AccessDenied, KeyInvalid
 from dynamo.client.formatting import entry_text, key_arg, key_text, size_text, value_text
-from dynamo.client.options import bucket_name
+from dynamo.client.options import bucket_prefix
 from dynamo.client.parsing import parse_key, parse_sort_key
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import ScanParams
@@ -93,7 +93,7 @@ def list_keys(
     Unlike a client's scan, this reads no values, so it does not repair the replicas that the user
     is about to inspect. It also returns in time when few keys match. Pages may overlap.
     """
-    head = ring.full_key(bucket_name("bucket", bucket).encode(), b"")
+    head = bucket_prefix(bucket)
     match = _full_key(survey, bucket, "", prefix) if prefix else head
     partition, start = from_cursor(after, match)[1] if after else (0, b"")
     partitions, deadline = survey.ring.partitions, time.monotonic() + SEARCH_S

@@ -32,6 +32,11 @@ class Parts(NamedTuple):
     key: bytes
 
 
+def full_key(bucket: bytes, key: bytes) -> bytes:
+    """Bucket and key as one byte string; bucket 1..128 bytes."""
+    return b"%c%b%b" % (len(bucket), bucket, key)
+
+
 def prefix(bucket: bytes, group: bytes) -> bytes:
     """Return the bytes with which every full key of a group starts."""
     return b"\0%c%b%c%b" % (len(bucket), bucket, len(group), group)
@@ -85,7 +90,7 @@ def as_plain(full: bytes) -> bytes:
         return full
     bucket, group, _ = split(full)
     # Without a group name, the bucket name may be truncated, and so stand for other buckets.
-    return b"%c%b%b" % (len(bucket), bucket, group) if group else full
+    return full_key(bucket, group) if group else full
 
 
 def matches(full: bytes, match: bytes) -> bool:
@@ -95,7 +100,7 @@ def matches(full: bytes, match: bytes) -> bool:
 
 def prefixes_of_matches(match: bytes) -> tuple[bytes, ...]:
     """Return prefixes, one of which begins every full key that `matches`."""
-    return (match,) if not match or is_grouped(match) else (match, b"\0" + match[: 1 + match[0]])
+    return (match,) if not match or is_grouped(match) else (match, b"\0" + bucket_prefix(match))
 
 
 def label(full: bytes) -> str:

@@ -59,13 +59,12 @@ _NONZERO = re.compile(rb"[^\0]")
 _decode = msgspec.msgpack.Decoder(tuple[bool, bytes, list[tuple[int, int, bytearray]]]).decode
 
 
-def _tag(key: bytes, at: int) -> int:
-    """The tag of the full key, or full-key prefix, that starts at offset `at`."""
+def _tag(full: bytes) -> int:
+    """The tag of a full key, or of a full-key prefix."""
     try:
-        end = at + 1 + (key[at] or 1 + key[at + 1])
+        return _hash(groups.bucket_prefix(full)) & TAG_MASK
     except IndexError:
         return 0
-    return _hash(key[at:end]) & TAG_MASK
 
 
 def tag_of(storage_key: bytes) -> int:
@@ -96,7 +95,7 @@ def bucket_prefixes(match: bytes) -> tuple[bytes, ...]:
     plain = match[1:] if groups.is_grouped(match) else match
     if not plain or not 0 < plain[0] < len(plain):
         return ()
-    head = plain[: 1 + plain[0]]
+    head = groups.bucket_prefix(plain)
     return b"\0" + head, head
 
 
@@ -181,7 +180,7 @@ class BucketSummary:
             return None
         rows = 0
         for prefix in prefixes:
-            table = self._tables.get(tag := _tag(prefix, 0))
+            table = self._tables.get(tag := _tag(prefix))
             rows += len(self._entry_leaves(tag)) if table is None else table.rows
         return rows
 
@@ -192,7 +191,7 @@ class BucketSummary:
         """
         partition, first = partition_prefix_of(start), leaf_of(start.ljust(POSITION_BYTES, b"\0"))
         spots = [
-            zip(self._leaves(_tag(prefix, 0), min(first, LEAVES)), repeat(prefix))
+            zip(self._leaves(_tag(prefix), min(first, LEAVES)), repeat(prefix))
             for prefix in groups.prefixes_of_matches(match)
         ]
         for leaf, prefix in heapq.merge(*spots):
