@@ -26,7 +26,7 @@ def version(shell: Shell) -> None:
     from dynamo.core.base.frames import VERSION as PROTOCOL
     from dynamo.core.version import VERSION
     from dynamo.server.monitoring.metrics import build_fingerprint
-    from dynamo.storage.disk_store import FORMAT
+    from dynamo.storage.disk_format import FORMAT
     from dynamo.storage.engines import has_rocksdb
 
     program = {

@@ -1,14 +1,7 @@
 """The part of a durable store that does not depend on its engine.
 
-    key on disk = one byte for the space | key
-
 The open batch is a dict per space plus the deleted ranges (`_deleted_ranges`). It becomes one write
 at commit, so a key written five times in a step is logged once.
-
-The store keeps two JSON rows in META, prefixed "store.": the directory's owner, and the outcome of
-the last run (`runs`). The latter includes the directory's inode and creation time, so a restored
-copy is detected and reported as unclean. A snapshot of the whole disk preserves both, and is
-detected by the other nodes instead (see `rollback`).
 """
 
 from __future__ import annotations
@@ -18,7 +11,7 @@ import operator
 import os
 import shutil
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress
@@ -42,6 +35,18 @@ from dynamo.storage.contract import (
     check_range,
     pages,
 )
+from dynamo.storage.disk_format import (
+    GROUPS_IN_USE_KEY,
+    IDENTITY_KEY,
+    PREFIX,
+    RUN_KEY,
+    SITES_IN_USE_KEY,
+    Changes,
+    KeyRange,
+    check_identity,
+    identity_row,
+    upper_bound,
+)
 from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.loader import Cursor, DiskLoader
@@ -52,14 +57,6 @@ from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
 from dynamo.storage.runs import StoreRun
 from dynamo.storage.thread_pool import ThreadPool
-
-Changes = Mapping[bytes, bytes | None]  # on-disk key -> value, or None to delete the row
-KeyRange = tuple[bytes, bytes]  # on-disk keys, start <= key < end
-
-# The directory format. Raise it when older releases must not open what newer ones wrote.
-FORMAT = 3  # for a store whose ring uses sites or has changed its replication factor
-GROUPS_FORMAT = 2
-PLAIN_FORMAT = 1  # for a store whose ring has neither those nor groups
 
 # Deletes and purges need space, so puts must be rejected before the disk is full. A RocksDB
 # compaction writes more than 64 MiB before it deletes its input.
@@ -76,13 +73,6 @@ SPACE_CHECK_S = 0.02  # how long `can_write` relies on a disk that was above its
 # Prefetched rows take this share of the cache size in addition. A larger cache than the default
 # does not raise that, because a range delete examines them all.
 PREFETCHED_SHARE = 0.25
-
-_PREFIX = tuple(bytes([space]) for space in spaces.ALL)
-_PREFIX_END = tuple(bytes([space + 1]) for space in spaces.ALL)
-_IDENTITY = _PREFIX[spaces.META] + b"store.identity"
-_RUN = _PREFIX[spaces.META] + b"store.run"
-_GROUPS_IN_USE = _PREFIX[spaces.META] + groups.IN_USE
-_SITES_IN_USE = _PREFIX[spaces.RING] + spaces.SITES_IN_USE
 
 # The spaces with store and ring metadata. A running node would not notice a loss in them.
 _METADATA_SPACES = (spaces.META, spaces.RING)
@@ -269,7 +259,7 @@ class DiskStore(ABC):
     def _begin_run(self, cluster: str, node: str) -> None:
         """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
         created = self._claim(cluster, node)
-        last = json.loads(self.get(spaces.META, _RUN[1:]) or b"{}")
+        last = json.loads(self.get(spaces.META, RUN_KEY[1:]) or b"{}")
         for space in _METADATA_SPACES:  # find corruption here, while the flags can still report it
             for _ in self.scan(space):
                 pass
@@ -282,9 +272,11 @@ class DiskStore(ABC):
         self._flags_pending = (
             self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
         )
-        rows: dict[bytes, bytes | None] = {_RUN: run.row(clean=False, pending=self._flags_pending)}
-        if self.get(spaces.META, _IDENTITY[1:]) is None:
-            rows[_IDENTITY] = self._identity_row()
+        rows: dict[bytes, bytes | None] = {
+            RUN_KEY: run.row(clean=False, pending=self._flags_pending)
+        }
+        if self.get(spaces.META, IDENTITY_KEY[1:]) is None:
+            rows[IDENTITY_KEY] = self._identity_row()
         self._persist("a write", lambda: self._apply((), rows, sync=True))
         run.begin()
 
@@ -296,9 +288,9 @@ class DiskStore(ABC):
 
     def _claim(self, cluster: str, node: str) -> bool:
         """Return True if the directory is new. Raises StoreMismatch if it has another owner."""
-        row = self.get(spaces.META, _IDENTITY[1:])
+        row = self.get(spaces.META, IDENTITY_KEY[1:])
         if row is not None:
-            _check_identity(self._path, row, cluster, node)
+            check_identity(self._path, row, cluster, node)
             return False
         if self._repaired or self._has_lost_metadata():
             return False  # the identity row was lost
@@ -321,7 +313,7 @@ class DiskStore(ABC):
             return dirty[key]
         if self._deleted_ranges and self._is_range_deleted(space, key):
             return None
-        key = _PREFIX[space] + key
+        key = PREFIX[space] + key
         if self.read_speed.is_timing:
             kept = self.prefetched.get(key)
             return self.read_speed.timed(self._read, key) if kept is UNCACHED else kept
@@ -337,7 +329,7 @@ class DiskStore(ABC):
         values: list[bytes | None] = []
         speed, is_changed = self.read_speed, not self._dirty[space].keys().isdisjoint(keys)
         if not (is_changed or self._deleted_ranges or speed.is_timing):
-            read, prefix, began_s = self._read, _PREFIX[space], perf_counter()
+            read, prefix, began_s = self._read, PREFIX[space], perf_counter()
             for key in keys:
                 values.append(read(prefix + key))
                 now_s = perf_counter()
@@ -481,7 +473,7 @@ class DiskStore(ABC):
         """Predict the result of `get` without reading the disk. Only `get` is reliable."""
         if not self._open:
             self._raise_closed()
-        key = _PREFIX[space] + key
+        key = PREFIX[space] + key
         kept = self.prefetched.get(key)
         return self._read_cached(key) if kept is UNCACHED else kept
 
@@ -489,7 +481,7 @@ class DiskStore(ABC):
         """Read a row for a later `get`. Return whether a thread does, and `done` will be called."""
         if not self._open:
             self._raise_closed()
-        key = _PREFIX[space] + key
+        key = PREFIX[space] + key
         if self.read_speed.is_test_due():
             self.prefetched.keep(key, self.read_speed.test(self._read, key))
             return False
@@ -579,16 +571,16 @@ class DiskStore(ABC):
         """The open batch. Ranges go first: `_dirty` has only writes that are later or outside."""
         deleted: list[KeyRange] = []
         for space, start, end in self._deleted_ranges:
-            deleted.append((_PREFIX[space] + start, _bound(space, end)))
+            deleted.append((PREFIX[space] + start, upper_bound(space, end)))
         changes: dict[bytes, bytes | None] = {}
-        for prefix in compress(_PREFIX, self._dirty):
+        for prefix in compress(PREFIX, self._dirty):
             for key, value in self._dirty[prefix[0]].items():
                 changes[prefix + key] = value
-        if _GROUPS_IN_USE in changes or _SITES_IN_USE in changes:
-            changes[_IDENTITY] = self._identity_row()
+        if GROUPS_IN_USE_KEY in changes or SITES_IN_USE_KEY in changes:
+            changes[IDENTITY_KEY] = self._identity_row()
         if self._flags_pending:
             # In the same batch as the node's response to the flags, so that neither exists alone.
-            changes[_RUN] = self._run.row(clean=False, pending=False)
+            changes[RUN_KEY] = self._run.row(clean=False, pending=False)
         return deleted, changes
 
     # --- Background syncs ------------------------------------------------------------------------
@@ -805,7 +797,7 @@ class DiskStore(ABC):
         def write() -> None:
             pending = self._flags_pending and not self._is_dirty()
             deleted, changes = self._batch()
-            changes[_RUN] = self._run.row(clean=True, pending=pending)
+            changes[RUN_KEY] = self._run.row(clean=True, pending=pending)
             self._apply(deleted, changes, sync=True)
 
         self._persist_batch("the last commit", write)
@@ -841,37 +833,5 @@ def default_reserve(disk_bytes: int) -> int:
     return min(RESERVE_BYTES, int(disk_bytes * RESERVE_SHARE))
 
 
-def _bound(space: int, end: bytes | None) -> bytes:
-    """Return the exclusive on-disk upper bound of a range of `space` that ends at `end`."""
-    return _PREFIX_END[space] if end is None else _PREFIX[space] + end
-
-
 def _is_metadata(gap: Gap) -> bool:
     return any(space in _METADATA_SPACES for space, _, _ in ranges(gap))
-
-
-def identity_row(cluster: str, node: str, grouped: bool, has_sites: bool = False) -> bytes:
-    """Encode a directory's owner and the lowest format that describes its contents."""
-    version = FORMAT if has_sites else GROUPS_FORMAT if grouped else PLAIN_FORMAT
-    return json.dumps({"format": version, "cluster": cluster, "node": node}).encode()
-
-
-def _check_identity(path: Path, row: bytes, cluster: str, node: str) -> None:
-    identity = json.loads(row)
-    if identity["format"] > FORMAT:
-        raise StoreMismatch(
-            f"{path} was written in format {identity['format']}, but this version reads only up "
-            f"to {FORMAT}: run a newer version, or empty the directory to restore it from the "
-            "other replicas."
-        )
-    if identity["cluster"] != cluster:
-        raise StoreMismatch(
-            f"{path} belongs to cluster {identity['cluster']!r}, not to {cluster!r}. The cluster "
-            "name, secret file and number of partitions must be those that the ring was created "
-            "with: restore them, or give this node another directory."
-        )
-    if identity["node"] != node:
-        raise StoreMismatch(
-            f"{path} belongs to node {identity['node']!r}, not to {node!r}: give each node a "
-            "directory of its own, or empty this one to start without data."
-        )

@@ -15,7 +15,7 @@ from msgspec import msgpack
 from dynamo.core.base import groups, spaces
 from dynamo.fsync import sync
 from dynamo.storage.contract import Row, StoreError
-from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, FORMAT, Changes, identity_row
+from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY, PREFIX, RUN_KEY, Changes, identity_row
 from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine
 from dynamo.storage.losses import Gap, Losses
 from dynamo.storage.salvage import SalvageReader
@@ -52,7 +52,7 @@ def is_store(path: Path) -> bool:
 def read_space(path: Path, space: int) -> tuple[str, dict[bytes, bytes]]:
     """Return a store's cluster label and all rows of one space, without modifying `path`."""
     rows = _read_spaces(path, (spaces.META, space))
-    row = rows[spaces.META].get(_IDENTITY[1:])
+    row = rows[spaces.META].get(IDENTITY_KEY[1:])
     if row is None:
         raise StoreError(f"{path} is not a node's data directory")
     identity: dict[str, Any] = json.loads(row)
@@ -83,9 +83,9 @@ def reassign(
     stored = _read_spaces(path, (spaces.META, spaces.RING))
     grouped = groups.IN_USE in stored[spaces.META]
     has_sites = spaces.SITES_IN_USE in stored[spaces.RING]
-    changes = {_PREFIX[space] + key: value for space in rows for key, value in rows[space].items()}
-    changes[_IDENTITY] = identity_row(cluster, node, grouped, has_sites)
-    changes[_RUN] = json.dumps({"clean": False, "unclean": True}).encode()
+    changes = {PREFIX[space] + key: value for space in rows for key, value in rows[space].items()}
+    changes[IDENTITY_KEY] = identity_row(cluster, node, grouped, has_sites)
+    changes[RUN_KEY] = json.dumps({"clean": False, "unclean": True}).encode()
     try:
         with _engine(path).open_writer(path) as write:
             write(changes)
@@ -146,7 +146,7 @@ def _write_rows(
             keys += len(chunk) if space == spaces.OBJECTS else 0
             on_progress(len(chunk))
         run = {"clean": False, "unclean": True, "undeleted": reader.is_partial}
-        write({_RUN: json.dumps(run).encode()})
+        write({RUN_KEY: json.dumps(run).encode()})
     return keys, digest.digest()
 
 
@@ -165,8 +165,8 @@ def _chunks(reader: SalvageReader) -> Iterator[tuple[int, list[Row]]]:
     for space in spaces.ALL:
         if space == spaces.TREES:
             continue  # trees summarise rows, some of which may be missing
-        stored = ((_PREFIX[space] + key, value) for key, value in reader.rows(space))
-        rows = (row for row in stored if row[0] != _RUN)
+        stored = ((PREFIX[space] + key, value) for key, value in reader.rows(space))
+        rows = (row for row in stored if row[0] != RUN_KEY)
         while chunk := list(islice(rows, _CHUNK_ROWS)):
             yield space, chunk
 
@@ -174,6 +174,6 @@ def _chunks(reader: SalvageReader) -> Iterator[tuple[int, list[Row]]]:
 def _record_losses(reader: SalvageReader, output: Path) -> None:
     gaps = [gap._replace(stale=[]) for gap in reader.gaps]
     if not reader.identity:  # the node that opens the store will then claim it
-        gaps.append(Gap(_IDENTITY, _IDENTITY + b"\0", []))
+        gaps.append(Gap(IDENTITY_KEY, IDENTITY_KEY + b"\0", []))
     if gaps:
         Losses(output).add(*gaps)

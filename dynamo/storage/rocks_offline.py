@@ -19,7 +19,7 @@ from dynamo.storage.database import (
     open_rocksdb,
 )
 from dynamo.storage.directory import open_database, opening_error
-from dynamo.storage.disk_store import Changes
+from dynamo.storage.disk_format import Changes
 from dynamo.storage.engines import ROCKSDB
 from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.blocks import (

@@ -22,7 +22,7 @@ from dynamo.storage.contract import (
     is_machine_fault,
     pages,
 )
-from dynamo.storage.disk_store import _IDENTITY, _PREFIX, _RUN, _bound
+from dynamo.storage.disk_format import IDENTITY_KEY, PREFIX, RUN_KEY, upper_bound
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import Gap, Losses, ranges
 
@@ -72,7 +72,7 @@ class SalvageReader(ABC):
             if self.count and not self.is_partial:
                 raise StoreError("it holds a database of another program")
             self.is_partial = True
-        if self._metadata(_RUN).get("undeleted"):  # no node has acted on an earlier repair yet
+        if self._metadata(RUN_KEY).get("undeleted"):  # no node has acted on an earlier repair yet
             self.is_partial = True
 
     def __enter__(self) -> Self:
@@ -149,7 +149,7 @@ class SalvageReader(ABC):
     @property
     def identity(self) -> dict[str, Any]:
         """The store's `cluster` and `node`, or {} if that record is lost."""
-        return self._metadata(_IDENTITY)
+        return self._metadata(IDENTITY_KEY)
 
     def _metadata(self, key: bytes) -> dict[str, Any]:
         with suppress(ValueError):
@@ -174,7 +174,7 @@ class SalvageReader(ABC):
                     raise self._error(error) from None
                 why = str(error)
             try:
-                self._repair(why, _PREFIX[space] + start)
+                self._repair(why, PREFIX[space] + start)
                 self.is_repaired = True
             except Exception as error:
                 raise self._error(error) from None
@@ -184,7 +184,7 @@ class SalvageReader(ABC):
         page: list[Row] = []
         size = 0
         for key, value in self._rows_from(space, start):
-            if _PREFIX[space] + key not in hidden:
+            if PREFIX[space] + key not in hidden:
                 page.append((key, value))
                 size += len(key) + len(value)
                 if len(page) >= rows_max or size >= PAGE_BYTES:
@@ -196,8 +196,8 @@ class SalvageReader(ABC):
         return [
             MissingRange(
                 space,
-                _strip_space(space, self._key_before(_PREFIX[space] + start)),
-                _strip_space(space, self._key_after(_bound(space, end))),
+                _strip_space(space, self._key_before(PREFIX[space] + start)),
+                _strip_space(space, self._key_after(upper_bound(space, end))),
             )
             for gap in self.gaps
             for space, start, end in ranges(gap)

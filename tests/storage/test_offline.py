@@ -14,7 +14,7 @@ import pytest
 
 from dynamo.core.base import spaces
 from dynamo.storage import StoreError, offline, open_store
-from dynamo.storage.disk_store import _IDENTITY, FORMAT
+from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY
 from dynamo.storage.engines import engine_of
 from tests.support.engines import ENGINES, raw_rows
 
@@ -178,6 +178,6 @@ def test_a_copy_of_a_partial_copy_is_still_partial(data):
 
 def test_a_store_of_a_newer_format_is_not_copied(data):
     with raw_rows(data) as rows:
-        rows[_IDENTITY] = json.dumps({"format": FORMAT + 1, "cluster": "", "node": ""}).encode()
+        rows[IDENTITY_KEY] = json.dumps({"format": FORMAT + 1, "cluster": "", "node": ""}).encode()
     with pytest.raises(StoreError, match="newer version"):
         copy(data, "sqlite")

@@ -30,7 +30,7 @@ import dynamo
 from dynamo.admin.transport import AdminTransport
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
-from dynamo.storage import disk_store, runs
+from dynamo.storage import disk_format, runs
 from tests.support.engines import on_each_engine, raw_rows
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
@@ -164,8 +164,8 @@ def lose(ring: Ring, name: str, kind: str, copy: Path) -> None:
 def fake_original_identity(data: Path) -> None:
     """Make a copy look like the original directory, as a rolled-back volume does."""
     with raw_rows(data) as rows:
-        run = json.loads(rows[disk_store._RUN])
-        rows[disk_store._RUN] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
+        run = json.loads(rows[disk_format.RUN_KEY])
+        rows[disk_format.RUN_KEY] = json.dumps(run | {"place": runs.legacy_identity(data)}).encode()
 
 
 def rounds(count: int, kind: str, folder: Path) -> str:

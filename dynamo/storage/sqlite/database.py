@@ -28,7 +28,7 @@ from typing import Any
 from zlib import crc32
 
 from dynamo.storage.contract import CACHE_BYTES, Row
-from dynamo.storage.disk_store import Changes, KeyRange
+from dynamo.storage.disk_format import Changes, KeyRange
 from dynamo.storage.engines import SQLITE_FILE
 
 LOG_FILE = f"{SQLITE_FILE}-wal"

@@ -16,7 +16,7 @@ from zlib import crc32
 
 from dynamo.fsync import sync
 from dynamo.storage.contract import Row, StoreError
-from dynamo.storage.disk_store import _PREFIX, Changes, _bound
+from dynamo.storage.disk_format import PREFIX, Changes, upper_bound
 from dynamo.storage.engines import SQLITE, SQLITE_FILE
 from dynamo.storage.locking import locked
 from dynamo.storage.losses import Gap
@@ -65,7 +65,7 @@ def open_writer(path: Path) -> Iterator[Callable[[Changes], None]]:
 
 
 def _rows_from(connection: sqlite3.Connection, space: int, start: bytes) -> Iterator[Row]:
-    return database.read_rows(connection, _PREFIX[space] + start, _bound(space, None))
+    return database.read_rows(connection, PREFIX[space] + start, upper_bound(space, None))
 
 
 class SqliteSalvageReader(SalvageReader):

@@ -32,7 +32,8 @@ from dynamo.storage.contract import (
     StoreFailed,
     check_range,
 )
-from dynamo.storage.disk_store import _PREFIX, BALLAST_BYTES, Changes, DiskStore, KeyRange, _bound
+from dynamo.storage.disk_format import PREFIX, Changes, KeyRange, upper_bound
+from dynamo.storage.disk_store import BALLAST_BYTES, DiskStore
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.loader import Cursor
 from dynamo.storage.locking import locked, prepare_directory
@@ -144,7 +145,7 @@ class SqliteStore(DiskStore):
             self._raise_closed()
         if not check_range(start, end):
             return [], None
-        rows = database.read_rows(self._db, _PREFIX[space] + start, _bound(space, end), reverse)
+        rows = database.read_rows(self._db, PREFIX[space] + start, upper_bound(space, end), reverse)
         try:
             with closing(rows):
                 return self._merge(space, start, end, rows, rows_max, reverse)
@@ -156,7 +157,7 @@ class SqliteStore(DiskStore):
     ) -> Cursor:
         if not self._open:
             self._raise_closed()
-        low, high = _PREFIX[space] + start, _bound(space, end)
+        low, high = PREFIX[space] + start, upper_bound(space, end)
         try:
             yield from database.read_rows(self._db, low, high, reverse)
         except _ERRORS as error:
@@ -164,7 +165,9 @@ class SqliteStore(DiskStore):
 
     def _first_keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
         try:
-            return database.read_keys(self._db, _PREFIX[space] + start, _bound(space, end), limit)
+            return database.read_keys(
+                self._db, PREFIX[space] + start, upper_bound(space, end), limit
+            )
         except _ERRORS as error:
             raise self._stop("a read", error) from error
 
