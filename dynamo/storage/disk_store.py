@@ -1,20 +1,14 @@
-"""The part of a durable store that does not depend on its engine.
-
-The open batch is a dict per space plus the deleted ranges (`_deleted_ranges`). It becomes one write
-at commit, so a key written five times in a step is logged once.
-"""
+"""The part of a durable store that does not depend on its engine."""
 
 from __future__ import annotations
 
 import json
-import operator
 import os
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import compress
 from pathlib import Path
 from time import perf_counter
 from typing import NoReturn
@@ -25,7 +19,6 @@ from dynamo.storage import failures
 from dynamo.storage.ballast import Ballast
 from dynamo.storage.contract import (
     CACHE_BYTES,
-    PAGE_BYTES,
     Page,
     Row,
     StoreDisplaced,
@@ -45,7 +38,6 @@ from dynamo.storage.disk_format import (
     KeyRange,
     check_identity,
     identity_row,
-    upper_bound,
 )
 from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
@@ -57,6 +49,7 @@ from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
 from dynamo.storage.runs import StoreRun
 from dynamo.storage.thread_pool import ThreadPool
+from dynamo.storage.write_buffer import WriteBuffer
 
 # Deletes and purges need space, so puts must be rejected before the disk is full. A RocksDB
 # compaction writes more than 64 MiB before it deletes its input.
@@ -92,14 +85,13 @@ class DiskStore(ABC):
 
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
-        "_ample_until_s", "_ballast", "_batch_bytes", "_cache_bytes", "_checked_batch_bytes",
-        "_clock", "_deferred_keys", "_deleted_ranges", "_directory_error", "_dirty", "_disk_loader",
-        "_displacement", "_failure", "_flags_pending", "_free", "_has_unsynced", "_interval_s",
-        "_is_exhausted", "_listener", "_log_truncated", "_losses", "_losses_reported", "_open",
-        "_owner", "_path", "_path_text", "_repaired", "_reserve_bytes", "_run", "_running",
-        "_sync_us", "_synced_s", "_syncer", "durability", "fresh", "loader",
-        "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers", "slow_syncs",
-        "unclean", "undeleted",
+        "_ample_until_s", "_ballast", "_buffer", "_cache_bytes", "_checked_batch_bytes", "_clock",
+        "_deferred_keys", "_directory_error", "_disk_loader", "_displacement", "_failure",
+        "_flags_pending", "_free", "_has_unsynced", "_interval_s", "_is_exhausted", "_listener",
+        "_log_truncated", "_losses", "_losses_reported", "_open", "_owner", "_path", "_path_text",
+        "_repaired", "_reserve_bytes", "_run", "_running", "_sync_us", "_synced_s", "_syncer",
+        "durability", "fresh", "loader", "may_have_lost_unsynced", "obsolete", "prefetched",
+        "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -124,6 +116,7 @@ class DiskStore(ABC):
         self._path = path
         self._path_text = str(path)  # for `_has_space`, which runs for every batch
         self._owner = cluster, node
+        self._buffer = WriteBuffer()
         self._clock = monotonic if durability == "interval" else None
         self._interval_s = interval_ms / 1000
         self._synced_s = float("-inf")
@@ -139,11 +132,9 @@ class DiskStore(ABC):
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._free: bool | None = None
-        self._batch_bytes = self._checked_batch_bytes = 0  # now, and at the last check of the space
+        self._checked_batch_bytes = 0
         self._directory_error = ""
         self._failure = ""
-        self._dirty: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
-        self._deleted_ranges: list[tuple[int, bytes, bytes | None]] = []
         self._losses_reported = False  # if so, the next synced commit settles them
         self._running = False  # opening has finished, so the flags (see `Store`) are final
         self._listener: Callable[[int, bytes, bytes | None], None] | None = None
@@ -172,7 +163,7 @@ class DiskStore(ABC):
         try:
             self._losses = Losses(path)
             for gap in self._losses.gaps:
-                self._drop_stale(gap)
+                self._buffer.delete_unless_written(gap.stale)
             self._begin_run(cluster, node)
             self._displacement = DisplacementCheck(path, self.fixed_files)
             self._running = True
@@ -210,7 +201,7 @@ class DiskStore(ABC):
 
     @abstractmethod
     def _page(self, space: int, end: bytes | None, start: bytes, rows_max: int) -> Page:
-        """Return up to `rows_max` rows from `start`, including the open batch (see `_merge`)."""
+        """Return up to `rows_max` rows from `start`, merged with the open batch."""
 
     @abstractmethod
     def _page_reverse(self, space: int, start: bytes, end: bytes, rows_max: int) -> Page:
@@ -308,10 +299,10 @@ class DiskStore(ABC):
     def get(self, space: int, key: bytes) -> bytes | None:
         if not self._open:
             self._raise_closed()
-        dirty = self._dirty[space]
-        if key in dirty:
-            return dirty[key]
-        if self._deleted_ranges and self._is_range_deleted(space, key):
+        writes = self._buffer.writes[space]
+        if key in writes:
+            return writes[key]
+        if self._buffer.deleted_ranges and self._buffer.is_range_deleted(space, key):
             return None
         key = PREFIX[space] + key
         if self.read_speed.is_timing:
@@ -327,8 +318,9 @@ class DiskStore(ABC):
         if not self._open:
             self._raise_closed()
         values: list[bytes | None] = []
-        speed, is_changed = self.read_speed, not self._dirty[space].keys().isdisjoint(keys)
-        if not (is_changed or self._deleted_ranges or speed.is_timing):
+        speed = self.read_speed
+        is_changed = not self._buffer.writes[space].keys().isdisjoint(keys)
+        if not (is_changed or self._buffer.deleted_ranges or speed.is_timing):
             read, prefix, began_s = self._read, PREFIX[space], perf_counter()
             for key in keys:
                 values.append(read(prefix + key))
@@ -351,8 +343,7 @@ class DiskStore(ABC):
         assert type(value) is bytes, "values are bytes"
         if space in _MEASURED_SPACES:
             self._measure(space, key, len(key) + len(value))
-        self._dirty[space][key] = value
-        self._batch_bytes += len(key) + len(value)
+        self._buffer.put(space, key, value)
 
     def put_many(self, space: int, rows: dict[bytes, bytes]) -> None:
         if not self._open:
@@ -360,15 +351,14 @@ class DiskStore(ABC):
         if space in _MEASURED_SPACES:
             for key, value in rows.items():
                 self._measure(space, key, len(key) + len(value))
-        self._dirty[space].update(rows)
-        self._batch_bytes += sum(map(len, rows)) + sum(map(len, rows.values()))
+        self._buffer.put_many(space, rows)
 
     def delete(self, space: int, key: bytes) -> None:
         if not self._open:
             self._raise_closed()
         if space in _MEASURED_SPACES:
             self._measure(space, key, 0)
-        self._dirty[space][key] = None
+        self._buffer.delete(space, key)
 
     def delete_range(self, space: int, start: bytes, end: bytes | None) -> None:
         if not self._open:
@@ -377,17 +367,7 @@ class DiskStore(ABC):
             return
         if space in self.obsolete.by_space:
             self.obsolete.record_growth(space, -self._range_bytes(space, start, end))
-        dirty = self._dirty[space]
-        for key in [key for key in dirty if start <= key and (end is None or key < end)]:
-            del dirty[key]
-        self._deleted_ranges.append((space, start, end))
-
-    def _is_range_deleted(self, space: int, key: bytes) -> bool:
-        """Whether the open batch drops a range that holds `key`; writes since are in `_dirty`."""
-        return any(
-            space == deleted_space and start <= key and (end is None or key < end)
-            for deleted_space, start, end in self._deleted_ranges
-        )
+        self._buffer.delete_range(space, start, end)
 
     def scan(
         self,
@@ -403,7 +383,7 @@ class DiskStore(ABC):
     def keys(self, space: int, start: bytes, end: bytes, limit: int) -> list[bytes]:
         if not self._open:
             self._raise_closed()
-        is_changed = self._deleted_ranges or self._dirty_between(space, start, end)
+        is_changed = self._buffer.deleted_ranges or self._buffer.writes_between(space, start, end)
         keys = [] if is_changed or start >= end else self._first_keys(space, start, end, limit)
         rest = self.scan(space, keys[-1] + b"\0" if keys else start, end, limit - len(keys))
         return keys + [key for key, _ in rest]
@@ -418,50 +398,6 @@ class DiskStore(ABC):
     def allow_read_ahead(self) -> None:
         """Provide a `loader`."""
         self.loader = self._disk_loader = DiskLoader(self._cursor, self._read, self.keeps_cursors)
-
-    def _merge(
-        self,
-        space: int,
-        start: bytes,
-        end: bytes | None,
-        committed: Iterator[Row],
-        rows_max: int,
-        reverse: bool = False,
-    ) -> Page:
-        """Return a page of the `committed` rows of a range, overlaid with the open batch."""
-        overlay = self._dirty_between(space, start, end)
-        precedes = operator.ge if reverse else operator.le
-        if reverse:
-            overlay.reverse()
-        page: list[Row] = []
-        size = 0
-        row = next(committed, None)
-        while len(page) < rows_max and size < PAGE_BYTES:
-            if overlay and (row is None or precedes(overlay[-1][0], row[0])):
-                key, value = overlay.pop()
-                if row is not None and key == row[0]:
-                    row = next(committed, None)
-                if value is None:
-                    continue
-            elif row is None:
-                return page, None
-            else:
-                key, value = row
-                row = next(committed, None)
-                if self._deleted_ranges and self._is_range_deleted(space, key):
-                    continue
-            page.append((key, value))
-            size += len(key) + len(value)
-        return page, page[-1][0] + (b"" if reverse else b"\0")
-
-    def _dirty_between(
-        self, space: int, start: bytes, end: bytes | None
-    ) -> list[tuple[bytes, bytes | None]]:
-        """The open batch's writes in the range, last key first, so that `pop` gives the next."""
-        dirty = self._dirty[space]
-        keys = [key for key in dirty if start <= key and (end is None or key < end)]
-        keys.sort(reverse=True)
-        return [(key, dirty[key]) for key in keys]
 
     # --- Slow reads ------------------------------------------------------------------------------
 
@@ -501,7 +437,7 @@ class DiskStore(ABC):
     def write(self) -> bool:
         if not self._open:
             self._raise_closed()
-        if self.durability != "fsync" or not self._is_dirty():
+        if self.durability != "fsync" or not self._buffer.is_dirty:
             return False
         self._check_displacement(thoroughly=False)
         if self.slow_syncs:
@@ -514,7 +450,7 @@ class DiskStore(ABC):
             self._raise_closed()
         if self._syncer is not None and self._syncer.is_running:
             self._await_sync()
-        if self._deleted_ranges or any(self._dirty):
+        if self._buffer.is_dirty:
             self._check_displacement(thoroughly=False)
         elif not (self._losses_reported or (self._has_unsynced and (sync or self._is_sync_due()))):
             return  # a step of reads or acknowledgements
@@ -539,16 +475,14 @@ class DiskStore(ABC):
             self._ballast.restore()
 
     def _write(self, sync: bool) -> None:
-        if self._is_dirty():
+        if self._buffer.is_dirty:
             deleted, changes = self._batch()
             self._apply(deleted, changes, sync)
             if self.prefetched.is_used:
                 self.prefetched.on_write(deleted, changes)
             self._flags_pending = False
-            for dirty in filter(None, self._dirty):
-                dirty.clear()
-            self._deleted_ranges.clear()
-            self._free, self._batch_bytes = None, 0
+            self._buffer.clear()
+            self._free = None
         elif sync and self._has_unsynced:
             self._sync_log()
         elif not self._has_unsynced:
@@ -561,21 +495,12 @@ class DiskStore(ABC):
         """Make all applied changes survive a power failure."""
         self._log_sync()()
 
-    def _is_dirty(self) -> bool:
-        return bool(self._deleted_ranges) or any(self._dirty)
-
     def _is_sync_due(self) -> bool:
         return self._clock is None or self._clock() - self._synced_s >= self._interval_s
 
     def _batch(self) -> tuple[list[KeyRange], dict[bytes, bytes | None]]:
-        """The open batch. Ranges go first: `_dirty` has only writes that are later or outside."""
-        deleted: list[KeyRange] = []
-        for space, start, end in self._deleted_ranges:
-            deleted.append((PREFIX[space] + start, upper_bound(space, end)))
-        changes: dict[bytes, bytes | None] = {}
-        for prefix in compress(PREFIX, self._dirty):
-            for key, value in self._dirty[prefix[0]].items():
-                changes[prefix + key] = value
+        """Return the open batch, with the store's own rows that must change together with it."""
+        deleted, changes = self._buffer.disk_batch()
         if GROUPS_IN_USE_KEY in changes or SITES_IN_USE_KEY in changes:
             changes[IDENTITY_KEY] = self._identity_row()
         if self._flags_pending:
@@ -592,12 +517,11 @@ class DiskStore(ABC):
         return self._syncer
 
     def _record_deferred_keys(self) -> None:
-        written = list(compress(spaces.ALL, self._dirty))
-        if self._deleted_ranges or any(space not in spaces.DEFERRABLE for space in written):
+        keys = self._buffer.deferrable_keys()
+        if keys is None:
             self._deferred_keys = None
         elif self._deferred_keys is not None:
-            for space in written:
-                self._deferred_keys += self._dirty[space]
+            self._deferred_keys += keys
 
     def defer(self) -> list[bytes] | None:
         self.write()
@@ -634,8 +558,8 @@ class DiskStore(ABC):
 
     def has_free_space(self) -> bool:
         # Called per put. A positive result is cached within a batch (a check takes 1.5 us).
-        has_grown = self._batch_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
-        if has_grown or not (self._free and self._is_dirty()):
+        has_grown = self._buffer.put_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
+        if has_grown or not (self._free and self._buffer.is_dirty):
             self._free = self._has_space()
         return self._free
 
@@ -645,7 +569,7 @@ class DiskStore(ABC):
         except OSError:
             return 1.0  # see `directory_error`
         reserve = min(self._reserve(disk.total), default_reserve(disk.total))
-        free = disk.free - BATCH_COPIES * self._batch_bytes - self._deferred_bytes()
+        free = disk.free - BATCH_COPIES * self._buffer.put_bytes - self._deferred_bytes()
         return min(1.0, max(0, free) / max(1, reserve))
 
     def can_write(self) -> bool:
@@ -727,8 +651,9 @@ class DiskStore(ABC):
             self._directory_error = f"its data directory is {state} ({error.strerror or error})"
             return False
         self._directory_error = ""
-        self._checked_batch_bytes = self._batch_bytes
-        if self._has_room(disk.free, self._reserve(disk.total) + BATCH_COPIES * self._batch_bytes):
+        self._checked_batch_bytes = self._buffer.put_bytes
+        needed = self._reserve(disk.total) + BATCH_COPIES * self._buffer.put_bytes
+        if self._has_room(disk.free, needed):
             return True
         self._ample_until_s = 0
         return False
@@ -765,10 +690,6 @@ class DiskStore(ABC):
         for gap in self._losses.gaps:
             self._report_loss(gap)
 
-    def _drop_stale(self, gap: Gap) -> None:
-        for key in gap.stale:
-            self._dirty[key[0]].setdefault(key[1:], None)
-
     def _has_lost_metadata(self) -> bool:
         return any(map(_is_metadata, self._losses.gaps))
 
@@ -795,7 +716,7 @@ class DiskStore(ABC):
         """Write the open batch and the clean shutdown record in one synced write."""
 
         def write() -> None:
-            pending = self._flags_pending and not self._is_dirty()
+            pending = self._flags_pending and not self._buffer.is_dirty
             deleted, changes = self._batch()
             changes[RUN_KEY] = self._run.row(clean=True, pending=pending)
             self._apply(deleted, changes, sync=True)

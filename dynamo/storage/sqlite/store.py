@@ -148,7 +148,7 @@ class SqliteStore(DiskStore):
         rows = database.read_rows(self._db, PREFIX[space] + start, upper_bound(space, end), reverse)
         try:
             with closing(rows):
-                return self._merge(space, start, end, rows, rows_max, reverse)
+                return self._buffer.merge(space, start, end, rows, rows_max, reverse)
         except _ERRORS as error:
             raise self._stop("a read", error) from error
 
