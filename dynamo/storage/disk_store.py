@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -15,8 +13,6 @@ from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.store import Loader
-from dynamo.storage import failures
-from dynamo.storage.ballast import Ballast
 from dynamo.storage.contract import (
     CACHE_BYTES,
     Page,
@@ -47,21 +43,10 @@ from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
+from dynamo.storage.reserve import DiskReserve
 from dynamo.storage.runs import StoreRun
 from dynamo.storage.thread_pool import ThreadPool
 from dynamo.storage.write_buffer import WriteBuffer
-
-# Deletes and purges need space, so puts must be rejected before the disk is full. A RocksDB
-# compaction writes more than 64 MiB before it deletes its input.
-RESERVE_BYTES = 1 << 30
-RESERVE_SHARE = 0.05
-RESERVE_LOW_SHARE = 0.75
-# A failed commit stops the node, so it pauses its writes when only this much is free.
-PAUSE_BYTES, PAUSE_SHARE = 16 << 20, 0.125  # the lower applies; the share is of the reserve
-BALLAST_BYTES, BALLAST_SHARE = 2 << 20, 0.25  # likewise
-UNCHECKED_BYTES = 128 << 10  # how much a batch may grow before the free space is checked again
-BATCH_COPIES = 2  # a row is written to the log, and later to a table or the database
-SPACE_CHECK_S = 0.02  # how long `can_write` relies on a disk that was above its reserve
 
 # Prefetched rows take this share of the cache size in addition. A larger cache than the default
 # does not raise that, because a range delete examines them all.
@@ -85,13 +70,12 @@ class DiskStore(ABC):
 
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
-        "_ample_until_s", "_ballast", "_buffer", "_cache_bytes", "_checked_batch_bytes", "_clock",
-        "_deferred_keys", "_directory_error", "_disk_loader", "_displacement", "_failure",
-        "_flags_pending", "_free", "_has_unsynced", "_interval_s", "_is_exhausted", "_listener",
-        "_log_truncated", "_losses", "_losses_reported", "_open", "_owner", "_path", "_path_text",
-        "_repaired", "_reserve_bytes", "_run", "_running", "_sync_us", "_synced_s", "_syncer",
-        "durability", "fresh", "loader", "may_have_lost_unsynced", "obsolete", "prefetched",
-        "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
+        "_buffer", "_cache_bytes", "_clock", "_deferred_keys", "_disk_loader", "_displacement",
+        "_failure", "_flags_pending", "_has_unsynced", "_interval_s", "_listener", "_log_truncated",
+        "_losses", "_losses_reported", "_open", "_owner", "_path", "_repaired", "_reserve", "_run",
+        "_running", "_sync_us", "_synced_s", "_syncer", "durability", "fresh", "loader",
+        "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers", "slow_syncs",
+        "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -114,7 +98,6 @@ class DiskStore(ABC):
             raise StoreFailed(stopped)
         self.durability = durability
         self._path = path
-        self._path_text = str(path)  # for `_has_space`, which runs for every batch
         self._owner = cluster, node
         self._buffer = WriteBuffer()
         self._clock = monotonic if durability == "interval" else None
@@ -125,15 +108,11 @@ class DiskStore(ABC):
         self._syncer: LogSyncer | None = None
         self._sync_us = 0  # the duration of the last background sync
         self._deferred_keys: list[bytes] | None = []  # of this step; None if it needs a commit
-        self._reserve_bytes = reserve_bytes
         self._cache_bytes = cache_bytes
         self.read_speed = ReadSpeed()
         self.readers = ThreadPool("dynamo-read")
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
-        self._free: bool | None = None
-        self._checked_batch_bytes = 0
-        self._directory_error = ""
         self._failure = ""
         self._losses_reported = False  # if so, the next synced commit settles them
         self._running = False  # opening has finished, so the flags (see `Store`) are final
@@ -142,18 +121,8 @@ class DiskStore(ABC):
         self._repaired = False  # recovery may have restored deleted rows
         self.loader: Loader | None = None
         self._disk_loader: DiskLoader | None = None
-        self._ballast = Ballast(path)
-        self._ample_until_s = 0.0
-        self._is_exhausted = False  # if so, each write may use the space of the ballast
-        with suppress(OSError):
-            disk = shutil.disk_usage(path)
-            self._is_exhausted = disk.free < self._pause_bytes(disk.total) + BALLAST_BYTES
-        try:
-            if self._is_exhausted:
-                self._ballast.release()
-            self._start(cluster, node)
-        finally:
-            self._ballast.restore()
+        self._reserve = DiskReserve(path, reserve_bytes, self._buffer)
+        self._reserve.write_with_ballast(lambda: self._start(cluster, node))
 
     def _start(self, cluster: str, node: str) -> None:
         path = self._path
@@ -236,6 +205,14 @@ class DiskStore(ABC):
     @abstractmethod
     def _deferred_bytes(self) -> int:
         """Return the space that committed rows will take when they are copied from the log."""
+
+    def _spare_bytes(self, free: int) -> int:
+        """Return the free space less what the engine needs for the work that it has deferred."""
+        return free
+
+    def _must_pause(self, room: int) -> bool:
+        """Whether `room` bytes are too few for further writes."""
+        return room < 0
 
     @abstractmethod
     def disk_bytes(self) -> int:
@@ -467,12 +444,7 @@ class DiskStore(ABC):
 
     def _persist_batch(self, what: str, write: Callable[[], None]) -> None:
         """Like `_persist`, but on an exhausted disk, with the space of the ballast."""
-        if self._is_exhausted:
-            self._ballast.release()
-        try:
-            self._persist(what, write)
-        finally:
-            self._ballast.restore()
+        self._reserve.write_with_ballast(lambda: self._persist(what, write))
 
     def _write(self, sync: bool) -> None:
         if self._buffer.is_dirty:
@@ -482,7 +454,7 @@ class DiskStore(ABC):
                 self.prefetched.on_write(deleted, changes)
             self._flags_pending = False
             self._buffer.clear()
-            self._free = None
+            self._reserve.clear_cache()
         elif sync and self._has_unsynced:
             self._sync_log()
         elif not self._has_unsynced:
@@ -557,67 +529,17 @@ class DiskStore(ABC):
         return False
 
     def has_free_space(self) -> bool:
-        # Called per put. A positive result is cached within a batch (a check takes 1.5 us).
-        has_grown = self._buffer.put_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
-        if has_grown or not (self._free and self._buffer.is_dirty):
-            self._free = self._has_space()
-        return self._free
+        return self._reserve.has_space(self._has_room)
 
     def reserve_left(self) -> float:
-        try:
-            disk = shutil.disk_usage(self._path)
-        except OSError:
-            return 1.0  # see `directory_error`
-        reserve = min(self._reserve(disk.total), default_reserve(disk.total))
-        free = disk.free - BATCH_COPIES * self._buffer.put_bytes - self._deferred_bytes()
-        return min(1.0, max(0, free) / max(1, reserve))
+        return self._reserve.share_left(self._deferred_bytes)
 
     def can_write(self) -> bool:
-        if perf_counter() < self._ample_until_s:
-            return True
-        try:
-            disk = shutil.disk_usage(self._path)
-        except OSError:
-            return True  # see `directory_error`
-        self._is_exhausted = self._must_pause(disk.free - self._pause_bytes(disk.total))
-        if not self._is_exhausted and disk.free >= self._reserve(disk.total):
-            self._ample_until_s = perf_counter() + SPACE_CHECK_S
-        return not self._is_exhausted
-
-    def _pause_bytes(self, disk_size: int) -> int:
-        return min(PAUSE_BYTES, int(default_reserve(disk_size) * PAUSE_SHARE))
-
-    def _must_pause(self, room: int) -> bool:
-        """Whether `room` bytes are too few for further writes."""
-        return room < 0
-
-    def _make_room(self, log_bytes: int) -> bool:
-        """After a write has found the disk full, return whether a second attempt may fit."""
-        self._ample_until_s = 0
-        if failures.wait_for_space(self._path, log_bytes):
-            return True
-        self._is_exhausted = True
-        return self._ballast.release()
-
-    def _keep_ballast(self) -> None:
-        """Create or refill the ballast, but not from the reserve."""
-        with suppress(OSError):
-            disk = shutil.disk_usage(self._path)
-            size = min(BALLAST_BYTES, int(default_reserve(disk.total) * BALLAST_SHARE))
-            if disk.free >= self._reserve(disk.total) + size:
-                self._ballast.grow(size)
+        return self._reserve.can_write(self._must_pause)
 
     def is_reserve_low(self) -> bool:
         """Whether the writes that a full disk accepts have used up much of the reserve."""
-        try:
-            disk = shutil.disk_usage(self._path)
-        except OSError:
-            return False
-        return self._spare_bytes(disk.free) < self._reserve(disk.total) * RESERVE_LOW_SHARE
-
-    def _spare_bytes(self, free: int) -> int:
-        """Return the free space less what the engine needs for the work that it has deferred."""
-        return free
+        return self._reserve.is_low(self._spare_bytes)
 
     def record_object_growth(self, size: int) -> None:
         """Record the growth of OBJECTS apart from range deletes, and save `obsolete`."""
@@ -641,32 +563,14 @@ class DiskStore(ABC):
         return 0
 
     def directory_error(self) -> str:
-        return self._directory_error
-
-    def _has_space(self) -> bool:
-        try:
-            disk = shutil.disk_usage(self._path_text)
-        except OSError as error:
-            state = "missing" if isinstance(error, FileNotFoundError) else "not accessible"
-            self._directory_error = f"its data directory is {state} ({error.strerror or error})"
-            return False
-        self._directory_error = ""
-        self._checked_batch_bytes = self._buffer.put_bytes
-        needed = self._reserve(disk.total) + BATCH_COPIES * self._buffer.put_bytes
-        if self._has_room(disk.free, needed):
-            return True
-        self._ample_until_s = 0
-        return False
-
-    def _reserve(self, disk_size: int) -> int:
-        return default_reserve(disk_size) if self._reserve_bytes is None else self._reserve_bytes
+        return self._reserve.directory_error
 
     # --- Changes by other programs ---------------------------------------------------------------
 
     def check_files(self) -> None:
         if self._open:
             self._check_displacement(thoroughly=True)
-            self._keep_ballast()
+            self._reserve.keep_ballast()
 
     def _check_displacement(self, thoroughly: bool) -> None:
         if self._displacement.is_displaced(thoroughly):
@@ -747,11 +651,6 @@ class DiskStore(ABC):
         if self._failure:
             raise StoreFailed(self._failure)
         raise StoreError(f"the store in {self._path} is closed")
-
-
-def default_reserve(disk_bytes: int) -> int:
-    """The free space that a store keeps on a disk of this size."""
-    return min(RESERVE_BYTES, int(disk_bytes * RESERVE_SHARE))
 
 
 def _is_metadata(gap: Gap) -> bool:

@@ -166,7 +166,7 @@ def test_on_a_full_disk_a_compaction_returns_the_space_of_scattered_deletes(tmp_
             store.delete(OBJECTS, key)
             del rows[key]
         store.commit()
-        store._reserve_bytes = 1 << 60
+        store._reserve._reserve_bytes = 1 << 60
         compaction = store.compact()
         while compaction.running:
             write(store)

@@ -33,10 +33,11 @@ from dynamo.storage.contract import (
     check_range,
 )
 from dynamo.storage.disk_format import PREFIX, Changes, KeyRange, upper_bound
-from dynamo.storage.disk_store import BALLAST_BYTES, DiskStore
+from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.loader import Cursor
 from dynamo.storage.locking import locked, prepare_directory
+from dynamo.storage.reserve import BALLAST_BYTES
 from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
 from dynamo.storage.sqlite.connections import ReadConnections
@@ -180,7 +181,7 @@ class SqliteStore(DiskStore):
         self._commits += 1
         if sync:
             self._sync_log()
-        if self._is_log_full() or self._is_exhausted:  # the log's space can then be reused
+        if self._is_log_full() or self._reserve.is_exhausted:  # the log's space can then be reused
             self._copy_log()
         self._db.execute("BEGIN")
 
@@ -194,7 +195,7 @@ class SqliteStore(DiskStore):
 
     def _checkpoint(self, mode: str) -> None:
         """Run a checkpoint. If the disk is too full for it, `check_files` tries again."""
-        if self._is_exhausted and not self._fits_checkpoint():
+        if self._reserve.is_exhausted and not self._fits_checkpoint():
             self._checkpoint_error = os.strerror(errno.ENOSPC)
             return
         try:
@@ -236,7 +237,7 @@ class SqliteStore(DiskStore):
                 if database.is_busy(error):
                     self._await_other_writer()
                 # A failed append does not endanger acknowledged writes, unlike a failed sync.
-                elif database.is_disk_full(error) and self._make_room(0):
+                elif database.is_disk_full(error) and self._reserve.make_room(0):
                     self._restart_transaction()
                 else:
                     raise
@@ -319,7 +320,7 @@ class SqliteStore(DiskStore):
         except _ERRORS as error:
             raise self._stop("a compaction", error) from error
         self._scattered_bytes += max(0, self.obsolete.compacting - free_pages * database.PAGE_BYTES)
-        is_full = not self._has_space()
+        is_full = not self._reserve.check_space(self._has_room)
         share = SCATTERED_SHARE_IF_FULL if is_full else SCATTERED_SHARE
         if self._scattered_bytes >= self.disk_bytes() * share:
             self._scattered_bytes = 0
