@@ -38,7 +38,7 @@ from dynamo.storage.disk_format import (
 from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.loader import Cursor, DiskLoader
-from dynamo.storage.log_sync import LogSyncer
+from dynamo.storage.log_sync import LogSyncer, SyncState
 from dynamo.storage.losses import Gap, Losses, ranges
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
@@ -70,12 +70,11 @@ class DiskStore(ABC):
 
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
-        "_buffer", "_cache_bytes", "_clock", "_deferred_keys", "_disk_loader", "_displacement",
-        "_failure", "_flags_pending", "_has_unsynced", "_interval_s", "_listener", "_log_truncated",
-        "_losses", "_losses_reported", "_open", "_owner", "_path", "_repaired", "_reserve", "_run",
-        "_running", "_sync_us", "_synced_s", "_syncer", "durability", "fresh", "loader",
-        "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers", "slow_syncs",
-        "unclean", "undeleted",
+        "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure", "_flags_pending",
+        "_listener", "_log_truncated", "_losses", "_losses_reported", "_open", "_owner", "_path",
+        "_repaired", "_reserve", "_run", "_running", "_syncer", "_syncs", "durability", "fresh",
+        "loader", "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers",
+        "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -100,14 +99,9 @@ class DiskStore(ABC):
         self._path = path
         self._owner = cluster, node
         self._buffer = WriteBuffer()
-        self._clock = monotonic if durability == "interval" else None
-        self._interval_s = interval_ms / 1000
-        self._synced_s = float("-inf")
-        self._has_unsynced = False  # committed rows that no finished or running sync covers
+        self._syncs = SyncState(monotonic if durability == "interval" else None, interval_ms)
         self.slow_syncs = False
         self._syncer: LogSyncer | None = None
-        self._sync_us = 0  # the duration of the last background sync
-        self._deferred_keys: list[bytes] | None = []  # of this step; None if it needs a commit
         self._cache_bytes = cache_bytes
         self.read_speed = ReadSpeed()
         self.readers = ThreadPool("dynamo-read")
@@ -418,7 +412,7 @@ class DiskStore(ABC):
             return False
         self._check_displacement(thoroughly=False)
         if self.slow_syncs:
-            self._record_deferred_keys()
+            self._syncs.defer(self._buffer.deferrable_keys())
         self._persist_batch("a write", lambda: self._write(sync=False))
         return True
 
@@ -429,15 +423,18 @@ class DiskStore(ABC):
             self._await_sync()
         if self._buffer.is_dirty:
             self._check_displacement(thoroughly=False)
-        elif not (self._losses_reported or (self._has_unsynced and (sync or self._is_sync_due()))):
+        elif not (
+            self._losses_reported or (self._syncs.has_unsynced and (sync or self._syncs.is_due()))
+        ):
             return  # a step of reads or acknowledgements
         reported, self._losses_reported = self._losses_reported, False
         if self._syncer is None:
-            self._persist_batch("a commit", lambda: self._write(sync or self._is_sync_due()))
+            self._persist_batch("a commit", lambda: self._write(sync or self._syncs.is_due()))
         else:
             self._syncer.run(lambda: self._persist_batch("a commit", lambda: self._write(True)))
-            self.slow_syncs, self._deferred_keys = self._syncer.is_slow, []
-        if reported and not self._losses_reported and not self._has_unsynced:
+            self.slow_syncs = self._syncer.is_slow
+            self._syncs.end_step()
+        if reported and not self._losses_reported and not self._syncs.has_unsynced:
             self._losses.clear()
         elif reported:
             self._losses_reported = True  # the core's response to some losses is not durable yet
@@ -455,20 +452,15 @@ class DiskStore(ABC):
             self._flags_pending = False
             self._buffer.clear()
             self._reserve.clear_cache()
-        elif sync and self._has_unsynced:
+        elif sync and self._syncs.has_unsynced:
             self._sync_log()
-        elif not self._has_unsynced:
+        elif not self._syncs.has_unsynced:
             return
-        self._has_unsynced = not sync
-        if sync and self._clock is not None:
-            self._synced_s = self._clock()
+        self._syncs.record_write(sync)
 
     def _sync_log(self) -> None:
         """Make all applied changes survive a power failure."""
         self._log_sync()()
-
-    def _is_sync_due(self) -> bool:
-        return self._clock is None or self._clock() - self._synced_s >= self._interval_s
 
     def _batch(self) -> tuple[list[KeyRange], dict[bytes, bytes | None]]:
         """Return the open batch, with the store's own rows that must change together with it."""
@@ -488,22 +480,15 @@ class DiskStore(ABC):
         self._syncer = LogSyncer()
         return self._syncer
 
-    def _record_deferred_keys(self) -> None:
-        keys = self._buffer.deferrable_keys()
-        if keys is None:
-            self._deferred_keys = None
-        elif self._deferred_keys is not None:
-            self._deferred_keys += keys
-
     def defer(self) -> list[bytes] | None:
         self.write()
-        keys, self._deferred_keys = self._deferred_keys, []
+        keys = self._syncs.end_step()
         return None if self._losses_reported else keys
 
     def begin_sync(self) -> None:
         assert self._syncer is not None
         self._syncer.begin(self._log_sync())
-        self._has_unsynced = False
+        self._syncs.record_sync()
 
     def finish_sync(self) -> int | None:
         assert self._syncer is not None
@@ -513,13 +498,13 @@ class DiskStore(ABC):
             return None
         self._await_sync()
         self.slow_syncs = self._syncer.is_slow
-        return self._sync_us
+        return self._syncer.last_us
 
     def _await_sync(self) -> None:
         """Wait for the background sync, if any. The kernel reports a failure to only one sync."""
         if self._syncer is not None and self._syncer.is_running:
             try:
-                self._sync_us = int(self._syncer.wait() * 1e6)
+                self._syncer.wait()
             except Exception as error:
                 raise self._fail("a sync", str(error)) from error
 

@@ -1,4 +1,4 @@
-"""Times the syncs of a store's log, and runs them in a thread on request."""
+"""Decides when a store's log needs a sync, times the syncs, and can run them in a thread."""
 
 from __future__ import annotations
 
@@ -14,6 +14,42 @@ from dynamo.storage.thread_pool import ThreadPool
 SLOW_SYNCS, SLOW_S = 8, 0.0008
 
 
+class SyncState:
+    """Tracks the writes that wait for a sync."""
+
+    def __init__(self, clock: Callable[[], float] | None, interval_ms: int) -> None:
+        """Without a `clock`, a sync is always due."""
+        self._clock = clock
+        self._interval_s = interval_ms / 1000
+        self._synced_s = float("-inf")
+        self.has_unsynced = False  # committed rows that no finished or running sync covers
+        self._deferred_keys: list[bytes] | None = []  # of this step; None if it needs a commit
+
+    def is_due(self) -> bool:
+        return self._clock is None or self._clock() - self._synced_s >= self._interval_s
+
+    def record_write(self, synced: bool) -> None:
+        self.has_unsynced = not synced
+        if synced and self._clock is not None:
+            self._synced_s = self._clock()
+
+    def record_sync(self) -> None:
+        """Record a sync outside a commit, which does not restart the interval."""
+        self.has_unsynced = False
+
+    def defer(self, keys: list[bytes] | None) -> None:
+        """Add the keys of a write to this step's. None means that the write needs a commit."""
+        if keys is None:
+            self._deferred_keys = None
+        elif self._deferred_keys is not None:
+            self._deferred_keys += keys
+
+    def end_step(self) -> list[bytes] | None:
+        """Return and forget the step's deferred keys."""
+        keys, self._deferred_keys = self._deferred_keys, []
+        return keys
+
+
 class LogSyncer:
     """Runs one sync at a time in the background. `descriptor` becomes readable when it ends."""
 
@@ -22,6 +58,7 @@ class LogSyncer:
         self.descriptor = self._pool.open_signal()
         self.is_running = False  # a sync has begun, and its result has not been collected
         self.is_slow = False
+        self.last_us = 0  # the duration of the last background sync
         self._slow_in_a_row = 0
         self._results: list[float | Exception] = []
 
@@ -54,6 +91,7 @@ class LogSyncer:
         if isinstance(result, Exception):
             raise result
         self._record(result)
+        self.last_us = int(result * 1e6)
         return result
 
     def clear_signal(self) -> None:

@@ -294,9 +294,9 @@ class SqliteStore(DiskStore):
         if not self._open:
             self._raise_closed()
         self._await_sync()
-        if self._has_unsynced:
+        if self._syncs.has_unsynced:
             self._persist("a commit", self._sync_log)
-            self._has_unsynced = False
+            self._syncs.record_sync()
         return Snapshot(self._path)
 
     def checkpoint(self, path: Path) -> None:
