@@ -39,7 +39,7 @@ from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.loader import Cursor, DiskLoader
 from dynamo.storage.log_sync import LogSyncer, SyncState
-from dynamo.storage.losses import Gap, Losses, ranges
+from dynamo.storage.losses import METADATA_SPACES, Losses, LossListener
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
@@ -52,8 +52,6 @@ from dynamo.storage.write_buffer import WriteBuffer
 # does not raise that, because a range delete examines them all.
 PREFETCHED_SHARE = 0.25
 
-# The spaces with store and ring metadata. A running node would not notice a loss in them.
-_METADATA_SPACES = (spaces.META, spaces.RING)
 # The spaces whose growth the store measures itself, with a read before each write. That is too slow
 # for OBJECTS, whose growth the core knows (see `record_object_growth`).
 _MEASURED_SPACES = frozenset((spaces.HINTS, spaces.ASIDE))
@@ -70,11 +68,10 @@ class DiskStore(ABC):
 
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
-        "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure", "_flags_pending",
-        "_listener", "_log_truncated", "_losses", "_losses_reported", "_open", "_owner", "_path",
-        "_repaired", "_reserve", "_run", "_running", "_syncer", "_syncs", "durability", "fresh",
-        "loader", "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers",
-        "slow_syncs", "unclean", "undeleted",
+        "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure", "_log_truncated",
+        "_losses", "_open", "_owner", "_path", "_repaired", "_reserve", "_run", "_running",
+        "_syncer", "_syncs", "durability", "fresh", "loader", "may_have_lost_unsynced", "obsolete",
+        "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -108,9 +105,7 @@ class DiskStore(ABC):
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
         self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
         self._failure = ""
-        self._losses_reported = False  # if so, the next synced commit settles them
         self._running = False  # opening has finished, so the flags (see `Store`) are final
-        self._listener: Callable[[int, bytes, bytes | None], None] | None = None
         self._log_truncated = False  # recovery may have dropped acknowledged writes
         self._repaired = False  # recovery may have restored deleted rows
         self.loader: Loader | None = None
@@ -222,21 +217,16 @@ class DiskStore(ABC):
         """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
         created = self._claim(cluster, node)
         last = json.loads(self.get(spaces.META, RUN_KEY[1:]) or b"{}")
-        for space in _METADATA_SPACES:  # find corruption here, while the flags can still report it
+        for space in METADATA_SPACES:  # find corruption here, while the flags can still report it
             for _ in self.scan(space):
                 pass
-        run = self._run = StoreRun(self._path, self.durability, last, created)
-        run.unclean = run.unclean or self._log_truncated or self._has_lost_metadata()
-        run.undeleted = run.undeleted or self._repaired
+        lost_rows = self._log_truncated or self._losses.include_metadata()
+        run = self._run = StoreRun(
+            self._path, self.durability, last, created, lost_rows=lost_rows, repaired=self._repaired
+        )
         self.fresh, self.unclean, self.may_have_lost_unsynced = run.fresh, run.unclean, run.outrun
         self.undeleted = run.undeleted
-        # Flags that no commit has acted on yet.
-        self._flags_pending = (
-            self.fresh or self.unclean or self.may_have_lost_unsynced or self.undeleted
-        )
-        rows: dict[bytes, bytes | None] = {
-            RUN_KEY: run.row(clean=False, pending=self._flags_pending)
-        }
+        rows = {RUN_KEY: run.row(clean=False, pending=run.flags_pending)}
         if self.get(spaces.META, IDENTITY_KEY[1:]) is None:
             rows[IDENTITY_KEY] = self._identity_row()
         self._persist("a write", lambda: self._apply((), rows, sync=True))
@@ -254,7 +244,7 @@ class DiskStore(ABC):
         if row is not None:
             check_identity(self._path, row, cluster, node)
             return False
-        if self._repaired or self._has_lost_metadata():
+        if self._repaired or self._losses.include_metadata():
             return False  # the identity row was lost
         # There is no identity row. An interrupted creation leaves no rows at all, because the first
         # batch holds the identity. Any rows here therefore belong to another program.
@@ -366,6 +356,9 @@ class DiskStore(ABC):
             self._raise_closed()
         return pages(partial(self._page_reverse, space, start), end, limit)
 
+    def report_losses(self, listener: LossListener) -> None:
+        self._losses.report_to(listener)
+
     def allow_read_ahead(self) -> None:
         """Provide a `loader`."""
         self.loader = self._disk_loader = DiskLoader(self._cursor, self._read, self.keeps_cursors)
@@ -421,23 +414,21 @@ class DiskStore(ABC):
             self._raise_closed()
         if self._syncer is not None and self._syncer.is_running:
             self._await_sync()
+        syncs, settles_losses = self._syncs, self._losses.is_reported
         if self._buffer.is_dirty:
             self._check_displacement(thoroughly=False)
-        elif not (
-            self._losses_reported or (self._syncs.has_unsynced and (sync or self._syncs.is_due()))
-        ):
+        elif not (settles_losses or (syncs.has_unsynced and (sync or syncs.is_due()))):
             return  # a step of reads or acknowledgements
-        reported, self._losses_reported = self._losses_reported, False
+        if settles_losses:
+            self._losses.begin_commit()
         if self._syncer is None:
-            self._persist_batch("a commit", lambda: self._write(sync or self._syncs.is_due()))
+            self._persist_batch("a commit", lambda: self._write(sync or syncs.is_due()))
         else:
             self._syncer.run(lambda: self._persist_batch("a commit", lambda: self._write(True)))
             self.slow_syncs = self._syncer.is_slow
-            self._syncs.end_step()
-        if reported and not self._losses_reported and not self._syncs.has_unsynced:
-            self._losses.clear()
-        elif reported:
-            self._losses_reported = True  # the core's response to some losses is not durable yet
+            syncs.end_step()
+        if settles_losses:
+            self._losses.end_commit(synced=not syncs.has_unsynced)
 
     def _persist_batch(self, what: str, write: Callable[[], None]) -> None:
         """Like `_persist`, but on an exhausted disk, with the space of the ballast."""
@@ -449,7 +440,8 @@ class DiskStore(ABC):
             self._apply(deleted, changes, sync)
             if self.prefetched.is_used:
                 self.prefetched.on_write(deleted, changes)
-            self._flags_pending = False
+            if self._run.flags_pending:
+                self._run.settle_flags()
             self._buffer.clear()
             self._reserve.clear_cache()
         elif sync and self._syncs.has_unsynced:
@@ -467,7 +459,7 @@ class DiskStore(ABC):
         deleted, changes = self._buffer.disk_batch()
         if GROUPS_IN_USE_KEY in changes or SITES_IN_USE_KEY in changes:
             changes[IDENTITY_KEY] = self._identity_row()
-        if self._flags_pending:
+        if self._run.flags_pending:
             # In the same batch as the node's response to the flags, so that neither exists alone.
             changes[RUN_KEY] = self._run.row(clean=False, pending=False)
         return deleted, changes
@@ -483,7 +475,7 @@ class DiskStore(ABC):
     def defer(self) -> list[bytes] | None:
         self.write()
         keys = self._syncs.end_step()
-        return None if self._losses_reported else keys
+        return None if self._losses.is_reported else keys
 
     def begin_sync(self) -> None:
         assert self._syncer is not None
@@ -572,23 +564,6 @@ class DiskStore(ABC):
         _displaced.append(self)
         return StoreDisplaced(self._failure)
 
-    # --- Lost rows -------------------------------------------------------------------------------
-
-    def report_losses(self, listener: Callable[[int, bytes, bytes | None], None]) -> None:
-        self._listener = listener
-        for gap in self._losses.gaps:
-            self._report_loss(gap)
-
-    def _has_lost_metadata(self) -> bool:
-        return any(map(_is_metadata, self._losses.gaps))
-
-    def _report_loss(self, gap: Gap) -> None:
-        assert self._listener is not None
-        for space, start, end in ranges(gap):
-            if space not in _METADATA_SPACES:
-                self._listener(space, start, end)
-        self._losses_reported = True
-
     # --- Closing ---------------------------------------------------------------------------------
 
     def close(self, clean: bool = True) -> None:
@@ -605,7 +580,7 @@ class DiskStore(ABC):
         """Write the open batch and the clean shutdown record in one synced write."""
 
         def write() -> None:
-            pending = self._flags_pending and not self._buffer.is_dirty
+            pending = self._run.flags_pending and not self._buffer.is_dirty
             deleted, changes = self._batch()
             changes[RUN_KEY] = self._run.row(clean=True, pending=pending)
             self._apply(deleted, changes, sync=True)
@@ -636,7 +611,3 @@ class DiskStore(ABC):
         if self._failure:
             raise StoreFailed(self._failure)
         raise StoreError(f"the store in {self._path} is closed")
-
-
-def _is_metadata(gap: Gap) -> bool:
-    return any(space in _METADATA_SPACES for space, _, _ in ranges(gap))

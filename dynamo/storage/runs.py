@@ -32,14 +32,24 @@ class StoreRun:
         "_last",
         "_path",
         "durability",
+        "flags_pending",
         "fresh",
         "outrun",
         "unclean",
         "undeleted",
     )
 
-    def __init__(self, path: Path, durability: str, last: dict[str, Any], created: bool) -> None:
-        """`last` is the row left by the previous run."""
+    def __init__(
+        self,
+        path: Path,
+        durability: str,
+        last: dict[str, Any],
+        created: bool,
+        *,
+        lost_rows: bool,
+        repaired: bool,
+    ) -> None:
+        """`last` is the row left by the previous run. The keywords are results of recovery."""
         self._path = path
         self._last = last
         self.durability = durability
@@ -51,11 +61,14 @@ class StoreRun:
             **failures.new_run_ids(path),
         }
         self.fresh = created or bool(last.get("fresh"))
-        self.unclean = not created and (
+        was_unclean = not created and (
             _may_have_lost_acknowledged(path, last) or _is_copy(last, legacy, identity)
         )
+        self.unclean = was_unclean or lost_rows
         self.outrun = not created and may_have_lost_unsynced(path, last)
-        self.undeleted = bool(last.get("undeleted"))
+        self.undeleted = bool(last.get("undeleted")) or repaired
+        # Flags that no commit has acted on yet.
+        self.flags_pending = self.fresh or self.unclean or self.outrun or self.undeleted
 
     def row(self, clean: bool, pending: bool) -> bytes:
         """The row for the next run. `pending` includes the flags, if no commit has acted
@@ -74,6 +87,10 @@ class StoreRun:
             (self._path / "pid").write_text(f"{os.getpid()}\n")
         with contextlib.suppress(OSError):
             (self._path / BOOT_ID_FILE).write_text(f"{boot_id()}\n{json.dumps(self._identifiers)}")
+
+    def settle_flags(self) -> None:
+        """Record that the node's response to the flags has been written."""
+        self.flags_pending = False
 
     def fail(self) -> None:
         """Record a disk failure."""
