@@ -1,4 +1,14 @@
-"""The part of a durable store that does not depend on its engine."""
+"""The `Store` contract for a data directory, independent of the engine.
+
+disk_format      the keys on disk, and the directory's owner
+write_buffer     the open batch
+log_sync         when and in which thread the log is synced
+prefetched_rows  rows that threads have read from a slow disk
+reserve          the free space that the store keeps
+runs             how the last run ended
+losses           key ranges lost to corruption
+displacement     whether another program has replaced the directory
+"""
 
 from __future__ import annotations
 
@@ -103,7 +113,9 @@ class DiskStore(ABC):
         self.read_speed = ReadSpeed()
         self.readers = ThreadPool("dynamo-read")
         prefetched_bytes = int(min(cache_bytes or CACHE_BYTES, CACHE_BYTES) * PREFETCHED_SHARE)
-        self.prefetched = PrefetchedRows(self.readers, self._read_in_thread, prefetched_bytes)
+        self.prefetched = PrefetchedRows(
+            self.readers, self._read_in_thread, self.read_speed, prefetched_bytes
+        )
         self._failure = ""
         self._running = False  # opening has finished, so the flags (see `Store`) are final
         self._log_truncated = False  # recovery may have dropped acknowledged writes
@@ -381,20 +393,7 @@ class DiskStore(ABC):
         """Read a row for a later `get`. Return whether a thread does, and `done` will be called."""
         if not self._open:
             self._raise_closed()
-        key = PREFIX[space] + key
-        if self.read_speed.is_test_due():
-            self.prefetched.keep(key, self.read_speed.test(self._read, key))
-            return False
-        self.prefetched.load(key, done)
-        return True
-
-    def evict_prefetched(self) -> None:
-        """Shrink the prefetched rows to their limit, or drop them all once reads are fast."""
-        self.read_speed.expire()
-        if self.read_speed.is_slow:
-            self.prefetched.trim()
-        else:
-            self.prefetched.clear()
+        return self.prefetched.prefetch(PREFIX[space] + key, self._read, done)
 
     # --- Batches ---------------------------------------------------------------------------------
 

@@ -18,6 +18,7 @@ from enum import Enum
 from functools import partial
 from typing import Final
 
+from dynamo.storage.read_speed import ReadSpeed
 from dynamo.storage.thread_pool import THREADS_MAX, ThreadPool
 
 # Further reads wait here. That bounds the rows that arrive at once, and `ThreadPool.wait`.
@@ -38,11 +39,16 @@ class PrefetchedRows:
     """A cache of committed rows by on-disk key. None stands for a row that does not exist."""
 
     def __init__(
-        self, readers: ThreadPool, read: Callable[[bytes], bytes | None], bytes_max: int
+        self,
+        readers: ThreadPool,
+        read: Callable[[bytes], bytes | None],
+        speed: ReadSpeed,
+        bytes_max: int,
     ) -> None:
         """`read` runs in the threads of `readers`."""
         self._readers = readers
         self._read = read
+        self._speed = speed
         self._bytes_max = bytes_max
         self._rows: OrderedDict[bytes, bytes | None] = OrderedDict()  # the oldest use first
         self._bytes = 0
@@ -64,6 +70,14 @@ class PrefetchedRows:
         self._rows[key] = value
         self._bytes += _size(key, value)
         self.is_used = True
+
+    def evict(self) -> None:
+        """Shrink the prefetched rows to their limit, or drop them all once reads are fast."""
+        self._speed.expire()
+        if self._speed.is_slow:
+            self.trim()
+        else:
+            self.clear()
 
     def trim(self) -> None:
         """Evict the least recently used rows. Call this once a step has used the latest ones."""
@@ -97,6 +111,16 @@ class PrefetchedRows:
         self.keep(key, value)
         if key in self._reading:
             self._reading[key] = False
+
+    def prefetch(
+        self, key: bytes, read_now: Callable[[bytes], bytes | None], done: Callable[[], None]
+    ) -> bool:
+        """Call `load` and return True, unless it is time to test the speed with `read_now`."""
+        if self._speed.is_test_due():
+            self.keep(key, self._speed.test(read_now, key))
+            return False
+        self.load(key, done)
+        return True
 
     def load(self, key: bytes, done: Callable[[], None]) -> None:
         """Read a row in a thread. `ThreadPool.finish` calls `done`, even if the read has failed."""

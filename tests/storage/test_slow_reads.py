@@ -101,7 +101,7 @@ def test_reads_count_as_fast_again_after_enough_fast_tests(store, disk):
     for number in range(FAST_READS):
         assert not store.prefetch(OBJECTS, b"%d" % number, pytest.fail)
     assert not store.slow_reads
-    store.evict_prefetched()
+    store.prefetched.evict()
     assert not store.prefetched.is_used
 
 
@@ -113,7 +113,7 @@ def test_one_slow_test_hands_the_reads_back_to_the_threads(store, disk, monkeypa
 
 def test_reads_count_as_fast_again_once_all_rows_are_cached(store, disk):
     disk.now_s += KEPT_S
-    store.evict_prefetched()
+    store.prefetched.evict()
     assert not store.slow_reads
 
 
@@ -157,7 +157,7 @@ def test_get_of_a_prefetched_row_reads_nothing(store, monkeypatch):
     monkeypatch.setattr(store, "_read", pytest.fail)
     assert [store.get(OBJECTS, key) for key in KEYS] == [key * 1_500 for key in KEYS]
     assert store.get(OBJECTS, b"missing") is None
-    store.evict_prefetched()
+    store.prefetched.evict()
     kept = [key for key in KEYS if store.prefetched.get(b"\0" + key) is not UNCACHED]
     assert 0 < 4_500 * len(kept) <= CACHE_BYTES * disk_store.PREFETCHED_SHARE
 

@@ -111,7 +111,7 @@ class Prefetcher:
         Client requests for which there is no room are added to `rejected`.
         """
         self._node.offers_inbox = False
-        self._store.evict_prefetched()
+        self._store.prefetched.evict()
         self._store.readers.finish()
         self._report_speed(now_ms)
         # A node that is about to stop holds nothing, so that each request gets its response.
