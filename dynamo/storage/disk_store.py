@@ -23,6 +23,7 @@ from typing import NoReturn
 
 from dynamo.core.base import groups, spaces
 from dynamo.core.base.store import Loader
+from dynamo.storage.ballast import Ballast
 from dynamo.storage.contract import (
     CACHE_BYTES,
     Page,
@@ -78,10 +79,10 @@ class DiskStore(ABC):
 
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
-        "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure", "_log_truncated",
-        "_losses", "_open", "_owner", "_path", "_repaired", "_reserve", "_run", "_running",
-        "_syncer", "_syncs", "durability", "fresh", "loader", "may_have_lost_unsynced", "obsolete",
-        "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
+        "_ballast", "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure",
+        "_log_truncated", "_losses", "_open", "_owner", "_path", "_repaired", "_reserve", "_run",
+        "_running", "_syncer", "_syncs", "durability", "fresh", "loader", "may_have_lost_unsynced",
+        "obsolete", "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
@@ -122,8 +123,14 @@ class DiskStore(ABC):
         self._repaired = False  # recovery may have restored deleted rows
         self.loader: Loader | None = None
         self._disk_loader: DiskLoader | None = None
-        self._reserve = DiskReserve(path, reserve_bytes, self._buffer)
-        self._reserve.write_with_ballast(lambda: self._start(cluster, node))
+        self._ballast = Ballast(path)
+        self._reserve = DiskReserve(path, reserve_bytes, self._buffer, self._ballast)
+        try:
+            if self._reserve.is_exhausted:
+                self._ballast.release()
+            self._start(cluster, node)
+        finally:
+            self._ballast.restore()
 
     def _start(self, cluster: str, node: str) -> None:
         path = self._path
@@ -272,9 +279,8 @@ class DiskStore(ABC):
     def get(self, space: int, key: bytes) -> bytes | None:
         if not self._open:
             self._raise_closed()
-        writes = self._buffer.writes[space]
-        if key in writes:
-            return writes[key]
+        if key in self._buffer.writes[space]:
+            return self._buffer.writes[space][key]
         if self._buffer.deleted_ranges and self._buffer.is_range_deleted(space, key):
             return None
         key = PREFIX[space] + key
@@ -316,7 +322,10 @@ class DiskStore(ABC):
         assert type(value) is bytes, "values are bytes"
         if space in _MEASURED_SPACES:
             self._measure(space, key, len(key) + len(value))
-        self._buffer.put(space, key, value)
+        # `WriteBuffer.put_many` for one row. A call would add 1% to the bytecodes of a request.
+        self._buffer.writes[space][key] = value
+        self._buffer.put_bytes += len(key) + len(value)
+        self._buffer.is_dirty = True
 
     def put_many(self, space: int, rows: dict[bytes, bytes]) -> None:
         if not self._open:
@@ -431,7 +440,12 @@ class DiskStore(ABC):
 
     def _persist_batch(self, what: str, write: Callable[[], None]) -> None:
         """Like `_persist`, but on an exhausted disk, with the space of the ballast."""
-        self._reserve.write_with_ballast(lambda: self._persist(what, write))
+        if self._reserve.is_exhausted:
+            self._ballast.release()
+        try:
+            self._persist(what, write)
+        finally:
+            self._ballast.restore()
 
     def _write(self, sync: bool) -> None:
         if self._buffer.is_dirty:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from time import perf_counter
 
@@ -31,9 +32,11 @@ HasRoom = Callable[[int, int], bool]  # takes the free bytes and the reserve
 
 
 class DiskReserve:
-    """The free space that a store keeps on its disk, and its ballast file."""
+    """The free space that a store keeps on its disk."""
 
-    def __init__(self, path: Path, reserve_bytes: int | None, buffer: WriteBuffer) -> None:
+    def __init__(
+        self, path: Path, reserve_bytes: int | None, buffer: WriteBuffer, ballast: Ballast
+    ) -> None:
         self._path = path
         self._path_text = str(path)  # for `check_space`, which runs for every batch
         self._reserve_bytes = reserve_bytes
@@ -41,7 +44,7 @@ class DiskReserve:
         self._had_space = False  # the cached result of `has_space`
         self._checked_batch_bytes = 0  # the size of the batch at the last check of the space
         self.directory_error = ""
-        self._ballast = Ballast(path)
+        self._ballast = ballast
         self._ample_until_s = 0.0
         self.is_exhausted = False  # if so, each write may use the space of the ballast
         with suppress(OSError):
@@ -51,8 +54,11 @@ class DiskReserve:
     def has_space(self, has_room: HasRoom) -> bool:
         """Whether the open batch fits above the reserve."""
         # Called per put. A positive result is cached within a batch (a check takes 1.5 us).
-        has_grown = self._buffer.put_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
-        if has_grown or not (self._had_space and self._buffer.is_dirty):
+        if (
+            not self._had_space
+            or not self._buffer.is_dirty
+            or self._buffer.put_bytes - self._checked_batch_bytes > UNCHECKED_BYTES
+        ):
             self._had_space = self.check_space(has_room)
         return self._had_space
 
@@ -112,15 +118,6 @@ class DiskReserve:
         self.is_exhausted = True
         return self._ballast.release()
 
-    def write_with_ballast(self, write: Callable[[], None]) -> None:
-        """Call `write`. On an exhausted disk, it can use the space of the ballast."""
-        if self.is_exhausted:
-            self._ballast.release()
-        try:
-            write()
-        finally:
-            self._ballast.restore()
-
     def keep_ballast(self) -> None:
         """Create or refill the ballast, but not from the reserve."""
         with suppress(OSError):
@@ -133,6 +130,7 @@ class DiskReserve:
         return default_reserve(disk_size) if self._reserve_bytes is None else self._reserve_bytes
 
 
+@lru_cache
 def default_reserve(disk_bytes: int) -> int:
     """The free space that a store keeps on a disk of this size."""
     return min(RESERVE_BYTES, int(disk_bytes * RESERVE_SHARE))

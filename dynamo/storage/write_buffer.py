@@ -15,18 +15,16 @@ from dynamo.storage.disk_format import PREFIX, KeyRange, upper_bound
 
 
 class WriteBuffer:
-    """Changes that the database does not have yet. Other classes only read the attributes."""
+    """Changes that the database does not have yet.
+
+    Other code only reads the attributes, except for `DiskStore.put`.
+    """
 
     def __init__(self) -> None:
         self.writes: list[dict[bytes, bytes | None]] = [{} for _ in spaces.ALL]
         self.deleted_ranges: list[tuple[int, bytes, bytes | None]] = []
         self.put_bytes = 0
         self.is_dirty = False
-
-    def put(self, space: int, key: bytes, value: bytes) -> None:
-        self.writes[space][key] = value
-        self.put_bytes += len(key) + len(value)
-        self.is_dirty = True
 
     def put_many(self, space: int, rows: dict[bytes, bytes]) -> None:
         if rows:
