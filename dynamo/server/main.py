@@ -26,10 +26,7 @@ import json
 import logging
 import os
 import random
-import select
 import shutil
-import signal
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -37,8 +34,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import FrameType
-from typing import NamedTuple, NoReturn, cast
+from typing import NamedTuple, cast
 
 from dynamo import log_queue
 from dynamo.core.admin.usage import Usage
@@ -56,11 +52,12 @@ from dynamo.ownership import (
     is_root,
     owner_of,
 )
+from dynamo.server import systemd
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore
 from dynamo.server.clock import monotonic_ms
-from dynamo.server.config import COLD_START_VARIABLE, ConfigError, Settings, load
+from dynamo.server.config import COLD_START_VARIABLE, Settings, load
 from dynamo.server.disk import rebuild
 from dynamo.server.disk.monitor import DiskMonitor
 from dynamo.server.disk.prefetch import Prefetcher
@@ -69,11 +66,8 @@ from dynamo.server.exit_codes import (
     FAILED,
     REFUSED,
     STOPPED,
-    disk_problem,
-    exit_code,
-    is_address_error,
-    ownership_problem,
 )
+from dynamo.server.fatal_errors import print_error, report_error
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server
 from dynamo.server.monitoring import logs
@@ -83,20 +77,17 @@ from dynamo.server.monitoring.timing import RequestStats
 from dynamo.server.network import ports
 from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
+from dynamo.server.restarts import Attempt, serve_and_rebuild, serve_when_reachable
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation, with_current_secret
+from dynamo.server.signals import catch_signals, stop_requested
 from dynamo.server.startup import launch_detection, site_seeds
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.memory_pid import record_pid
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.storage import (
-    MemoryStore,
     Store,
-    StoreCorrupt,
-    StoreDamaged,
     StoreDisplaced,
-    StoreError,
-    StoreFailed,
     open_store,
 )
 from dynamo.storage.disk_store import DiskStore
@@ -109,11 +100,8 @@ log = logging.getLogger("dynamo.server")
 LINGER_MS = 100
 # RocksDB's suffix for an incomplete checkpoint.
 UNFINISHED = ".tmp"
-ADDRESS_POLL_S, ADDRESS_LOG_S = 0.02, 30.0
-CORRUPTION_RESTARTS_MAX = 3
 CHECK_FILES_MS = 200
 CLOSE_MS = 60_000  # the time to close the store after a drain
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 def start(
@@ -132,11 +120,11 @@ def start(
     HTTP port only. `describe_start` words the advice for a node that bypasses its systemd unit.
     """
     if not __debug__:
-        return _print_error(
+        return print_error(
             "a node cannot run under python -O, because its assertions protect the data"
         )
     log_queue.install()
-    wake = _catch_signals()
+    wake = catch_signals()
     where, ownership = path, ExitStack()
     try:
         inspect = partial(load, path, os.environ, False, join, insecure, open_metrics)
@@ -158,19 +146,21 @@ def start(
         settings = replace(settings, launch=launch)
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         tries = 1 if exit_with_stdin else ports.TRIES
-        code = _serve_and_rebuild(settings, partial(_serve, files, wake, exit_with_stdin, tries))
+        stops = [wake, 0] if exit_with_stdin else [wake]
+        run = partial(_run, files, stops)
+        code = serve_and_rebuild(settings, partial(serve_when_reachable, run, stops, tries))
         if code == STOPPED and exit_with_stdin:
             _prevent_restart()
         return code
     except OwnershipError as error:
-        return _print_error(str(error))
+        return print_error(str(error))
     except StoreDisplaced as error:
         log.critical(str(error))
         if exit_with_stdin:
             _prevent_restart()  # the restore may not have finished
         log_queue.exit_now(REFUSED)
     except Exception as error:
-        return _end(error, where)
+        return report_error(error, where)
     finally:
         ownership.close()
 
@@ -204,82 +194,13 @@ class _Files(NamedTuple):
     reload: Callable[[], Settings]
 
 
-class _Attempt:
-    """What a running node must release to start again after its store turns out to be corrupt."""
-
-    def __init__(self) -> None:
-        self.resources = ExitStack()
-        self.is_stopping = False
-
-
-def _serve_and_rebuild(settings: Settings, serve: Callable[[Settings, _Attempt], int]) -> int:
-    """Call `serve`, and again after corruption that requires a new store (see `rebuild`)."""
-    restarts = 0
-    while True:
-        attempt = _Attempt()
-        try:
-            return serve(
-                rebuild.effective_settings(site_seeds.effective_settings(settings)), attempt
-            )
-        except StoreDamaged as error:
-            rebuild.begin(settings.data_dir, error)
-        except StoreCorrupt as error:
-            restarts += 1
-            if attempt.is_stopping or restarts > CORRUPTION_RESTARTS_MAX:
-                raise
-            log.error(f"{error}. Stopped serving, to check the store")
-        attempt.resources.close()
-        gc.unfreeze()
-
-
-def _serve(
-    files: _Files,
-    wake: int,
-    exit_with_stdin: bool,
-    tries: int,
-    settings: Settings,
-    attempt: _Attempt,
-) -> int:
-    """Run the node once it has an address and its ports, and again if the address changes."""
-    stops = [wake, 0] if exit_with_stdin else [wake]
-    memory = MemoryStore() if settings.durability == "memory" else None  # survives such a change
-    with closing(Discovery(settings)) as discovery:
-        while address := _await_address(discovery, stops):
-            try:
-                if (code := _run(discovery, address, files, stops, memory, attempt)) is not None:
-                    return code
-            except StartError as error:
-                tries -= 1
-                if not tries or not is_address_error(error):
-                    raise
-                log.error(f"{error}. Trying again; press Ctrl-C to stop")
-                resolved = discovery.settings_at(address)
-                addresses = [resolved.bound(resolved.client), resolved.bound(resolved.peer)]
-                addresses += [settings.metrics] if settings.metrics is not None else []
-                if not ports.wait(addresses, wake, lambda: _stop_requested(wake)):
-                    break
-    return STOPPED
-
-
-def _await_address(discovery: Discovery, stops: list[int]) -> str:
-    """Wait for the node's IP address. Returns "" if the node is stopped first."""
-    log_at = time.monotonic() + 1
-    while not (address := discovery.own_address()):
-        if any(map(_stop_requested, select.select(stops, [], [], ADDRESS_POLL_S)[0])):
-            break
-        if time.monotonic() >= log_at:
-            log_at += ADDRESS_LOG_S
-            log.warning(f"waiting for an address: {discovery.why_no_address()}")
-    return address
-
-
 def _run(
-    discovery: Discovery,
-    address: str,
     files: _Files,
     stops: list[int],
+    discovery: Discovery,
+    address: str,
     memory: Store | None,
-    attempt: _Attempt,
+    attempt: Attempt,
 ) -> int | None:
     """Run the node at one IP address. Returns the exit code, or None if the address changed."""
     settings = with_current_secret(discovery.settings_at(address))
@@ -290,9 +211,9 @@ def _run(
     http = None
     if settings.metrics is not None:
         http = resources.enter_context(closing(HttpProcess(settings.name, settings.metrics)))
-    store = memory or _open_store(settings, resources)
+    store = memory or open_node_store(settings, resources)
     table = _cache_table(settings, resources)
-    node = _make_node(settings, store, table)
+    node = make_node(settings, store, table)
     if memory is None:
         launch_detection.record(settings.data_dir, settings.launch)
     settings = replace(settings, config=node.config)
@@ -317,7 +238,7 @@ def _run(
         resources.pop_all()
 
     def begin_backup(order: backup.BackupOrder) -> backup.Finish:
-        return _begin_backup(store, settings, files.path, node, order, rotation.secret)
+        return begin_backup(store, settings, files.path, node, order, rotation.secret)
 
     server = Server(settings, node, watch, begin_backup, timing, lineage=node.lineage, store=store)
     server.prefetcher = Prefetcher(node, store) if isinstance(store, DiskStore) else None
@@ -365,7 +286,7 @@ def _watch_syncs(store: DiskStore, finish: Callable[[], None]) -> dict[int, Call
     return {syncer.descriptor: on_signal}
 
 
-def _begin_backup(
+def begin_backup(
     store: Store,
     settings: Settings,
     path: Path,
@@ -456,7 +377,7 @@ def _process_status(server: Server) -> reports.ProcessStatus:
     }
 
 
-def _open_store(settings: Settings, resources: ExitStack) -> Store:
+def open_node_store(settings: Settings, resources: ExitStack) -> Store:
     store = open_store(
         settings.data_dir,
         settings.durability,
@@ -482,7 +403,7 @@ def _cache_table(settings: Settings, resources: ExitStack) -> CacheTable | None:
     return resources.enter_context(closing(CacheTable(Path(path), settings.client.port)))
 
 
-def _make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
+def make_node(settings: Settings, store: Store, table: CacheTable | None = None) -> Node:
     if isinstance(store, DiskStore):
         store.allow_read_ahead()
     if table is not None:
@@ -528,7 +449,7 @@ def _announce(settings: Settings, engine: str) -> None:
     line = {"ready": True, "node": settings.name, **addresses, "pid": os.getpid()}
     with suppress(OSError):  # a closed stdout is no reason to stop serving
         print(json.dumps(line), flush=True)
-    _notify_systemd("READY=1")
+    systemd.notify("READY=1")
     storage = {"durability": settings.durability, "engine": engine}
     log.info("serving", extra={"data": addresses | storage})
 
@@ -540,50 +461,15 @@ def _announce_stop(was_duplicate: bool) -> None:
         if was_duplicate
         else "stopping"
     )
-    _notify_systemd("STOPPING=1")
+    systemd.notify("STOPPING=1")
 
 
-def _notify_systemd(state: str) -> None:
-    """Notify systemd if it asked for notifications (Type=notify); see sd_notify(3)."""
-    address = os.environ.get("NOTIFY_SOCKET")
-    if address:
-        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
-            manager.sendto(state.encode(), address.replace("@", "\0", 1))
-
-
-def _catch_signals() -> int:
-    """Return a descriptor that becomes readable on the first stop signal.
-
-    A flag would be noticed a poll late if it were set between its test and the poll.
-    """
-    reader, writer = os.pipe()
-    os.set_blocking(reader, False)
-    os.set_blocking(writer, False)
-    signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
-    for number in STOP_SIGNALS:
-        signal.signal(number, _ignore_signal)
-    return reader
-
-
-def _ignore_signal(number: int, frame: FrameType | None) -> None:
-    """Do nothing: the signal is reported through the wakeup pipe."""
-
-
-def _stop(lifecycle: Lifecycle, attempt: _Attempt, descriptor: int) -> None:
-    if _stop_requested(descriptor):
+def _stop(lifecycle: Lifecycle, attempt: Attempt, descriptor: int) -> None:
+    if stop_requested(descriptor):
         attempt.is_stopping = True
         lifecycle.stop(monotonic_ms())
         # The drain may be longer than the unit's TimeoutStopSec.
-        _notify_systemd(f"EXTEND_TIMEOUT_USEC={(lifecycle.drain_ms + CLOSE_MS) * 1000}")
-
-
-def _stop_requested(descriptor: int) -> bool:
-    with suppress(BlockingIOError):
-        data = os.read(descriptor, 4096)
-        # On stdin, only end of file matters. In the signal pipe, only stop signals do, because a
-        # profiler's timer writes to it as well.
-        return not data if descriptor == 0 else any(number in STOP_SIGNALS for number in data)
-    return False
+        systemd.notify(f"EXTEND_TIMEOUT_USEC={(lifecycle.drain_ms + CLOSE_MS) * 1000}")
 
 
 def _tune_gc() -> None:
@@ -595,37 +481,3 @@ def _tune_gc() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(20_000, 20, 50)
-
-
-def _end(error: Exception, where: Path) -> int:
-    """Report a startup error and return the exit code. After a runtime error, exit here."""
-    problem = disk_problem(error) or ownership_problem(error, where)
-    if isinstance(error, StoreFailed):
-        _die(
-            "the store failed; the uncommitted writes were not acknowledged", error, where, problem
-        )
-    if isinstance(error, MemoryError):
-        problem = "out of memory: raise the memory limit, or lower tuning.pending_bytes_max"
-    elif isinstance(error, OSError) and error.filename and not problem:
-        problem = f"cannot access {error.filename}: {error.strerror}"
-    if not isinstance(error, ConfigError | StartError | StoreError):
-        bug = "internal error (a bug): exiting because the node's state is unknown"
-        _die("the node cannot continue" if problem else bug, error, where, problem)
-    if problem and not isinstance(error, StoreError):  # the error names its file or port
-        return _print_error(f"{error} ({problem})", exit_code(error))
-    return _print_error(
-        f"cannot use {where}: {problem}" if problem else str(error), exit_code(error)
-    )
-
-
-def _print_error(message: str, code: int = REFUSED) -> int:
-    print(f"dynamo: {message}", file=sys.stderr, flush=True)
-    return code
-
-
-def _die(message: str, error: BaseException, where: Path, problem: str) -> NoReturn:
-    if problem:  # a traceback would only obscure the advice
-        log.critical(f"{message}. {where}: {problem}")
-    else:
-        log.critical(message, exc_info=error)
-    log_queue.exit_now(FAILED)

@@ -56,11 +56,11 @@ class Machine:
         disk_store._stopped.pop(os.path.realpath(self.settings.data_dir), None)  # a new process
         self._resources = ExitStack()
         settings = rebuild.effective_settings(site_seeds.effective_settings(load(self.file, {})))
-        self._store = main._open_store(settings, self._resources)
-        node = main._make_node(settings, self._store)
+        self._store = main.open_node_store(settings, self._resources)
+        node = main.make_node(settings, self._store)
         self.settings = settings = replace(settings, config=node.config)
         self._runner = BackupRunner(
-            partial(main._begin_backup, self._store, settings, self.file, node)
+            partial(main.begin_backup, self._store, settings, self.file, node)
         )
         self._download = BackupDownload(settings, self._runner, node.cluster.turn, self._store)
         self._peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)

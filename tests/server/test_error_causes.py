@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo.net.key_files import SecretFileError, write_secret
-from dynamo.server import main
+from dynamo.server import fatal_errors
 from dynamo.server.backups import writing as backup
 from dynamo.server.config import ConfigError
 from dynamo.storage import StoreError, StoreMismatch, open_store
@@ -60,12 +60,12 @@ def test_the_environment_is_not_reported_as_a_bug(tmp_path, monkeypatch, error, 
     def die(sentence, error, where, trouble):
         raise SystemExit(f"{sentence}: {trouble}")
 
-    monkeypatch.setattr(main, "_die", die)
+    monkeypatch.setattr(fatal_errors, "_die", die)
     with pytest.raises(SystemExit, match=f"cannot continue.*{cause}"):
-        main._end(error, tmp_path)
+        fatal_errors.report_error(error, tmp_path)
 
 
 def test_a_full_disk_is_reported_for_the_file_that_failed(tmp_path, capsys):
     error = ConfigError("cannot create /keys/secret: No space left on device")
-    assert main._end(error, tmp_path / "node.toml") == 1
+    assert fatal_errors.report_error(error, tmp_path / "node.toml") == 1
     assert "/keys/secret" in capsys.readouterr().err

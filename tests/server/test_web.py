@@ -353,9 +353,9 @@ def test_open_metrics_flag_does_not_imply_insecure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flag: str
 ):
     seen: list[Any] = []
-    serve = "dynamo.server.main._serve_and_rebuild"
+    serve = "dynamo.server.main.serve_and_rebuild"
     monkeypatch.setattr(serve, lambda settings, *rest: seen.append(settings))
-    monkeypatch.setattr("dynamo.server.main._catch_signals", lambda: -1)
+    monkeypatch.setattr("dynamo.server.main.catch_signals", lambda: -1)
     monkeypatch.setattr("dynamo.server.main.logs.setup", lambda *about: None)
     file = tmp_path / "n1.toml"
     mine = 'name="n1"\nclient="{0}:7001"\npeer="{0}:7101"\n'

@@ -10,7 +10,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.server.config import load
 from dynamo.server.loop import Server
-from dynamo.server.main import _make_node
+from dynamo.server.main import make_node
 from dynamo.storage.memory import MemoryStore
 from tests.shortcuts.paths import KEYS, on_each_read_path, on_each_write_path
 from tests.support.ports import port_ranges
@@ -36,7 +36,7 @@ class SecureThreads:
 
     def _start(self, name, resources):
         settings = load(self.directory / f"{name}.toml", {"DYNAMO_CLUSTER_PARTITIONS": "1"})
-        node = _make_node(settings, MemoryStore())
+        node = make_node(settings, MemoryStore())
         server = Server(settings, node)
         resources.callback(server.close)
         server.open()
