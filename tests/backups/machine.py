@@ -16,7 +16,7 @@ from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, decode_hint
-from dynamo.server import main
+from dynamo.server import parts
 from dynamo.server.backups.download import BackupDownload
 from dynamo.server.backups.writing import BackupRunner
 from dynamo.server.config import load
@@ -56,11 +56,11 @@ class Machine:
         disk_store._stopped.pop(os.path.realpath(self.settings.data_dir), None)  # a new process
         self._resources = ExitStack()
         settings = rebuild.effective_settings(site_seeds.effective_settings(load(self.file, {})))
-        self._store = main.open_node_store(settings, self._resources)
-        node = main.make_node(settings, self._store)
+        self._store = parts.open_node_store(settings, self._resources)
+        node = parts.make_node(settings, self._store)
         self.settings = settings = replace(settings, config=node.config)
         self._runner = BackupRunner(
-            partial(main.begin_backup, self._store, settings, self.file, node)
+            partial(parts.begin_backup, self._store, settings, self.file, node)
         )
         self._download = BackupDownload(settings, self._runner, node.cluster.turn, self._store)
         self._peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)

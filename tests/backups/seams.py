@@ -22,7 +22,7 @@ from dynamo.admin.transport import AdminTransport, _Response
 from dynamo.backups import check as backup_check
 from dynamo.backups import parallel
 from dynamo.net import tcp_probe
-from dynamo.server import clock, main
+from dynamo.server import clock, parts
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
 from dynamo.server.backups.manifest import BackupError
@@ -56,7 +56,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     """Apply all replacements. No command opens a connection afterwards."""
     _install_clocks(monkeypatch)
     seeded = SimpleNamespace(Random=lambda _: random.Random(_rings[-1].rng.random()))
-    monkeypatch.setattr(main, "random", seeded)
+    monkeypatch.setattr(parts, "random", seeded)
     run_ids = SimpleNamespace(urandom=lambda size: _rings[-1].rng.randbytes(size))
     monkeypatch.setattr("dynamo.admin.backup.os", run_ids)
     monkeypatch.setattr(backup, "verify_draft", _verify_draft)

@@ -1008,6 +1008,7 @@ def test_node_refuses_to_run_under_python_o(start: Callable[..., Process]) -> No
 FAILING = """
 import sys
 from dynamo.server import main as server
+from dynamo.server import parts
 from dynamo.storage import MemoryStore
 
 store = MemoryStore()
@@ -1020,7 +1021,7 @@ def then_fail(settings, engine):
     announce(settings, engine)
     store.disk_fails = True
 
-server.open_store, server._announce = failing, then_fail
+parts.open_store, server._announce = failing, then_fail
 from dynamo.__main__ import main
 sys.exit(main(["node", "start", *sys.argv[1:]]))
 """

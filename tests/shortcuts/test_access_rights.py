@@ -10,7 +10,7 @@ import dynamo
 from dynamo.cli.main import main
 from dynamo.server.config import load
 from dynamo.server.loop import Server
-from dynamo.server.main import make_node
+from dynamo.server.parts import make_node
 from dynamo.storage.memory import MemoryStore
 from tests.shortcuts.paths import KEYS, on_each_read_path, on_each_write_path
 from tests.support.ports import port_ranges
