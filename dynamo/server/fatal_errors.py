@@ -9,18 +9,9 @@ from typing import NoReturn
 
 from dynamo import log_queue
 from dynamo.server.config import ConfigError
-from dynamo.server.exit_codes import (
-    FAILED,
-    REFUSED,
-    disk_problem,
-    exit_code,
-    ownership_problem,
-)
+from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code, ownership_problem
 from dynamo.server.network.sockets import StartError
-from dynamo.storage import (
-    StoreError,
-    StoreFailed,
-)
+from dynamo.storage import StoreError, StoreFailed
 
 log = logging.getLogger("dynamo.server")
 

@@ -47,11 +47,7 @@ from dynamo.ownership import (
 from dynamo.server import systemd
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings, load
-from dynamo.server.exit_codes import (
-    FAILED,
-    REFUSED,
-    STOPPED,
-)
+from dynamo.server.exit_codes import FAILED, REFUSED, STOPPED
 from dynamo.server.fatal_errors import print_error, report_error
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.monitoring import logs
@@ -65,10 +61,7 @@ from dynamo.server.startup import launch_detection
 from dynamo.server.startup.memory_pid import record_pid
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.server.upkeep import Upkeep
-from dynamo.storage import (
-    Store,
-    StoreDisplaced,
-)
+from dynamo.storage import Store, StoreDisplaced
 from dynamo.storage.locking import LOCK_FILE
 
 log = logging.getLogger("dynamo.server")

@@ -42,10 +42,7 @@ from dynamo.server.startup import launch_detection, site_seeds
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.server.upkeep import Upkeep
-from dynamo.storage import (
-    Store,
-    open_store,
-)
+from dynamo.storage import Store, open_store
 from dynamo.storage.disk_store import DiskStore
 
 log = logging.getLogger("dynamo.server")

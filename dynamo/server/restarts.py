@@ -14,21 +14,13 @@ from contextlib import ExitStack, closing
 
 from dynamo.server.config import Settings
 from dynamo.server.disk import rebuild
-from dynamo.server.exit_codes import (
-    STOPPED,
-    is_address_error,
-)
+from dynamo.server.exit_codes import STOPPED, is_address_error
 from dynamo.server.network import ports
 from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
 from dynamo.server.signals import stop_requested
 from dynamo.server.startup import site_seeds
-from dynamo.storage import (
-    MemoryStore,
-    Store,
-    StoreCorrupt,
-    StoreDamaged,
-)
+from dynamo.storage import MemoryStore, Store, StoreCorrupt, StoreDamaged
 
 log = logging.getLogger("dynamo.server")
 
@@ -44,8 +36,8 @@ class Attempt:
         self.is_stopping = False
 
 
-# Runs the node at an IP address, with the store of an in-memory node. Returns the exit code, or None
-# if the address has changed.
+# Runs the node at an IP address, with the store of an in-memory node. Returns the exit code, or
+# None if the address has changed.
 RunNode = Callable[[Discovery, str, Store | None, Attempt], int | None]
 
 

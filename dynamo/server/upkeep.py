@@ -15,9 +15,7 @@ from dynamo.server.security.secret_rotation import SecretRotation
 from dynamo.server.startup import site_seeds
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
-from dynamo.storage import (
-    Store,
-)
+from dynamo.storage import Store
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE
 

@@ -130,7 +130,7 @@ class DiskReserve:
         return default_reserve(disk_size) if self._reserve_bytes is None else self._reserve_bytes
 
 
-@lru_cache
+@lru_cache  # called for every batch
 def default_reserve(disk_bytes: int) -> int:
     """The free space that a store keeps on a disk of this size."""
     return min(RESERVE_BYTES, int(disk_bytes * RESERVE_SHARE))
