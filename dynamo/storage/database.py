@@ -28,7 +28,7 @@ from rocksdict import (
 from dynamo.storage.contract import CACHE_BYTES
 from dynamo.storage.failures import SPARE_BYTES
 from dynamo.storage.repair.bit_flips import repair_log
-from dynamo.storage.reserve import RESERVE_BYTES, default_reserve
+from dynamo.storage.space_policy import RESERVE_BYTES, default_reserve
 
 # Several nodes share a machine in `local` and in tests, so each uses little memory: at most three
 # memtables and the block cache, 128 MiB. A flush stalls concurrent commits for a few ms. In four

@@ -4,7 +4,7 @@ disk_format      the keys on disk, and the directory's owner
 write_buffer     the open batch
 log_sync         when and in which thread the log is synced
 prefetched_rows  rows that threads have read from a slow disk
-reserve          the free space that the store keeps
+space_policy     the free space that the store keeps
 runs             how the last run ended
 losses           key ranges lost to corruption
 displacement     whether another program has replaced the directory
@@ -54,8 +54,8 @@ from dynamo.storage.losses import METADATA_SPACES, Losses, LossListener
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
-from dynamo.storage.reserve import DiskReserve
 from dynamo.storage.runs import StoreRun
+from dynamo.storage.space_policy import SpacePolicy
 from dynamo.storage.thread_pool import ThreadPool
 from dynamo.storage.write_buffer import WriteBuffer
 
@@ -124,7 +124,7 @@ class DiskStore(ABC):
         self.loader: Loader | None = None
         self._disk_loader: DiskLoader | None = None
         self._ballast = Ballast(path)
-        self._reserve = DiskReserve(path, reserve_bytes, self._buffer, self._ballast)
+        self._reserve = SpacePolicy(path, reserve_bytes, self._buffer, self._ballast)
         try:
             if self._reserve.is_exhausted:
                 self._ballast.release()

@@ -17,7 +17,7 @@ from dynamo.core.values.records import encode_record
 from dynamo.embedded.pidfile import until
 from dynamo.server.disk import prefetch
 from dynamo.server.disk.prefetch import BEHIND_MS, CLIENT_RESERVE, READS_PER_MESSAGE, Prefetcher
-from dynamo.storage import disk_store, open_store, reserve
+from dynamo.storage import disk_store, open_store, space_policy
 from dynamo.storage.prefetched_rows import SUBMITTED_MAX, UNCACHED
 from dynamo.storage.read_speed import KEPT_S, SLOW_READS, TEST_S_MAX
 from tests.nemesis.machines import Machines, preloaded
@@ -136,7 +136,7 @@ def test_step_hands_over_its_remaining_messages_once_reads_turn_out_to_be_slow(r
     rig.turn()
     assert not rig.prefetcher.is_active
     monkeypatch.setattr(disk_store, "perf_counter", lambda: rig.disk.now_s)
-    monkeypatch.setattr(reserve, "perf_counter", lambda: rig.disk.now_s)
+    monkeypatch.setattr(space_policy, "perf_counter", lambda: rig.disk.now_s)
     monkeypatch.setattr(rig.store, "_read", lambda key: rig.disk.read(0.001))
     handler = (lambda client, get, _: rig.store.get(OBJECTS, row(get.req)), True, False)
     rig.node._client_handlers[m.Get] = handler

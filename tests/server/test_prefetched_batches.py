@@ -15,7 +15,7 @@ from dynamo.core.node import Node
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.server.disk.prefetch import Prefetcher
-from dynamo.storage import disk_store, open_store, reserve
+from dynamo.storage import disk_store, open_store, space_policy
 from dynamo.storage.prefetched_rows import UNCACHED
 from dynamo.storage.read_speed import SLOW_READS
 from tests.support.manual_ring import CLUSTER, ManualRing
@@ -39,7 +39,7 @@ class DiskRing(ManualRing):
         monkeypatch.setattr("dynamo.core.coordinator.failback.FAILBACK_MS", 0)
         self.disk = FakeDisk(monkeypatch)
         monkeypatch.setattr(disk_store, "perf_counter", lambda: self.disk.now_s)
-        monkeypatch.setattr(reserve, "perf_counter", lambda: self.disk.now_s)
+        monkeypatch.setattr(space_policy, "perf_counter", lambda: self.disk.now_s)
         self.slow = ManualRing(2, partitions=1).owners()[role]
         self.store = open_store(tmp_path, "fsync", "ring", self.slow, cache_bytes=64 << 10)
         self.store._read_cached = lambda key: None if is_cached(key) else UNCACHED

@@ -13,7 +13,7 @@ import pytest
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.storage import StoreFailed, failures, open_store
 from dynamo.storage.ballast import BALLAST_FILE, Ballast
-from dynamo.storage.reserve import default_reserve
+from dynamo.storage.space_policy import default_reserve
 from tests.support.engines import on_each_engine
 from tests.support.gateway import until
 from tests.support.small_disks import fill, small_disk

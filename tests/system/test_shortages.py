@@ -26,7 +26,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.server import config
 from dynamo.server.startup.memory_check import needed_bytes
-from dynamo.storage.reserve import default_reserve
+from dynamo.storage.space_policy import default_reserve
 from tests.support.commands import Out, run_text
 from tests.support.engines import ENGINES
 from tests.support.mixed_load import CALLS, DELETES, PUTS, SMALL_BYTES, MixedLoad

@@ -16,7 +16,7 @@ from typing import Protocol, runtime_checkable
 from dynamo.core.base import reports
 from dynamo.fsync import sync_descriptor
 from dynamo.server.backups.manifest import BackupError
-from dynamo.storage.reserve import default_reserve
+from dynamo.storage.space_policy import default_reserve
 
 COPY_BYTES = 1 << 20  # between two checks
 RESERVE_FACTOR = 1.5  # leaves room for the writes that arrive during a copy

@@ -12,7 +12,7 @@ from dynamo.core.node import Node
 from dynamo.server.disk.forecast import DiskHistory, Sample
 from dynamo.server.disk.reclaim import StoreFiles
 from dynamo.storage.engines import SQLITE
-from dynamo.storage.reserve import default_reserve
+from dynamo.storage.space_policy import default_reserve
 
 SAMPLE_MS = 500
 ROOMS_KEPT = 20

@@ -37,7 +37,7 @@ from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.loader import Cursor
 from dynamo.storage.locking import locked, prepare_directory
-from dynamo.storage.reserve import BALLAST_BYTES
+from dynamo.storage.space_policy import BALLAST_BYTES
 from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
 from dynamo.storage.sqlite.connections import ReadConnections

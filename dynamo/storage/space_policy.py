@@ -31,7 +31,7 @@ SPACE_CHECK_S = 0.02  # how long `can_write` relies on a disk that was above its
 HasRoom = Callable[[int, int], bool]  # takes the free bytes and the reserve
 
 
-class DiskReserve:
+class SpacePolicy:
     """The free space that a store keeps on its disk."""
 
     def __init__(
