@@ -9,10 +9,10 @@ import sys
 import pytest
 
 import dynamo
-from dynamo.fsync import sync_descriptor
 from dynamo.merge import greatest
+from dynamo.osutil.fsync import sync_descriptor
+from dynamo.osutil.textfile import EncodingError, decode_text
 from dynamo.testing import FakeClient, Ring
-from dynamo.textfile import EncodingError, decode_text
 
 
 def test_public_names_resolve_and_unknown_names_raise() -> None:

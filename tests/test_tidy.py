@@ -78,10 +78,7 @@ BELOW = {
     "core": "",
 }
 # Modules that import no layer, which every layer but the core may use.
-LEAVES = (
-    *("dynamo._import_hooks", "dynamo.fsync", "dynamo.ownership"),
-    *("dynamo.log_queue", "dynamo.sources", "dynamo.textfile"),
-)
+LEAVES = ("dynamo._import_hooks", "dynamo.osutil", "dynamo.sources")
 # The import hooks load the aliases when an old path or name is used.
 HOOK = ("dynamo._import_hooks", "dynamo._compat.moved")
 # Runs real clients on a simulated ring, so it needs threads, the whole client and the errors of
@@ -217,7 +214,7 @@ def upward_imports(modules: Sources) -> list[str]:
             theirs = layer(other)
             if other.split(".")[0] != "dynamo" or theirs == mine or theirs in layers_below(mine):
                 continue
-            if (other in LEAVES and mine != "core") or (name, other) == HOOK:
+            if (other.startswith(LEAVES) and mine != "core") or (name, other) == HOOK:
                 continue
             if name.startswith(HARNESS) and theirs in ("client", "admin"):
                 continue
@@ -620,7 +617,7 @@ def test_a_small_tidy_project_passes(rule: Callable[[Sources], list[str]]) -> No
         ("dynamo.client.session", "import dynamo.storage"),
         ("dynamo.admin", "import dynamo.server"),
         ("dynamo.gateway", "import dynamo.admin"),
-        ("dynamo.core.b", "import dynamo.textfile"),
+        ("dynamo.core.b", "import dynamo.osutil.textfile"),
         ("dynamo.unlisted", "import dynamo.core"),
         ("dynamo.cli", "import dynamo._compat.legacy"),
         *(

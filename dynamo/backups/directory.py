@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 
 from dynamo.core.base import reports
-from dynamo.fsync import make_directory, sync, write_synced
+from dynamo.osutil.fsync import make_directory, sync, write_synced
 from dynamo.server.backups.manifest import DATA, PART, BackupError, CannotCheck, read_manifest
 
 FILE_NAME = re.compile(rf"({DATA}/)?\w[\w.-]*")  # of a file in a part

@@ -40,8 +40,8 @@ from dynamo.backups.sets import read_states
 from dynamo.backups.stored import Retention
 from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
-from dynamo.fsync import make_directory
-from dynamo.ownership import acting_as, check_links, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, owner_of
+from dynamo.osutil.fsync import make_directory
 from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,

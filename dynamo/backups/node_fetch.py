@@ -25,8 +25,8 @@ from dynamo.backups.parallel import RateLimit, wait_for_limits
 from dynamo.backups.reuse import EarlierTables
 from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
-from dynamo.fsync import sync, write_synced
 from dynamo.net.addresses import Address
+from dynamo.osutil.fsync import sync, write_synced
 from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.download import READ_BYTES_MAX
 from dynamo.server.backups.manifest import DATA, MANIFEST, BackupError

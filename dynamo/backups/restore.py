@@ -19,7 +19,7 @@ from pathlib import Path
 from shlex import quote
 
 from dynamo.core.base import reports
-from dynamo.fsync import make_directory, sync, write_synced
+from dynamo.osutil.fsync import make_directory, sync, write_synced
 from dynamo.server.backups.checksums import describe_file, drop_from_page_cache
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,

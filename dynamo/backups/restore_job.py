@@ -15,7 +15,7 @@ from dynamo.backups.restore_access import check_access
 from dynamo.backups.restore_duplicates import check_duplicates
 from dynamo.backups.salvage import salvage_store
 from dynamo.client.formatting import join_words
-from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, check_may_write, owner_of
 from dynamo.server.backups.manifest import (
     CONFIG_FILE,
     DATA,

@@ -21,7 +21,7 @@ from dynamo.backups.stored import (
     why_unexamined,
 )
 from dynamo.backups.table_checks import TableChecks
-from dynamo.fsync import write_synced
+from dynamo.osutil.fsync import write_synced
 from dynamo.server.backups.manifest import BackupError, CannotCheck
 
 

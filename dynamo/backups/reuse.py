@@ -15,7 +15,7 @@ from typing import NamedTuple
 from dynamo.backups import directory as parts
 from dynamo.backups.table_checks import TableChecks
 from dynamo.core.base import reports
-from dynamo.ownership import Owner
+from dynamo.osutil.file_owners import Owner
 from dynamo.server.backups.checksums import is_table
 from dynamo.server.backups.manifest import snapshot_ms
 from dynamo.storage.contract import is_machine_fault

@@ -15,8 +15,8 @@ from dynamo.client.formatting import join_words
 from dynamo.core.base import spaces
 from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.values.records import intact
-from dynamo.fsync import make_directory
-from dynamo.ownership import acting_as, check_links, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, owner_of
+from dynamo.osutil.fsync import make_directory
 
 if TYPE_CHECKING:
     from dynamo.storage.salvage import MissingRange, SalvageReader

@@ -27,8 +27,8 @@ from dynamo.client.calls.scan import Position
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster.ring import storage_key
-from dynamo.fsync import check_replaceable, sync, try_lock, write_synced
-from dynamo.ownership import check_links, inherit_access
+from dynamo.osutil.file_owners import check_links, inherit_access
+from dynamo.osutil.fsync import check_replaceable, sync, try_lock, write_synced
 
 CHUNK_BYTES = 1 << 20
 SUM_BYTES = 4

@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any
 
-from dynamo.fsync import sync_descriptor
+from dynamo.osutil.fsync import sync_descriptor
 
 GZIP_LEVEL = 6
 

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dynamo import log_queue, web
+from dynamo import web
 from dynamo.cli.common.shared import ALWAYS_AVAILABLE, DURATION, Shell, command
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
+from dynamo.osutil import log_queue
 
 if TYPE_CHECKING:
     from dynamo.gateway.access import Tokens

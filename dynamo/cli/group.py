@@ -115,7 +115,7 @@ def is_expected(error: Exception) -> bool:
     """Whether an error is caused by input or the environment rather than by a bug."""
     from dynamo.client.errors import DynamoError
     from dynamo.net.key_files import SecretFileError
-    from dynamo.ownership import OwnershipError
+    from dynamo.osutil.file_owners import OwnershipError
     from dynamo.server.config import ConfigError
     from dynamo.storage import StoreError
 

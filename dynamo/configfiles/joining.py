@@ -20,11 +20,11 @@ from dynamo.configfiles.inheritance import for_new_node, inheritance_notes
 from dynamo.configfiles.stored_settings import read_stored
 from dynamo.configfiles.templates import NodeFile, joiner_text
 from dynamo.core.cluster.hosts import host_zone
-from dynamo.fsync import make_directory
+from dynamo.osutil.fsync import make_directory
+from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.config import ConfigError, Settings, load, read_sections
 from dynamo.server.security.initial_keys import is_loopback
 from dynamo.server.security.key_generation import join_keys
-from dynamo.textfile import EncodingError, read_text
 
 
 class Joiners(NamedTuple):

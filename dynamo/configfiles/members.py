@@ -18,9 +18,9 @@ from dynamo.configfiles.inheritance import Inherited, for_new_node, for_same_nod
 from dynamo.configfiles.joining import known_peers, other_ring_url
 from dynamo.configfiles.stored_settings import read_stored
 from dynamo.configfiles.templates import NodeFile, joiner_text
+from dynamo.osutil.textfile import read_text
 from dynamo.server.config import ConfigError, NodeSection, Settings, load, read_sections
 from dynamo.server.security.initial_keys import ALL_NODES
-from dynamo.textfile import read_text
 
 
 class RewrittenMembers(NamedTuple):

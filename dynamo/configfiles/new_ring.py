@@ -18,10 +18,10 @@ from dynamo.configfiles.addresses import (
 from dynamo.configfiles.host_zones import initial_zones
 from dynamo.configfiles.templates import NewRing, NodeFile, founder_text, member_entry
 from dynamo.core.base.config import DEFAULT_SITE
-from dynamo.fsync import make_directory
+from dynamo.osutil.fsync import make_directory
+from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.config import Settings
 from dynamo.server.security.key_generation import new_ring_keys
-from dynamo.textfile import EncodingError, read_text
 
 COPIES = 3
 

@@ -15,12 +15,12 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.errors import Refused
 from dynamo.client.formatting import join_words
-from dynamo.fsync import write_synced, write_user_file
 from dynamo.net.tcp_probe import OPEN, probe_ports
-from dynamo.ownership import check_links
+from dynamo.osutil.file_owners import check_links
+from dynamo.osutil.fsync import write_synced, write_user_file
+from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.config import ConfigError, Settings, load
 from dynamo.storage.engines import engine_of
-from dynamo.textfile import EncodingError, read_text
 
 PROBE_S = 1.0
 

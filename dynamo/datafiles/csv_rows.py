@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from dynamo.datafiles import advice, cells, escapes
 from dynamo.datafiles.rows import DataFileError, ReadOptions, Row, find_field, stop_at, too_long
 from dynamo.datafiles.source import TextSource, has_invalid_bytes
-from dynamo.textfile import BOM
+from dynamo.osutil.textfile import BOM
 
 DELIMITERS = ",\t;|"
 SAMPLE_ROWS = 100

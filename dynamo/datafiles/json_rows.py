@@ -12,7 +12,7 @@ import msgspec
 from dynamo.datafiles import dialects
 from dynamo.datafiles.rows import DataFileError, Row, stop_at, too_long
 from dynamo.datafiles.source import TextSource, has_invalid_bytes
-from dynamo.textfile import BOM
+from dynamo.osutil.textfile import BOM
 
 CHUNK = 1 << 16
 EXPORTED_SIZE_MAX = 1 << 30

@@ -9,7 +9,7 @@ import zlib
 from typing import IO, Any
 
 from dynamo.datafiles.rows import DataFileError, Row
-from dynamo.textfile import BOM, detect_encoding
+from dynamo.osutil.textfile import BOM, detect_encoding
 
 HEAD_BYTES = 1 << 18  # examined to detect the encoding, format and header
 _OTHER_FORMATS = (

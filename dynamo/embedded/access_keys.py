@@ -11,7 +11,7 @@ from pathlib import Path
 from dynamo.client.errors import ConfigurationError
 from dynamo.embedded.copies import SECRET
 from dynamo.net.key_files import SecretFileError, make_private, read_secret, undo_fs_group
-from dynamo.ownership import file_uid
+from dynamo.osutil.file_owners import file_uid
 from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.security.key_generation import shared_secrets
 from dynamo.server.security.keyring import read_ring_file, update_client_keys

@@ -19,7 +19,7 @@ from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.cluster.ring import Member
 from dynamo.embedded.layout import HOST, NodeEntry
-from dynamo.fsync import update_synced
+from dynamo.osutil.fsync import update_synced
 from dynamo.storage.engines import engine_of
 from dynamo.storage.file_identity import identity_of, is_same
 

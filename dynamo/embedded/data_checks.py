@@ -8,7 +8,7 @@ from pathlib import Path
 from shlex import quote
 
 from dynamo.client.errors import ConfigurationError
-from dynamo.ownership import OwnershipError, check_may_write, chown_advice
+from dynamo.osutil.file_owners import OwnershipError, check_may_write, chown_advice
 from dynamo.storage.engines import ROCKSDB, conversion_commands, engine_of, is_rocksdb_installed
 
 DATA = "data"

@@ -19,7 +19,7 @@ from urllib.parse import quote
 from dynamo.client.errors import ConfigurationError
 from dynamo.core.base.config import SITES_MAX, Config, check_site_name
 from dynamo.embedded.pidfile import namespace
-from dynamo.fsync import update_synced
+from dynamo.osutil.fsync import update_synced
 from dynamo.server.config import unknown_name_error
 from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.storage.engines import AUTO, engine_of

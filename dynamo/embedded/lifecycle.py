@@ -42,8 +42,8 @@ from dynamo.embedded.processes import (
 )
 from dynamo.embedded.sharing import RingLease, members
 from dynamo.embedded.supervisor import Supervisor, log
-from dynamo.fsync import make_directory
 from dynamo.net.addresses import Address
+from dynamo.osutil.fsync import make_directory
 from dynamo.server.exit_codes import REFUSED
 from dynamo.storage.engines import engine_of
 

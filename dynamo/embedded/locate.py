@@ -17,7 +17,7 @@ from dynamo.client.protocol.ring_identity import RingId
 from dynamo.embedded import copies, layout
 from dynamo.embedded.access_keys import CLIENT_FILE
 from dynamo.embedded.pidfile import PidFile
-from dynamo.ownership import check_links
+from dynamo.osutil.file_owners import check_links
 from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import read_ring_file
 

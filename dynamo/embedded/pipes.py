@@ -20,7 +20,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo.embedded.pidfile import ACQUIRE_S, lock, until
-from dynamo.ownership import file_uid
+from dynamo.osutil.file_owners import file_uid
 
 
 class HoldersNotVisible(Exception):

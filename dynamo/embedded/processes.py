@@ -26,9 +26,9 @@ from typing import IO, Any
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.embedded import pidfile
 from dynamo.embedded.child_process import ChildProcess
-from dynamo.fsync import make_directory, update_synced
 from dynamo.net.addresses import Address
-from dynamo.ownership import acting_as, check_links, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, owner_of
+from dynamo.osutil.fsync import make_directory, update_synced
 from dynamo.server.cache_table import PATH_VARIABLE
 from dynamo.server.config import COLD_START_VARIABLE
 

@@ -27,7 +27,7 @@ from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
-from dynamo.ownership import acting_as, check_links, check_may_write, owner_of
+from dynamo.osutil.file_owners import acting_as, check_links, check_may_write, owner_of
 
 # The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S

@@ -17,7 +17,7 @@ from dynamo.client.drivers.sockets import read_key
 from dynamo.client.encoding.codec import Coder
 from dynamo.client.errors import ConfigurationError
 from dynamo.net.key_files import read_secret
-from dynamo.textfile import decode_text
+from dynamo.osutil.textfile import decode_text
 from dynamo.web.responses import HttpError
 
 TOKEN_CHARS_MIN = 32

@@ -18,8 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
-from dynamo.fsync import check_replaceable, write_synced
-from dynamo.textfile import decode_text
+from dynamo.osutil.fsync import check_replaceable, write_synced
+from dynamo.osutil.textfile import decode_text
 
 
 class SecretFileError(ValueError):

@@ -51,6 +51,7 @@ from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.net.launch import Launch
+from dynamo.osutil.textfile import EncodingError, read_text
 from dynamo.server.security.initial_keys import (
     ALL_NODES,
     check_loopback,
@@ -63,7 +64,6 @@ from dynamo.server.security.keyring import RingSecret, make_ring_secret, read_ri
 from dynamo.storage import DURABILITIES, ENGINES
 from dynamo.storage.contract import CACHE_BYTES
 from dynamo.storage.engines import engine_of
-from dynamo.textfile import EncodingError, read_text
 
 LOG_FORMATS = ("text", "json")
 LOG_LEVELS = ("debug", "info", "warning", "error")

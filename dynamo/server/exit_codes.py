@@ -13,7 +13,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from dynamo.ownership import chown_advice
+from dynamo.osutil.file_owners import chown_advice
 from dynamo.storage import StoreError, StoreUnusable
 
 STOPPED, FAILED, REFUSED = 0, 1, 2

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 from typing import NoReturn
 
-from dynamo import log_queue
+from dynamo.osutil import log_queue
 from dynamo.server.config import ConfigError
 from dynamo.server.exit_codes import FAILED, REFUSED, disk_problem, exit_code, ownership_problem
 from dynamo.server.network.sockets import StartError

@@ -33,10 +33,10 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo import log_queue
 from dynamo.net.descriptors import raise_descriptor_limit
 from dynamo.net.launch import MANUAL, PROGRAM, Launch
-from dynamo.ownership import (
+from dynamo.osutil import log_queue
+from dynamo.osutil.file_owners import (
     OwnershipError,
     acting_as,
     check_links,

@@ -14,12 +14,12 @@ from functools import partial
 from pathlib import Path
 from typing import cast
 
-from dynamo import log_queue
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
+from dynamo.osutil import log_queue
 from dynamo.server.backups import download as backup_download
 from dynamo.server.backups import writing as backup
 from dynamo.server.cache_table import PATH_VARIABLE, CacheTable, InvalidatingStore

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from rocksdict import DBRecoveryMode, Rdict
 
-from dynamo.fsync import replace_synced
+from dynamo.osutil.fsync import replace_synced
 from dynamo.storage.contract import (
     MACHINE_ERRORS,
     StoreDamaged,

@@ -15,7 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from shlex import quote
 
-from dynamo.fsync import update_synced
+from dynamo.osutil.fsync import update_synced
 from dynamo.storage.contract import StoreMismatch, StoreUnusable
 
 AUTO, ROCKSDB, SQLITE = "auto", "rocksdb", "sqlite"

@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from dynamo.ownership import file_uid
+from dynamo.osutil.file_owners import file_uid
 from dynamo.storage.file_identity import mount_id
 
 MARKER_DIR = Path("/dev/shm")

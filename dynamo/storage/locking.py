@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
-from dynamo.fsync import make_directory
-from dynamo.ownership import inherit_access
+from dynamo.osutil.file_owners import inherit_access
+from dynamo.osutil.fsync import make_directory
 from dynamo.storage.contract import StoreError, StoreLocked, StoreUnusable
 
 LOCK_FILE = "LOCK"

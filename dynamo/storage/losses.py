@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from dynamo.core.base import spaces
-from dynamo.fsync import write_synced
+from dynamo.osutil.fsync import write_synced
 
 LOSSES_FILE = "lost.json"
 # The spaces with store and ring metadata. A running node would not notice a loss in them.

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from dynamo.core.base import groups, spaces
-from dynamo.fsync import sync
+from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY, PREFIX, RUN_KEY, Changes, identity_row
 from dynamo.storage.engines import SQLITE, choose_engine, engine_of, record_engine

@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from dynamo.fsync import write_synced
+from dynamo.osutil.fsync import write_synced
 from dynamo.storage import failures
 from dynamo.storage.file_identity import identity_of, is_same
 

@@ -17,7 +17,7 @@ from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from socket import socket
 
-from dynamo import log_queue
+from dynamo.osutil import log_queue
 from dynamo.web.serving import SHUTDOWN_S, STOP_SIGNALS, ServerError
 
 CHECK_S = 0.2

@@ -15,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dynamo.datafiles import DataFileError, ReadOptions, Records, Row, json_rows, open_records
-from dynamo.textfile import EncodingError, decode_text
+from dynamo.osutil.textfile import EncodingError, decode_text
 
 pytestmark = pytest.mark.thorough
 

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo import fsync
 from dynamo.cli.main import main
 from dynamo.embedded import data_checks, layout
 from dynamo.embedded.pidfile import until
 from dynamo.integrations import connections
 from dynamo.integrations.django.cache import DynamoCache
+from dynamo.osutil import fsync
 from tests.support.engines import ENGINES, hide_rocksdict
 
 thorough = pytest.mark.thorough

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from dynamo import fsync
 from dynamo.core.base.spaces import OBJECTS
+from dynamo.osutil import fsync
 from dynamo.server.exit_codes import REFUSED, exit_code
 from dynamo.storage import (
     StoreCorrupt,

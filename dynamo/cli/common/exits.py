@@ -67,7 +67,7 @@ def of_error(error: BaseException) -> int:
             return code
     # Imported here: a command that succeeds needs nothing of the server.
     from dynamo.net.key_files import SecretFileError
-    from dynamo.ownership import OwnershipError
+    from dynamo.osutil.file_owners import OwnershipError
     from dynamo.server.config import ConfigError
 
     if isinstance(error, ConfigError | SecretFileError | OwnershipError):

@@ -61,7 +61,7 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
     membership = fetch_membership(shell.connection, survey)
     if svg is not None:
         from dynamo.cli.monitor.ringsvg import svg as drawn
-        from dynamo.fsync import write_user_file
+        from dynamo.osutil.fsync import write_user_file
 
         write_user_file(svg, drawn(*ringpicture.build_diagrams(survey, membership)))
     if shell.json:

@@ -23,7 +23,7 @@ from dynamo.cli.simulator.shared import (
 )
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import groups
-from dynamo.textfile import EncodingError, read_text
+from dynamo.osutil.textfile import EncodingError, read_text
 
 if TYPE_CHECKING:
     from dynamo.sim.campaigns.jobs import Job, Outcome

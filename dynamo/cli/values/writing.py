@@ -40,7 +40,7 @@ from dynamo.cli.values.reading import (
 )
 from dynamo.client.formatting import join_words, key_json, key_text, plural, value_json
 from dynamo.core.base.sort_keys import SortKey as Key
-from dynamo.textfile import EncodingError, decode_text
+from dynamo.osutil.textfile import EncodingError, decode_text
 
 if TYPE_CHECKING:
     from dynamo.client.api.blocking import Bucket

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from dynamo.fsync import write_synced
+from dynamo.osutil.fsync import write_synced
 
 FILE = "last-backup"  # in the data directory: Unix milliseconds. A backup does not include it
 

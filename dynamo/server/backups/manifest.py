@@ -10,8 +10,8 @@ from typing import TypedDict
 import msgspec
 
 from dynamo.core.base import reports
+from dynamo.osutil.textfile import read_text
 from dynamo.storage.contract import is_machine_fault
-from dynamo.textfile import read_text
 
 MANIFEST, DATA, CONFIG_FILE, SECRET = "backup.json", "data", "node.toml", "cluster.secret"
 RESTORED = "restored.json"  # in a restored data directory: when, and from which backup

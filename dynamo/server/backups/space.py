@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from dynamo.core.base import reports
-from dynamo.fsync import sync_descriptor
+from dynamo.osutil.fsync import sync_descriptor
 from dynamo.server.backups.manifest import BackupError
 from dynamo.storage.space_policy import default_reserve
 

@@ -41,7 +41,7 @@ import msgspec
 from dynamo.core.base import messages as m
 from dynamo.core.base import reports
 from dynamo.core.base.messages import INVALID, Message
-from dynamo.fsync import make_directory, sync, write_synced
+from dynamo.osutil.fsync import make_directory, sync, write_synced
 from dynamo.server.backups.checksums import TableChecksums, describe_file
 from dynamo.server.backups.destination import check_destination
 from dynamo.server.backups.manifest import (

@@ -20,7 +20,7 @@ import msgspec
 
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.cluster_state import ClusterState
-from dynamo.fsync import write_synced
+from dynamo.osutil.fsync import write_synced
 from dynamo.server.config import Settings
 from dynamo.storage import StoreDamaged
 from dynamo.storage.engines import SQLITE, engine_of

@@ -28,10 +28,10 @@ from dynamo.core.base.spaces import META, RING
 from dynamo.core.cluster import ring_clone
 from dynamo.core.cluster.ring import Member
 from dynamo.net.key_files import SecretFileError
+from dynamo.osutil.textfile import read_text
 from dynamo.server.config import ConfigError, NodeSection, Settings, parse_address
 from dynamo.server.security.keyring import ID_BYTES, SECRET_BYTES, RingSecret, read_ring_file
 from dynamo.storage.offline import read_space, reassign
-from dynamo.textfile import read_text
 
 CONNECT_S = 1.0
 CONNECTS_MAX = 32  # concurrent connection attempts

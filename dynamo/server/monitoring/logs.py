@@ -19,7 +19,7 @@ from logging.handlers import RotatingFileHandler
 from pathlib import Path
 from typing import Any, TextIO
 
-from dynamo import log_queue
+from dynamo.osutil import log_queue
 
 ROOT = "dynamo"
 AUDIT = "dynamo.audit"

@@ -22,7 +22,7 @@ import time
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from dynamo import log_queue
+from dynamo.osutil import log_queue
 from dynamo.server.monitoring.exposition import CONTENT_TYPE, aged, format_metrics
 
 CONNECTIONS_MAX = 32

@@ -7,8 +7,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from dynamo.fsync import make_directory
 from dynamo.net.key_files import SecretFileError, write_secret
+from dynamo.osutil.fsync import make_directory
 from dynamo.server.security.initial_keys import ALL_NODES, INITIAL_ADMIN
 from dynamo.server.security.keyring import (
     CLIENT,

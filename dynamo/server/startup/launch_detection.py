@@ -21,7 +21,6 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from dynamo.fsync import update_synced
 from dynamo.net.launch import (
     CONTAINER,
     KUBERNETES,
@@ -31,6 +30,7 @@ from dynamo.net.launch import (
     Launch,
     decode_launch,
 )
+from dynamo.osutil.fsync import update_synced
 from dynamo.server.config import Settings, is_fileless
 
 RECORD_FILE = "launch"

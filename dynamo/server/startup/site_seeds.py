@@ -21,7 +21,7 @@ import msgspec
 
 from dynamo.core.cluster.bootstrap import later_member_seeds, other_site_seeds
 from dynamo.core.node import Node
-from dynamo.fsync import update_synced
+from dynamo.osutil.fsync import update_synced
 from dynamo.server.config import ConfigError, Settings, parse_address
 from dynamo.server.security.initial_keys import is_loopback
 

@@ -24,7 +24,7 @@ from typing import BinaryIO, NamedTuple
 
 from rocksdict import Rdict
 
-from dynamo.fsync import replace_synced
+from dynamo.osutil.fsync import replace_synced
 from dynamo.storage.database import open_read_only
 from dynamo.storage.losses import Gap
 from dynamo.storage.repair.bit_flips import flipped_bit, masked, repair_log

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
-from dynamo.fsync import replace_synced, write_synced
+from dynamo.osutil.fsync import replace_synced, write_synced
 from dynamo.storage.contract import QUARANTINE_DIR
 from dynamo.storage.database import database_options
 from dynamo.storage.repair.bit_flips import is_truncated, record_starts

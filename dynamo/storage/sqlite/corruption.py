@@ -7,7 +7,7 @@ import shlex
 from contextlib import closing, suppress
 from pathlib import Path
 
-from dynamo.fsync import sync
+from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import QUARANTINE_DIR, StoreDamaged, StoreError
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked

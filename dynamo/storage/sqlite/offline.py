@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 from zlib import crc32
 
-from dynamo.fsync import sync
+from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import Row, StoreError
 from dynamo.storage.disk_format import PREFIX, Changes, upper_bound
 from dynamo.storage.engines import SQLITE, SQLITE_FILE

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from dynamo.fsync import sync, write_synced
+from dynamo.osutil.fsync import sync, write_synced
 from dynamo.storage.contract import StoreError
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.sqlite import database

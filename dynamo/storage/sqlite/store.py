@@ -24,7 +24,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
-from dynamo.fsync import sync, sync_data
+from dynamo.osutil.fsync import sync, sync_data
 from dynamo.storage.contract import (
     Page,
     StoreCorrupt,

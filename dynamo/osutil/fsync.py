@@ -1,7 +1,7 @@
 """File operations that survive a power failure.
 
 Use `write_synced` for a file that must be found after one, `replace_synced` if it is too large to
-hold in memory, and `make_directory` for its directory. For the owners of files, see `ownership`.
+hold in memory, and `make_directory` for its directory. See also `file_owners`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO
 
-from dynamo.ownership import check_links, inherit_access, is_root, owner_of
+from dynamo.osutil.file_owners import check_links, inherit_access, is_root, owner_of
 
 # Clients import this module on Windows, which has no `fcntl`.
 _fcntl = import_module("fcntl") if find_spec("fcntl") else None

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo import ownership
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
-from dynamo.ownership import Owner, acting_as, file_uid
+from dynamo.osutil import file_owners
+from dynamo.osutil.file_owners import Owner, acting_as, file_uid
 from dynamo.storage.engines import is_rocksdb_installed
 
 SERVICE, OTHER = 54321, 54322
@@ -185,13 +185,13 @@ def test_commands_of_root_leave_only_files_of_the_service(engine: str, home: Pat
 
 
 def test_another_user_may_use_a_shared_directory_without_data(home: Path, monkeypatch) -> None:
-    monkeypatch.setattr(ownership, "file_uid", lambda: OTHER)
+    monkeypatch.setattr(file_owners, "file_uid", lambda: OTHER)
     for name in (".gitkeep", "LOCK"):
-        ownership.check_may_write(home)
+        file_owners.check_may_write(home)
         (home / name).touch()
         os.chown(home / name, SERVICE, SERVICE)
-    with pytest.raises(ownership.OwnershipError):
-        ownership.check_may_write(home)
+    with pytest.raises(file_owners.OwnershipError):
+        file_owners.check_may_write(home)
 
 
 @pytest.mark.net

@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from dynamo import log_queue
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.embedded.processes import free_ports
-from dynamo.log_queue import DROPPED, LogQueue
 from dynamo.net.addresses import Address
+from dynamo.osutil import log_queue
+from dynamo.osutil.log_queue import DROPPED, LogQueue
 from tests.support.commands import Out, run_text
 
 PATIENCE_S = 60
@@ -93,7 +93,7 @@ def test_lines_that_a_full_disk_rejects_are_reported_once_it_has_room(
 ENDS = """
 import sys
 import threading
-from dynamo import log_queue
+from dynamo.osutil import log_queue
 from dynamo.server.monitoring import logs
 log_queue.EXIT_STALL_S = log_queue.EXIT_WAIT_S = 60
 log_queue.install()
