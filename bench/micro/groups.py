@@ -91,7 +91,7 @@ def repair_cost(keys: list[bytes]) -> str:
             obj = dvv.encode([(b"%012d" % number, 1, [(b"%016d" % number, 0, 1, 0, VALUE)])])
             for node in nodes[number == len(keys) // 2 :]:
                 node.replica.merge(partition_of_storage_key(row_key), row_key, obj, [])
-        nodes[0].exchange.hurry_all()
+        nodes[0].components.exchange.hurry_all()
         while nodes[0].replica.keys < len(keys):
             ring.advance(0.1)
         ring.advance(5)

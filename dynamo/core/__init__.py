@@ -4,7 +4,7 @@ The core uses no clock, socket, thread, global random state, `hash()` or set ord
 randomness are arguments, so the simulator can replay any history from a seed (N2).
 `tests/test_tidy.py` enforces this, and that each package imports only from those below it:
 
-    node          connects the components and runs a step
+    node          the step, which uses `components`, `inbox` and `background`
     admin         status queries and cluster changes
     rebalancing   moving partitions between nodes
     antientropy   syncing replicas with Merkle trees

@@ -45,9 +45,9 @@ import msgspec
 from dynamo.core.base.config import DEFAULT_SITE, Config
 from dynamo.core.base.credentials import NOT_SHOWN, looks_like_a_secret
 from dynamo.core.cluster.bootstrap import FOUNDERS_MAX
+from dynamo.core.cluster.cluster_identity import ClusterIdentity
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.ring import Member
-from dynamo.core.node import ClusterIdentity
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import KeyPair, SecretFileError
 from dynamo.net.launch import Launch

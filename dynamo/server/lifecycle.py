@@ -52,15 +52,15 @@ class Lifecycle:
             self.moved = self._discovery.own_address(self._address) not in ("", self._address)
             self.update_seeds()
             self._report_if_alone(now_ms)
-        return self.stopped or self.moved or self._node.duplicates.should_restart(now_ms)
+        return self.stopped or self.moved or self._node.components.duplicates.should_restart(now_ms)
 
     def update_seeds(self) -> None:
         """Pass the current seed addresses to the node."""
         if not self._settings.members:
             seeds = self._discovery.seeds()
             own = Address(self._address, self._settings.peer.port)
-            self._node.gossip.set_seeds([str(seed) for seed in seeds if seed != own])
-            self._node.bootstrap.resolving = bool(self._settings.seeds) and not seeds
+            self._node.components.gossip.set_seeds([str(seed) for seed in seeds if seed != own])
+            self._node.components.bootstrap.resolving = bool(self._settings.seeds) and not seeds
 
     def _report_if_alone(self, now_ms: int) -> None:
         """Warn if no peer has responded, and suggest causes.

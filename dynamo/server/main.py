@@ -175,7 +175,7 @@ def _serve(parts: NodeParts, upkeep: Upkeep) -> bool:
     _announce(settings, parts.store.engine)
     server.run(upkeep.poll, upkeep.reclaimer.wait_ms)
     server.finish_sync(wait=True)
-    return parts.node.duplicates.should_restart(monotonic_ms())
+    return parts.node.components.duplicates.should_restart(monotonic_ms())
 
 
 def _drain_if_requested(attempt: Attempt, descriptor: int, lifecycle: Lifecycle) -> None:

@@ -16,6 +16,7 @@ from typing import cast
 
 from dynamo.core.admin.usage import Usage
 from dynamo.core.base import reports
+from dynamo.core.base.node_context import ProcessInfo
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.node import Node
@@ -32,7 +33,7 @@ from dynamo.server.disk.reclaim import Reclaimer
 from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server
 from dynamo.server.monitoring.http_process import HttpProcess
-from dynamo.server.monitoring.metrics import NodeMetrics
+from dynamo.server.monitoring.metrics import NodeMetrics, build_fingerprint
 from dynamo.server.monitoring.timing import RequestStats
 from dynamo.server.network.discovery import Discovery
 from dynamo.server.network.sockets import StartError
@@ -136,21 +137,23 @@ class NodeParts:
     def _register_admin_requests(self, reclaimer: Reclaimer, disk_monitor: DiskMonitor) -> None:
         """These handlers depend on the node, so its constructor cannot take them."""
         node, server = self.node, self.server
-        usage = Usage(node.cluster, self.store, node.replica, node.visibility, node.read_ahead)
-        node.inspection.disk = disk_monitor.report
-        node.inspection.process = partial(_process_status, server)
-        node.inspection.handlers |= {
+        usage = Usage(
+            node.cluster, self.store, node.replica, node.components.visibility, node.read_ahead
+        )
+        node.components.inspection.disk = disk_monitor.report
+        node.components.inspection.process = partial(_process_status, server)
+        node.components.inspection.handlers |= {
             "metrics": self._metrics.report,
             "compact": reclaimer.request,
             "compaction": reclaimer.report,
             reports.SECRET: self.rotation.report,
         }
-        node.inspection.queries |= {
+        node.components.inspection.queries |= {
             "usage": usage.buckets,
             "top": usage.top,
             "hot": lambda match: server.hot_keys.report(bytes.fromhex(match), monotonic_ms()),
         }
-        node.changes.handlers[reports.SET_SECRET] = self.rotation.change
+        node.components.changes.handlers[reports.SET_SECRET] = self.rotation.change
 
     def _begin_backup(self, order: backup.BackupOrder) -> backup.Finish:
         secret = self.rotation.secret
@@ -207,6 +210,16 @@ def make_node(settings: Settings, store: Store, table: CacheTable | None = None)
         log.warning(mismatch)
     # Without initial access keys, a new ring would reject all nodes and clients.
     founders = settings.founders if settings.key is None or settings.ring_keys else ()
+    initial = settings.initial_names if founders == settings.founders else ()
+    process = ProcessInfo(
+        auth_mode=settings.auth_mode,
+        build=build_fingerprint(),
+        launch=settings.launch.encode() if settings.launch.manager else "",
+        configured={
+            "sole_founder": initial == (settings.name,),
+            "ignored_settings": fixed_settings.ignored(settings.config, config),
+        },
+    )
     node = Node(
         config,
         settings.me,
@@ -219,19 +232,13 @@ def make_node(settings: Settings, store: Store, table: CacheTable | None = None)
         settings.ring_keys,
         founders,
         cold_start=int(os.environ.pop(COLD_START_VARIABLE, 0)),  # valid for the first run only
+        process=process,
     )
     if founders != settings.founders and not node.cluster.confirmed:
         log.warning(
             "this node can join a ring but not create one, because node.key_file is not the "
             "nodes.key from dynamo keys init"
         )
-    initial = settings.initial_names if founders == settings.founders else ()
-    node.configured = {
-        "sole_founder": initial == (settings.name,),
-        "ignored_settings": fixed_settings.ignored(settings.config, config),
-    }
-    node.inspection.auth_mode = settings.auth_mode
-    node.gossip.launches.own = settings.launch.encode() if settings.launch.manager else ""
     return node
 
 
@@ -269,7 +276,7 @@ def begin_backup(
         "ring_version": node.table.version,
         "members": [name for name in node.table.members if node.cluster.is_member(name)],
         "lost_ms": node.latest_loss_ms,
-        "repairing": bool(node.loss_outcomes.view()["healing"]["arcs"]),
+        "repairing": bool(node.components.loss_outcomes.view()["healing"]["arcs"]),
         "incarnations": [x.hex() for x in node.replica.identity.incarnations],
     }
     ring_ms = node.detector.clocks.at(monotonic_ms(), time.time_ns() // 1_000_000)

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.thorough
 
 def survey_of(ring):
     hosts = ring.world.hosts
-    replies = {name: x.node.inspection.status() for name, x in hosts.items() if x.node}
+    replies = {name: x.node.components.inspection.status() for name, x in hosts.items() if x.node}
     addresses = {name: Address("127.0.0.1", at) for at, name in enumerate(hosts, 1)}
     owners = [ring.world.table.owners(partition) for partition in range(4)]
     config = ring.world.config
@@ -143,7 +143,7 @@ def test_the_advice_for_a_crashed_site_resumes_reads_until_it_has_synced(sites):
     assert 'with durability = "interval", a crash can lose' in health.sentence
     assert health.fix.endswith("dynamo repair serve-unsynced")
     for node in nodes:
-        node.changes.handlers["repair"]({"do": "serve-unsynced"})
+        node.components.changes.handlers["repair"]({"do": "serve-unsynced"})
     assert (kv["k"], kv.get("absent"), "k" in [x.key for x in kv.scan()]) == (1, None, True)
     assert health_of(sites).level == "degraded"
     assert "us" not in sites.status()["lag"]["eu"]
@@ -160,7 +160,7 @@ def test_a_site_that_lost_its_disks_while_cut_off_is_reported_and_cannot_be_over
     assert "site us: 100 % of the keys are unavailable" in health_of(sites).sentence
     assert not any(sites.status()["lag"].values())
     with pytest.raises(Refusal, match="started empty"):
-        nodes[0].changes.handlers["repair"]({"do": "serve-unsynced"})
+        nodes[0].components.changes.handlers["repair"]({"do": "serve-unsynced"})
 
 
 @pytest.mark.heavy
@@ -173,7 +173,7 @@ def test_the_lag_is_unknown_while_the_target_site_refills():
         restart_us(ring, ring.wipe)
         assert survey_of(ring).unsynced()
         assert "us" not in ring.status()["lag"]["eu"]
-        assert "us" not in ring.world.hosts["n1"].node.site_lag.report()["sites"]["eu"]
+        assert "us" not in ring.world.hosts["n1"].node.components.site_lag.report()["sites"]["eu"]
         ring.wait_converged(600)
         ring.advance(5)
         assert ring.status()["lag"]["eu"]["us"] < 5

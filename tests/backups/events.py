@@ -91,7 +91,7 @@ class RingEvents:
             self._secret.update(file)
         identity = identity_of("dynamo", self._secret)
         for node in self.ring.nodes.values():
-            node.visibility.use_secrets(identity.secret, identity.other_secret)
+            node.components.visibility.use_secrets(identity.secret, identity.other_secret)
         return f"{phases} phases"
 
     # --- ring changes -----------------------------------------------------------------------------

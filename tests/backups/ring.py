@@ -163,7 +163,10 @@ class VirtualRing:
         return bool(nodes) and all(
             node.hints.empty
             and node.cluster.target_members().keys() == {*node.table.names}
-            and all(x["state"] != "running" for x in node.inspection.handlers["tasks"]()["tasks"])
+            and all(
+                x["state"] != "running"
+                for x in node.components.inspection.handlers["tasks"]()["tasks"]
+            )
             for node in nodes
         )
 
@@ -180,7 +183,7 @@ class VirtualRing:
             table = self.nodes[self.serving[0]].table
             progress = ConvergenceProgress(list(table.names))
             progress.learn_owners([table.owners(x) for x in range(table.partitions)])
-            roots = {name: self.nodes[name].inspection.roots() for name in self.serving}
+            roots = {name: self.nodes[name].components.inspection.roots() for name in self.serving}
             progress.record_round(roots)  # the first round only looks for hints
             return progress.record_round(roots)
 

@@ -247,7 +247,7 @@ def test_an_export_holds_every_bucket_and_goes_into_another_cluster_unchanged(si
     # A different secret makes a different cluster, in which the contexts are invalid.
     with SimRing(nodes=3, seed=2) as other, other.client() as kv:
         for host in other.world.hosts.values():
-            host.node.visibility.secret = b"another secret, of another ring."
+            host.node.components.visibility.secret = b"another secret, of another ring."
         importer = import_lines(kv, *lines)
         assert importer.same_cluster is False
         assert importer.outcomes == {"written": len(lines)}

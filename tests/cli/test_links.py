@@ -114,13 +114,13 @@ def test_real_nodes_measure_each_other() -> None:
     for _ in range(400):  # probe traffic to n3 is delayed by up to 31 ms
         hand.run(31)
         hand.flying, hand.held = hand.flying + hand.held, []
-    by_peer = hand.nodes["n1"].inspection.status()["links"]
+    by_peer = hand.nodes["n1"].components.inspection.status()["links"]
     assert by_peer["n2"][:2] == [2, 2]
     assert 8 <= by_peer["n3"][0] <= 33
     assert all(each[2] > 15 and each[3] == 0 for each in by_peer.values())
     hand.kill("n3")
     hand.run(3_000)
-    assert hand.nodes["n1"].inspection.status()["links"]["n3"][4] >= 3
+    assert hand.nodes["n1"].components.inspection.status()["links"]["n3"][4] >= 3
 
 
 def test_metrics_have_a_bounded_number_of_peer_labels() -> None:

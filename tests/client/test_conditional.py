@@ -274,7 +274,7 @@ def test_delete_all_reports_the_time_of_the_delete_with_last_write_wins() -> Non
         written_ms = kv.read("k").stamps[0] * 1000
         ring.advance(20)
         assert kv.delete_all() == 1
-        deleted = ring.world.hosts["n1"].node.tombstone_gc.view()
+        deleted = ring.world.hosts["n1"].node.components.tombstone_gc.view()
         assert deleted["since_wall_ms"] - written_ms == pytest.approx(20_000, abs=500)
 
 

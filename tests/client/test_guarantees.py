@@ -366,7 +366,7 @@ def test_pw_all_fails_while_a_replica_is_down():
 
 def tombstones(ring):
     nodes = (ring.world.hosts[name].node for name in ring.nodes)
-    return sum(node.inspection.status()["keys"] for node in nodes if node is not None)
+    return sum(node.components.inspection.status()["keys"] for node in nodes if node is not None)
 
 
 def test_with_production_timers_a_tombstone_is_purged_within_a_minute():

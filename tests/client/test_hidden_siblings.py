@@ -90,7 +90,9 @@ def test_quarantine_listing_omits_hidden_values(ring: Ring) -> None:
     for storage_key, record in list(node._store.scan(OBJECTS)):
         node._store.put(ASIDE, storage_key, record)
         node.replica.purge(storage_key, record)
-    rows = {bytes.fromhex(row["key"]): row for row in node.quarantined_keys.page("")["rows"]}
+    rows = {
+        bytes.fromhex(row["key"]): row for row in node.components.quarantined_keys.page("")["rows"]
+    }
     listed = [rows[full_key(b"b", key.encode())] for key in (*HIDDEN, "kept")]
     assert [(len(x["values"]), x["deleted"]) for x in listed] == [(0, True), (0, True), (1, False)]
 

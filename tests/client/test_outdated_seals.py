@@ -21,7 +21,7 @@ def reader(ring):
     kv = ring.client()
     context = kv.read("k").context
     for host in ring.world.hosts.values():
-        host.node.visibility.use_secrets(b"another secret", b"")
+        host.node.components.visibility.use_secrets(b"another secret", b"")
     return kv, context
 
 

@@ -10,7 +10,7 @@ import dynamo
 from dynamo.client.protocol.single_call import SingleCall
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from dynamo.core.node import Node
+from dynamo.core.coordinator.read_shortcuts import ReadShortcuts
 from dynamo.sim import run
 from dynamo.sim.runs.profiles import PROFILES
 from tests.client.test_client_engine import MEMBERS, EngineHarness
@@ -80,12 +80,12 @@ def test_requests_results_and_metrics_match_the_general_path(seed, monkeypatch):
 
 @pytest.mark.heavy
 def test_the_simulator_runs_the_short_paths_of_client_and_node(monkeypatch):
-    accept, read, accepted, served = SingleCall.accept, Node.read_between_steps, [], []
+    accept, read, accepted, served = SingleCall.accept, ReadShortcuts.between_steps, [], []
     monkeypatch.setattr(
         SingleCall, "accept", lambda *x: accepted.append(accept(*x)) or accepted[-1]
     )
     monkeypatch.setattr(
-        Node, "read_between_steps", lambda *x: served.append(read(*x)) or served[-1]
+        ReadShortcuts, "between_steps", lambda *x: served.append(read(*x)) or served[-1]
     )
     report = run(PROFILES["short"](7), tracing=False)  # direct reads need R > 1
     assert not report.violations, report.story()

@@ -316,7 +316,7 @@ def test_an_expiry_arrives_after_a_replica_has_briefly_reported_a_wrong_time(rin
     watch = kv.watch("k")
     with monkeypatch.context() as patch:
         for host in ring.world.hosts.values():
-            watching = host.node.watching
+            watching = host.node.components.watching
             patch.setattr(watching.waiters, "_send", partial(send, watching))
         assert next(watch).value == 1
     assert not watch.poll(9).exists

@@ -72,7 +72,7 @@ def test_site_lag_is_infinite_without_a_bound_and_includes_the_age_of_a_cache(
     node, bounds = node_metrics._node, {"eu": {"us": 39}}
     sites = [Site("eu", 1, SERVING, ("n1",)), Site("us", 1, SERVING, ("n2",))]
     monkeypatch.setattr(node.cluster, "site_list", lambda: sites)
-    monkeypatch.setattr(node.site_lag, "report", lambda now_ms=0: {"sites": bounds})
+    monkeypatch.setattr(node.components.site_lag, "report", lambda now_ms=0: {"sites": bounds})
     node_metrics.report()
     bounds["eu"]["us"] = 250
     lines = format_metrics(aged(node_metrics.report()["metrics"], 0.5)).splitlines()
@@ -106,8 +106,8 @@ def test_alerts_use_only_existing_metrics_and_outcomes(node_metrics: NodeMetrics
 def test_label_cardinality_is_bounded_and_the_rest_is_summed(node_metrics: NodeMetrics) -> None:
     node = node_metrics._node
     counts = {f"n{number}": number for number in range(1, 101)}
-    status = node.inspection.status() | {"hints": counts, "hint_bytes": counts}
-    node.inspection.status = lambda: status  # type: ignore[method-assign]
+    status = node.components.inspection.status() | {"hints": counts, "hint_bytes": counts}
+    node.components.inspection.status = lambda: status  # type: ignore[method-assign]
     families: dict[str, Any] = {
         name: samples for name, *_, samples in node_metrics.report()["metrics"]
     }
@@ -121,8 +121,11 @@ def test_slow_nodes_rotations_and_changed_files_are_exported(node_metrics: NodeM
     node = node_metrics._node
     node.configured |= {"rotating": True, "start_problem": "the secret file has changed"}
     outliers = {name: {"why": "it stalls", "for_ms": 1} for name in ("n2", "n3")}
-    status = node.inspection.status() | {"outliers": outliers, "peers": {"n2": "up", "n3": "down"}}
-    node.inspection.status = lambda: status | {"links": {}}  # type: ignore[method-assign]
+    status = node.components.inspection.status() | {
+        "outliers": outliers,
+        "peers": {"n2": "up", "n3": "down"},
+    }
+    node.components.inspection.status = lambda: status | {"links": {}}  # type: ignore[method-assign]
     lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
     assert {"dynamo_secret_rotating 1.0", "dynamo_restart_blocked 1.0"} <= {*lines}
     assert [line for line in lines if line.startswith("dynamo_avoided_nodes")] == [
@@ -141,7 +144,7 @@ def test_the_time_of_the_last_backup_is_exported_once_there_is_one(
 
     assert samples() == ["dynamo_quarantined_keys 0.0"]
     last_backup.record(node_metrics._settings.data_dir, 1_500)
-    monkeypatch.setattr(type(node_metrics._node.quarantined_keys), "count", 3)
+    monkeypatch.setattr(type(node_metrics._node.components.quarantined_keys), "count", 3)
     assert samples() == ["dynamo_quarantined_keys 3.0", "dynamo_last_backup_timestamp_seconds 1.5"]
 
 

@@ -139,11 +139,11 @@ def test_step_hands_over_its_remaining_messages_once_reads_turn_out_to_be_slow(r
     monkeypatch.setattr(space_policy, "perf_counter", lambda: rig.disk.now_s)
     monkeypatch.setattr(rig.store, "_read", lambda key: rig.disk.read(0.001))
     handler = (lambda client, get, _: rig.store.get(OBJECTS, row(get.req)), True, False)
-    rig.node._client_handlers[m.Get] = handler
+    rig.node.router._client_handlers[m.Get] = handler
     gets = [(CLIENT, request(m.Get, x, x)) for x in range(20)]
-    rig.node._handle([(*get, 0) for get in gets], 0)
+    rig.node.router.handle([(*get, 0) for get in gets], 0)
     assert rig.finish() == gets[SLOW_READS + 1 :]
-    assert not rig.node.offers_inbox
+    assert not rig.node.turn.offers_inbox
 
 
 def test_nothing_remains_once_reads_are_fast_again(rig):

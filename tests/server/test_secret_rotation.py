@@ -20,7 +20,7 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
-from dynamo.core.node import ClusterIdentity
+from dynamo.core.cluster.cluster_identity import ClusterIdentity
 from dynamo.net.key_files import SecretFileError, read_client_key
 from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
@@ -98,11 +98,11 @@ def test_only_an_offline_rotation_replaces_the_key_that_seals_contexts(tmp_path:
 def test_contexts_are_sealed_with_the_secret_while_an_older_node_is_a_member() -> None:
     identity, node = ClusterIdentity("ring", b"secret", context_key=b"kept"), MagicMock()
     rotation = SecretRotation(Mock(cluster=identity, secret_file=""), node, Mock())
-    node.gossip.releases.behind.side_effect = [["n2"], []]
+    node.components.gossip.releases.behind.side_effect = [["n2"], []]
     rotation.poll(0)
-    node.visibility.use_secrets.assert_called_with(b"secret", b"kept")
+    node.components.visibility.use_secrets.assert_called_with(b"secret", b"kept")
     rotation.poll(CHECK_MS)
-    node.visibility.use_secrets.assert_called_with(b"kept", b"secret")
+    node.components.visibility.use_secrets.assert_called_with(b"kept", b"secret")
 
 
 @pytest.mark.heavy

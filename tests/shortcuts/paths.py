@@ -14,8 +14,8 @@ from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.single_call import SingleCall
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.batches import Batches
+from dynamo.core.coordinator.read_shortcuts import ReadShortcuts
 from dynamo.core.coordinator.serving import Serving
-from dynamo.core.node import Node
 from tests.support.manual_ring import ManualRing
 
 CLIENT = "client"
@@ -26,8 +26,8 @@ DECLINING = {
     "single call": (SingleCall, "begin", lambda *_: False),
     "grouped calls": (OrdinaryRequests, "start", lambda self, now_ms, ops, *_: next(ops, None)),
     "put batch": (Batches, "coordinate", lambda *_: (0, [])),
-    "consecutive reads": (Node, "_serve_reads", lambda *_: 0),
-    "read between steps": (Node, "read_between_steps", lambda *_: None),
+    "consecutive reads": (ReadShortcuts, "serve_consecutive", lambda *_: 0),
+    "read between steps": (ReadShortcuts, "between_steps", lambda *_: None),
 }
 IN_CLIENT = ("single call", "grouped calls")
 FOR_MANY_KEYS = ("grouped calls", "put batch", "consecutive reads")
@@ -44,7 +44,10 @@ on_each_read_path_of_a_node = pytest.mark.parametrize(
 
 
 class RequestPath:
-    """Disables every shortcut except the one with this name. "general" disables them all."""
+    """Disables every shortcut except the one with this name. "general" disables them all.
+
+    Create it before any node, because a node binds `read_between_steps` when it is built.
+    """
 
     def __init__(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         self.name = name
@@ -170,13 +173,17 @@ class RequestPath:
         self._after(Serving, "store_batch", on_replica)
 
     def _watch_consecutive_reads(self) -> None:
-        self._after(Node, "_serve_reads", lambda count, node, *_: self._count(node.name, count))
+        self._after(
+            ReadShortcuts,
+            "serve_consecutive",
+            lambda count, x, *_: self._count(x._serving._me, count),
+        )
 
     def _watch_read_between_steps(self) -> None:
-        def observe(response: Any, node: Node, *_: Any) -> None:
-            self._count(node.name, response is not None)
+        def observe(response: Any, shortcuts: ReadShortcuts, *_: Any) -> None:
+            self._count(shortcuts._serving._me, response is not None)
 
-        self._after(Node, "read_between_steps", observe)
+        self._after(ReadShortcuts, "between_steps", observe)
 
 
 def _outcome(call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:

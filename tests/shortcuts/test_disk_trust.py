@@ -37,7 +37,7 @@ def restart_without_anti_entropy(ring, name, loss, backup):
         world.take_back(name, backup, told=True)
     world.start(name)
     for host in world.hosts.values():
-        del host.node._peer_handlers[m.RootsAre]
+        del host.node.router._peer_handlers[m.RootsAre]
     ring.advance(1 + FAILBACK_MS / 1000)
     assert not world.hosts[name].node.trust.synced(0)
     assert not row_count(ring, name)

@@ -63,7 +63,7 @@ def test_abandoned_staged_change_is_cleared_if_a_running_removed_node_blocks_the
     removed, remaining = world.table.owners(0)
     set_status(world, remaining, removed, REMOVED)
     for via in sorted({*world.hosts} - {removed}):
-        world.hosts[via].node.changes.handlers["stage"]({"verb": "leave", "node": via})
+        world.hosts[via].node.components.changes.handlers["stage"]({"verb": "leave", "node": via})
         world.wants_turn(world.hosts[via])
     world.run_until(world.now_ms + 1_000)
     remove_lost_nodes(world)

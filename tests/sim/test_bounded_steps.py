@@ -57,7 +57,7 @@ class LargeRing(Ring):
         host, count, cursor = self.world.hosts[name], 0, None
         while cursor != "":
             host.disk.stepping = True
-            page = host.node.quarantined_keys.page(prefix + (cursor or ""))
+            page = host.node.components.quarantined_keys.page(prefix + (cursor or ""))
             host.disk.stepping = False
             host.disk.usage.end_step(0)
             count, cursor = count + len(page["rows"]), page["next"]
@@ -99,7 +99,9 @@ def test_quarantine_of_a_member(ring, action):
     name, count = ring.replicas[0], len(ring.keys)
     ring.load()
     ring.restore_after_a_purge(name)
-    ring.advance_until(lambda: ring.world.hosts[name].node.quarantined_keys.count == count)
+    ring.advance_until(
+        lambda: ring.world.hosts[name].node.components.quarantined_keys.count == count
+    )
     assert ring.listed(name) == ring.resolve(name, action) == count
     assert (ring.rows(name), ring.rows(name, ASIDE)) == (count * (action == "offer"), 0)
 

@@ -430,12 +430,14 @@ def test_drain_waits_for_the_sync_of_a_node_whose_clock_was_frozen(
     world.resume(name)
     node = world.hosts[name].node
     assert node is not None
-    node.exchange._peers[peer].differing[ring.partition_of(KEY, CONFIG.partitions)] = True
-    node.exchange.hurry([peer])
+    node.components.exchange._peers[peer].differing[ring.partition_of(KEY, CONFIG.partitions)] = (
+        True
+    )
+    node.components.exchange.hurry([peer])
     world.run_until(world.now_ms + 4_000)
-    assert node.exchange.schedule._in_flight
+    assert node.components.exchange.schedule._in_flight
     final_checks._drain(world)
-    assert not node.exchange.schedule._in_flight
+    assert not node.components.exchange.schedule._in_flight
     for checker in world.judges:
         checker.at_rest()
     assert bench.numbers() == []

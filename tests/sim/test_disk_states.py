@@ -85,7 +85,7 @@ def power_failure_in_an_isolated_site(ring: Ring) -> None:
     start(ring, *names)
     for name in names:
         assert trust(ring, name).disk is Disk.UNCLEAN
-        ring.world.hosts[name].node.changes.handlers["repair"]({"do": "serve-unsynced"})
+        ring.world.hosts[name].node.components.changes.handlers["repair"]({"do": "serve-unsynced"})
         assert {*trust(ring, name).partitions} == {Partition.OVERRIDDEN}
     assert ring.client(site="b")["kept"] == 1
     ring.heal()
@@ -128,7 +128,7 @@ def restore_of_one_node(ring: Ring) -> None:
     start(ring, "n1")
     assert trust(ring, "n1").disk is Disk.ROLLED_BACK
     assert ring.client().get("deleted", r="all") is None
-    assert ring.world.hosts["n1"].node.quarantined_keys.page("")["rows"]
+    assert ring.world.hosts["n1"].node.components.quarantined_keys.page("")["rows"]
 
 
 @produces("no current replica", nodes=4)

@@ -26,14 +26,14 @@ def test_unreadable_rows_are_reported_only_if_no_replica_has_them(wiped, is_wipe
         world.kill(name)
     world.block("n1", OBJECTS, stored[4], stored[12], "")
     if not is_wiped_first:
-        world.hosts["n1"].node.scrub.read_all()
+        world.hosts["n1"].node.components.scrub.read_all()
         cluster.run(300)
     for name in wiped:
         world.wipe(name)
     world.heal()
     cluster.run(4_000)
 
-    views = [host.node.loss_outcomes.view() for host in world.hosts.values()]
+    views = [host.node.components.loss_outcomes.view() for host in world.hosts.values()]
     lost = 8 if len(wiped) == 2 else 0
     assert [view["gone"]["keys"] for view in views] == [lost, 0, 0]
     assert not any(view["healing"]["arcs"] for view in views)

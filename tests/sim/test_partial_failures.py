@@ -297,13 +297,13 @@ def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():
         kv, n1 = ring.client(site="eu"), node(ring, "n1")
         ring.cut_off("us")
         kv.put_many({"a": bytes(20_000), "b": bytes(20_000)}, timeout=0.1)
-        while len(n1.hint_delivery._in_flight) < 2:  # they fill the window, and are lost
+        while len(n1.components.hint_delivery._in_flight) < 2:  # they fill the window, and are lost
             ring.advance(0.01)
-        assert not n1.sender.repair_wait_ms("n2")
+        assert not n1.components.sender.repair_wait_ms("n2")
         kv.put_many({f"k{i}": bytes(20_000) for i in range(50)}, timeout=0.1)
         ring.heal()  # before the peer is marked down
         ring.advance(0.5)
-        node(ring, "n2").exchange.hurry(["n1"])
+        node(ring, "n2").components.exchange.hurry(["n1"])
         assert seconds_to_receive(ring, ["n2"], 52) < 10
         assert (total(ring, "exchange_pulled"), total(ring, "hints_unanswered")) == (0, 2)
 
@@ -346,13 +346,13 @@ def test_a_backlog_pauses_after_a_client_request():
         kv, n1 = ring.client(site="eu"), node(ring, "n1")
         fill(kv, 600, 5_000)
         ring.heal()
-        while len(n1.hint_delivery._in_flight) < 20:
+        while len(n1.components.hint_delivery._in_flight) < 20:
             ring.advance(0.001)
         now_ms = n1.turn.now_ms
-        n1.throttle.record_queue_delay(0, now_ms)
-        n1.sender.windows["n2"].size = 1 << 20
-        n1.sender.windows["n2"].next_ms = now_ms
-        assert n1.sender.ready_at_ms("n2", HINTS) == now_ms + PAUSE_MS
+        n1.components.throttle.record_queue_delay(0, now_ms)
+        n1.components.sender.windows["n2"].size = 1 << 20
+        n1.components.sender.windows["n2"].next_ms = now_ms
+        assert n1.components.sender.ready_at_ms("n2", HINTS) == now_ms + PAUSE_MS
         assert seconds_to_receive(ring, ["n2"], 600) < 10
 
 
@@ -376,7 +376,7 @@ def test_a_ring_change_keeps_to_a_low_transfer_limit(change):
         def sample():
             nodes = [host.node for host in world.hosts.values() if host.node]
             received.append([each.stats["copied_bytes"] for each in nodes])
-            assert all(len(each.exchange.copies.by_partition) <= 4 for each in nodes)
+            assert all(len(each.components.exchange.copies.by_partition) <= 4 for each in nodes)
             world.at(world.now_ms + 1_000, sample)
 
         sample()
@@ -394,7 +394,7 @@ def test_hints_beyond_the_queue_are_found_on_disk_among_those_of_other_targets()
         fill(ring.client(site="eu"), 3 * QUEUE_MAX, 1)
         hints = node(ring, "n1").hints
         assert [len(index.queue) for index in hints.pending.values()] == [QUEUE_MAX] * 2
-        node(ring, "n1").throttle.paused = True
+        node(ring, "n1").components.throttle.paused = True
         ring.kill("n3")
         waiting = hints.counts()["n3"]
         ring.heal()
@@ -412,13 +412,13 @@ def test_writes_that_outrun_the_link_are_reported_and_do_not_flood_it():
             for tenth in range(10):
                 kv.put_many({f"{second}.{tenth}.{i}": bytes(15_000) for i in range(10)})
                 ring.advance(0.09)
-        assert list(n1.hint_delivery.growing()) == ["n2"]
+        assert list(n1.components.hint_delivery.growing()) == ["n2"]
         assert max(network._free_ms.values()) - ring.world.now_ms < 4_000
         assert n1.detector.usable("n2")
         ring.limit_bandwidth("us", mbit=1_000)
         ring.advance(10)
         assert not n1.hints.pending
-        assert not n1.hint_delivery.growing()
+        assert not n1.components.hint_delivery.growing()
 
 
 def test_a_removed_node_with_an_old_disk_learns_the_table_and_compares_its_rows():

@@ -134,8 +134,10 @@ def test_nodes_move_with_and_without_their_disks(seed: int) -> None:
             stop(pod)
             node = world.start(pod)
             settle(world)
-            assert node.inspection.status()["began_empty"] == (stop == world.wipe)
-            assert not any(x.inspection.status()["duplicates"] for x in world.nodes.values())
+            assert node.components.inspection.status()["began_empty"] == (stop == world.wipe)
+            assert not any(
+                x.components.inspection.status()["duplicates"] for x in world.nodes.values()
+            )
     for action in (world.kill, world.start):
         for pod in FOUNDERS:
             action(pod)
@@ -148,11 +150,11 @@ def test_a_node_that_moves_with_other_settings_is_reported_until_it_is_corrected
     world.kill("c")
     world.start("c", config=replace(CONFIG, w=3))
     world.run(20_000)
-    assert world.nodes["a"].inspection.status()["refused_settings"]["c"]["w"] == 3
+    assert world.nodes["a"].components.inspection.status()["refused_settings"]["c"]["w"] == 3
     world.kill("c")
     world.start("c")
     settle(world)
-    assert world.nodes["a"].inspection.status()["refused_settings"] == {}
+    assert world.nodes["a"].components.inspection.status()["refused_settings"] == {}
 
 
 def test_writes_do_not_make_nodes_appear_to_disagree_on_the_ring() -> None:
@@ -162,7 +164,9 @@ def test_writes_do_not_make_nodes_appear_to_disagree_on_the_ring() -> None:
     for number in range(3):
         assert put(world, "a", f"k{number}")
         world.run(8_000)
-    views: Any = {pod: node.inspection.handlers["members"]() for pod, node in world.nodes.items()}
+    views: Any = {
+        pod: node.components.inspection.handlers["members"]() for pod, node in world.nodes.items()
+    }
     assert views["a"]["hash"] != views["c"]["hash"], "node a has raised its boot number"
     assert views["a"]["stable_hash"] == views["c"]["stable_hash"]
 
@@ -190,7 +194,7 @@ def test_a_name_can_be_reused_repeatedly_but_only_with_an_empty_disk() -> None:
         settle(world)
         assert node.lineage.origin.generation == generation
         assert node.replica.keys
-        assert not node.inspection.status()["began_empty"]
+        assert not node.components.inspection.status()["began_empty"]
         world.wipe("d")
         world.start("d")
         settle(world)
@@ -237,5 +241,5 @@ def test_a_name_is_not_reused_while_it_owns_partitions_or_a_member_is_too_old() 
     world.start("d")
     world.run(3_000)
     assert "still moving" in change(world, "stage", verb="join", node="d")["error"]
-    world.nodes["a"].gossip.releases.heard("b", 1)
+    world.nodes["a"].components.gossip.releases.heard("b", 1)
     assert "upgrade first" in change(world, "stage", verb="join", node="d")["error"]

@@ -82,7 +82,7 @@ def test_nodes_of_a_second_ring_rejoin_the_original_with_empty_disks(has_grown: 
     world.run(3_000)
     surviving = survivor.replica.keys
     assert health(world, second).level == CRITICAL
-    assert survivor.inspection.status()["survivors"] == []
+    assert survivor.components.inspection.status()["survivors"] == []
 
     restart_empty(world, second)
     world.run(10_000)

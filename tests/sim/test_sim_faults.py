@@ -355,7 +355,7 @@ def test_scrub_finds_unread_corruption() -> None:
     cluster.world.rot("n3", OBJECTS, SKEY, 20, 4)
     cluster.run(500)
     assert cluster.disk("n3").still_rotten()
-    cluster.world.hosts["n3"].node.scrub.hurry()  # type: ignore[union-attr]
+    cluster.world.hosts["n3"].node.components.scrub.hurry()  # type: ignore[union-attr]
     cluster.run(1_000)
     assert cluster.stats("n3")["records_corrupt"] == 1
     assert cluster.world.unsettled() == ("", "")

@@ -452,7 +452,7 @@ def test_a_site_that_returns_after_its_removal_does_not_restore_purged_keys():
         ring.advance(10)
         assert scanned(eu) == {}
         holder = ring.world.hosts["n4"]
-        while holder.node.quarantined_keys.change({"do": "offer"})["more"]:
+        while holder.node.components.quarantined_keys.change({"do": "offer"})["more"]:
             ring.world.wants_turn(holder)
             ring.advance(0.5)
         assert eu["unsent"] == 1
@@ -467,7 +467,7 @@ def test_an_aborted_change_of_sites_restores_the_replicas(change, after):
         changes = new_site(ring, "ap") if change == "add" else replicas(eu=0)
         with suppress(ChangeFailed):
             ring.change(changes, timeout=after)
-        latest = ring.world.hosts["n1"].node.inspection.handlers["tasks"]()["tasks"][0]
+        latest = ring.world.hosts["n1"].node.components.inspection.handlers["tasks"]()["tasks"][0]
         ring.world.command("n1", "abort", {"task": latest["task"]})
         ring.advance(10)
 

@@ -278,8 +278,8 @@ class Trial(Ring):
         self.truth |= changed
         for _ in range(4):
             for node in self.nodes.values():
-                node.scrub.hurry()
-                node.exchange.hurry_all()
+                node.components.scrub.hurry()
+                node.components.exchange.hurry_all()
             self.run(400)
             if not self._revive():
                 break

@@ -18,7 +18,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.core.cluster import ring
-from dynamo.core.node import ClusterIdentity, Node
+from dynamo.core.cluster.cluster_identity import ClusterIdentity
+from dynamo.core.node import Node
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, tree_hash
 from dynamo.storage.memory import MemoryStore
@@ -161,7 +162,7 @@ class ManualRing:
         self.heal()
         self.release()
         for node in self.nodes.values():
-            node.exchange.hurry_all()
+            node.components.exchange.hurry_all()
         self.run(ms)
         for node in self.nodes.values():
             node.check_rows()

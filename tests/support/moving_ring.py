@@ -70,7 +70,7 @@ class MovingRing(ManualRing):
 
     def why(self) -> str:
         lines = [
-            f"{name} {self.ownership(name)} {node.moves.view()}"
+            f"{name} {self.ownership(name)} {node.components.moves.view()}"
             for name, node in self.nodes.items()
         ]
         return "\n".join(lines)

@@ -57,7 +57,7 @@ def _counters(node: Node) -> dict[str, Any]:
         "pending": set(node.operations.pending),
         "bytes_held": node.budget.bytes_held,
         "net_bytes": node.replica.net_bytes,
-        "reserved": dict(node.reservations.reserved),
+        "reserved": dict(node.components.reservations.reserved),
         "has_new_data": node.trust.has_new_data,
         "wrote": node.turn.wrote,
     }
@@ -111,7 +111,7 @@ class NodePair:
 
     def _prepare(self, now_ms: int, inbox: m.Inbox, wall_ms: int) -> tuple[Outbox, m.Inbox]:
         """Begin the node's step. Also return its inbox in the order in which it was handled."""
-        coordinate, handled = self.node.batches.coordinate, inbox[:]
+        coordinate, handled = self.node.components.batches.coordinate, inbox[:]
         if len(inbox) > 2:
             handled = gets_before_puts(handled)
 
@@ -122,11 +122,11 @@ class NodePair:
             handled[start : start + count] = [x for x in taken if id(x[1]) not in later] + others
             return count, others
 
-        self.node.batches.coordinate = record_order
+        self.node.components.batches.coordinate = record_order
         try:
             return self.node.prepare(now_ms, inbox, wall_ms), handled
         finally:
-            del self.node.batches.coordinate
+            del self.node.components.batches.coordinate
 
     def compare_contents(self) -> None:
         """Assert that both nodes have the same rows, hints, put ids, indexes and trees."""
@@ -148,7 +148,9 @@ class PairedRing(SiteRing):
         timers = {"probe_ms": 1_000, "probe_timeout_ms": 300, "suspicion_ms": 1_000}
         super().__init__(nodes, **timers | {"gossip_ms": 1_000} | config)
         self.run(FAILBACK_MS)
-        self.until(lambda: not any(x.gossip.releases.unreported() for x in self.nodes.values()))
+        self.until(
+            lambda: not any(x.components.gossip.releases.unreported() for x in self.nodes.values())
+        )
 
     def start(self, name: str) -> NodePair:
         def create(store: Disk) -> Node:
@@ -246,7 +248,7 @@ class PairedRing(SiteRing):
     def lag(self, source: str = "eu", target: str = "us") -> int | None:
         self.step_nodes(skip_idle=False)  # a report has the time of its node's last step
         for node in self.nodes.values():
-            node.copy.inspection.status()  # a report of the lag may start a comparison
+            node.copy.components.inspection.status()  # a report of the lag may start a comparison
         return super().lag(source, target)
 
     def count(self, stat: str) -> int:

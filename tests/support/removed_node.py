@@ -58,7 +58,7 @@ class RemovalRing(ManualRing):
 
     def listed(self, name: str, outdated: bool = False) -> list[str]:
         """Return the quarantined keys that a node offers."""
-        rows = self.nodes[name].quarantined_keys.page("all " * outdated)["rows"]
+        rows = self.nodes[name].components.quarantined_keys.page("all " * outdated)["rows"]
         return sorted(bytes.fromhex(row["key"])[8:].decode() for row in rows)
 
     def stored(self, name: str, keys: list[str]) -> list[str]:
@@ -68,7 +68,7 @@ class RemovalRing(ManualRing):
         """Restore a node's quarantined keys as the command does, and return their number."""
         keys = 0
         while True:
-            result = self.nodes[name].quarantined_keys.change({"do": "offer", **options})
+            result = self.nodes[name].components.quarantined_keys.change({"do": "offer", **options})
             keys += result["keys"]
             if not result["more"]:
                 return keys

@@ -86,7 +86,7 @@ class SiteRing(ManualRing):
         return self._ask(via, m.Ring(self._req, 1_000, known_version, "", site), 1)
 
     def lag(self, source: str = "eu", target: str = "us") -> int | None:
-        statuses = {name: node.inspection.status() for name, node in self.nodes.items()}
+        statuses = {name: node.components.inspection.status() for name, node in self.nodes.items()}
         return combined(statuses).get((source, target))
 
     def holders(self, value: str, key: str = "k") -> list[str]:

@@ -120,8 +120,8 @@ class Inspection:
             self._config, self._cluster, changes.state, self._exchange.awaited_down_nodes
         )
         self._callbacks = others
-        self.auth_mode = ""  # the authentication mode, set by the server
-        self.build = ""  # the build id, set by the server
+        self._auth_mode = context.process.auth_mode
+        self._build = context.process.build
         self.disk: Callable[[], reports.Disk | None] = lambda: None  # set by the server
         self.process: Callable[[], reports.ProcessStatus] = reports.ProcessStatus  # likewise
         # Queries with an argument. They raise ValueError if it is malformed.
@@ -182,10 +182,10 @@ class Inspection:
             "first_site": sites.first,
             "cluster": self._ring_name,
             "version": VERSION,
-            "build": self.build,
+            "build": self._build,
             "ready": self._exchange.ready and self._replica.trust.may_serve,
             "draining": self._cluster.draining,
-            "door": self.auth_mode,
+            "door": self._auth_mode,
             "boot": replica.identity.boot,
             "up_ms": self._turn.now_ms - self._began_ms,
             "wall_ms": self._detector.wall_ms,

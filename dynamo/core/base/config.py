@@ -143,6 +143,11 @@ class Config:
                 f"suspicion_ms ({self.suspicion_ms})"
             )
 
+    def deadline_ms(self, sent_at_ms: int, timeout_ms: int) -> int:
+        """Return when a client's request expires."""
+        max_ms = self.timeout_ms_max
+        return sent_at_ms + (timeout_ms if timeout_ms < max_ms else max_ms)
+
     @property
     def id_memory_ms(self) -> int:
         """How long a put id is remembered: twice the longest deadline, so every retry finds it."""

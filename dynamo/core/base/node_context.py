@@ -14,8 +14,10 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from dataclasses import dataclass, field
 from typing import Any, TypeVar, cast
 
+from dynamo.core.base import reports
 from dynamo.core.base.config import Config
 from dynamo.core.base.messages import Message
 from dynamo.core.base.request_budget import RequestBudget
@@ -26,21 +28,39 @@ from dynamo.core.base.turn import Turn
 T = TypeVar("T")
 
 
+@dataclass(frozen=True)
+class ProcessInfo:
+    """What only the server knows about a node, for status reports and gossip."""
+
+    auth_mode: str = ""
+    build: str = ""  # identifies the installed code
+    launch: str = ""  # how the process was started (see `launches`)
+    configured: reports.Identity = field(default_factory=reports.Identity)  # it may update these
+
+
 class NodeContext:
     """What the constructor of each of a node's components receives."""
 
-    # Request ids count up from this value (see `RequestIds`). `Node` sets it after the replica.
+    # Request ids count up from this value (see `RequestIds`). `Components` sets it.
     request_id_base: int
-    cold_start = 0  # the token of a cold start, if this is one (see `cold_start`)
 
     def __init__(
-        self, config: Config, name: str, store: Store, rng: random.Random, started_ms: int = 0
+        self,
+        config: Config,
+        name: str,
+        store: Store,
+        rng: random.Random,
+        started_ms: int = 0,
+        cold_start: int = 0,
+        process: ProcessInfo | None = None,
     ) -> None:
         self.config = config
         self.name = name
         self.store = store
         self.rng = rng
         self.started_ms = started_ms
+        self.cold_start = cold_start  # the token of a cold start, if this is one (see `cold_start`)
+        self.process = process or ProcessInfo()
         self.turn = Turn()
         self.trust = DiskTrust(store, self.turn, config.partitions)
         self.budget = RequestBudget(config.pending_bytes_max)

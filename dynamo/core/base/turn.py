@@ -21,6 +21,7 @@ class Turn:
         # A backup is waiting for this node's snapshot until then (see `admin/backup`).
         self.backup_until_ms = -NEVER_MS
         self.is_paused = False  # the disk has no space at all (see `write_pause`)
+        self.offers_inbox = False  # the server may hold the remaining messages (see `prefetch`)
         self.wrote = False  # a row was written in this step
         self.grouped = False  # the ring has stored a grouped key (see `groups.mark_in_use`)
         self.has_sites = (

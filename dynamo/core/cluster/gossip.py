@@ -115,7 +115,7 @@ class Gossip:
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
         self.releases = Releases(self._cluster)
-        self.launches = Launches(self._cluster)
+        self.launches = Launches(self._cluster, context.process.launch)
         context.turn.grouped = context.store.get(META, groups.IN_USE) is not None
         self._rng = random.Random(context.rng.getrandbits(64))
         self._run_id = context.rng.getrandbits(32)

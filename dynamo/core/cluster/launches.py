@@ -17,11 +17,11 @@ _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 
 
 class Launches:
-    """The persisted descriptions of the other nodes, and `own`, which the server sets."""
+    """The persisted descriptions of the other nodes, and `own`, that of this process."""
 
-    def __init__(self, cluster: ClusterState) -> None:
+    def __init__(self, cluster: ClusterState, own: str) -> None:
         self._cluster = cluster
-        self.own = ""
+        self.own = own
         try:
             self._others = _decode(cluster.store.get(META, _KEY) or b"\x80")
         except (msgspec.MsgspecError, UnicodeError):

@@ -54,11 +54,10 @@ from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.put_options import options_of
 from dynamo.core.coordinator.put_state import PutOperation, Replication
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Batch, Operation, Operations, Rejected
+from dynamo.core.coordinator.requests import Batch, Operation, Operations, Rejected, check_levels
 from dynamo.core.coordinator.reservations import Reservations
-from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.visibility import Visibility
-from dynamo.core.coordinator.writes import Writes, timely_timeout_ms
+from dynamo.core.coordinator.writes import Writes, requested_expiry_ms, timely_timeout_ms
 from dynamo.core.hints.hints import Hints
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.core.quorum.write_quorum import quorum_for_write
@@ -150,7 +149,6 @@ class Batches:
         self._sender = context.component(BackgroundSender)
         self._operations = context.component(Operations)
         self._replies = context.component(Replies)
-        self._routing = context.component(Routing)
         self._visibility = context.component(Visibility)
         self._failback = context.component(Failback)
         self._fanout = context.component(Fanout)
@@ -171,10 +169,13 @@ class Batches:
             return 0, []
         _, first, sent_at_ms = inbox[start]
         request = cast(m.Put, first)
-        if not has_batched_options(request) or not self._is_steady():
+        if not has_batched_options(request) or not self._writes.choice.keeps_own_keys():
+            return 0, []
+        deadline_ms = self._config.deadline_ms(sent_at_ms, request.timeout_ms)
+        if self._dispatch.refusal(deadline_ms):
             return 0, []
         try:
-            batch = self._create_batch(request, sent_at_ms)
+            batch = self._create_batch(request, deadline_ms)
         except Rejected:
             return 0, []
         requests = self._similar_puts(batch, inbox, start)
@@ -184,13 +185,7 @@ class Batches:
             self._stats["puts_batched"] += len(selected)
         return len(requests), others
 
-    def _is_steady(self) -> bool:
-        """Whether this node is sure to coordinate the keys whose primary it is."""
-        if self._cluster.closed is not None or self._detector.one_way:
-            return False
-        return not self._routing.is_avoided and self._me not in self._detector.outliers
-
-    def _create_batch(self, request: m.Put, sent_at_ms: int) -> PutBatch:
+    def _create_batch(self, request: m.Put, deadline_ms: int) -> PutBatch:
         """Validate the first put, and derive what the others share with it. Raises `Rejected`."""
         properties = NO_PROPERTIES
         self._dispatch.check_key(request.key)
@@ -199,12 +194,11 @@ class Batches:
             w = request.w or properties.w  # not limited by the replicas of the first key
             request = replace(cast(m.Put, self._dispatch.with_bucket_defaults(request, False)), w=w)
         self._writes.validate(request)
-        deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
         batch = PutBatch(self, request, deadline_ms, self._turn)
         batch.last_write_wins = properties.conflicts == NEWEST
         if request.ttl_ms:
             start_ms = batch.ttl_start_ms
-            expires_ms = request.expires_ms or start_ms + request.ttl_ms
+            expires_ms = requested_expiry_ms(request, start_ms)
             value = b"", batch.value_flags, batch.stamp_ms, expires_ms, b""
             value = with_expiry(value, request.flags, [], {}, [], properties.ttl_ms, start_ms)
             batch.value_flags, batch.expires_ms = value[dvv.FLAGS], value[dvv.EXPIRES_MS]
@@ -221,9 +215,10 @@ class Batches:
         if batch.left_ms + age_ms < timely_timeout_ms(age_ms):
             return requests
         shared, bucket = shared_fields(first), groups.bucket_prefix(batch.request.key)
-        # Longer keys, and all those in groups, need the complete check.
-        key_bytes_min, key_bytes_max = len(bucket) + 1, config.key_bytes_max if bucket[0] else 0
-        latest_ms, value_bytes_max = sent_at_ms + timeout_ms + SLACK_MS, config.value_bytes_max
+        latest_ms = sent_at_ms + timeout_ms + SLACK_MS
+        # A put needs no validation if it is no longer than a valid one, unless it is in a group.
+        key_bytes_min, valid_key_bytes = len(bucket) + 1, len(batch.request.key) if bucket[0] else 0
+        valid_value_bytes = len(batch.request.value)
         bytes_left = min(BATCH_BYTES_MAX, budget.ample_bytes - budget.bytes_held)
         room = min(BATCH_PUTS_MAX, config.pending_ops_max - len(self._operations.pending))
         for at in range(start, min(len(inbox), start + room)):
@@ -235,20 +230,25 @@ class Batches:
                 break
             if sent_ms < sent_at_ms or not timeout_ms <= request.timeout_ms <= latest_ms - sent_ms:
                 break  # it is older than the first, or has another deadline
-            bytes_left -= len(key) + len(payload)
-            if bytes_left <= 0 or len(payload) > value_bytes_max or payload.startswith(CRDT_TAG):
+            key_bytes, value_bytes = len(key), len(payload)
+            bytes_left -= key_bytes + value_bytes
+            if bytes_left <= 0 or payload.startswith(CRDT_TAG):
                 break
-            if not key_bytes_min <= len(key) <= key_bytes_max and not self._is_valid(key):
-                break
+            if value_bytes > valid_value_bytes or not key_bytes_min <= key_bytes <= valid_key_bytes:
+                if not self._is_valid(request):
+                    break
+                valid_key_bytes = max(valid_key_bytes, key_bytes) if bucket[0] else 0
+                valid_value_bytes = max(valid_value_bytes, value_bytes)
             storage_key = ring.storage_key(key, partitions)
             if storage_key in requests or len(request.put_id) != PUT_ID_BYTES:
                 break
             requests[storage_key] = client, request, sent_ms
         return requests
 
-    def _is_valid(self, key: bytes) -> bool:
+    def _is_valid(self, request: m.Put) -> bool:
         try:
-            self._dispatch.check_key(key)
+            self._dispatch.check_key(request.key)
+            self._writes.validate(request)
         except Rejected:
             return False
         return True
@@ -292,8 +292,11 @@ class Batches:
         self, batch: PutBatch, local: LocalReplicas, storage_key: bytes, put_id: bytes
     ) -> bool:
         """Whether a put can be replicated at once, without a lookup, wait or error."""
-        if not m.ALL <= batch.request.w <= len(local.writers):
-            return False
+        if batch.request.w:
+            try:
+                check_levels(local, w=batch.request.w)
+            except Rejected:
+                return False
         if self._failback.substitute(local.readers):
             return False
         if local.remote and any(map(self._sender.is_congested, local.remote)):
@@ -322,12 +325,10 @@ class Batches:
         needs_context = not batch.last_write_wins or request.flags & m.IF_SAME
         if needs_context and (request.mode == m.BLIND or not dvv.is_covered(clock, context)):
             return None
-        if len(context) > len(clock) or put_id in self._replica.superseded_ids:
+        if len(context) > len(clock) or dvv.has_crdt(clock):
             return None
-        for _, _, values in clock:
-            for value in values:
-                if value[dvv.FLAGS] & dvv.CRDT or value[dvv.PUT_ID] == put_id:
-                    return None
+        if self._replica.has_applied(put_id, clock):
+            return None
         return clock, context
 
     # --- storing ----------------------------------------------------------------------------------

@@ -60,6 +60,11 @@ class CoordinatorChoice:
         self._lookup = lookup
         self._take_back = take_back
 
+    def keeps_own_keys(self) -> bool:
+        """Whether this node is sure to coordinate the keys whose primary it is."""
+        detector = self._detector
+        return not (self._routing.is_avoided or self._me in detector.outliers or detector.one_way)
+
     def leaves(self, op: PutOperation) -> bool:
         """Reject or forward a new put that another replica coordinates. Return whether it was."""
         request = op.request

@@ -6,7 +6,7 @@ A node that is not a replica of the key forwards the request to one (see `forwar
 from __future__ import annotations
 
 from functools import partial
-from typing import cast
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -15,11 +15,14 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.frames import unpack
 from dynamo.core.base.messages import INVALID, KEY_TOO_LONG, OVERLOADED, WRONG_TYPE
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.throttle import RepairThrottle
+from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import mismatch, properties_of, with_defaults
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.cluster.items import NO_PROPERTIES
+from dynamo.core.cluster.outliers import Outliers
 from dynamo.core.cluster.releases import GROUPS, RESPONSE_DETAILS, SINCE
 from dynamo.core.cluster.ring import BUCKET_BYTES_MAX, OwnershipTable
 from dynamo.core.coordinator.forwarding import FORWARDED
@@ -28,10 +31,11 @@ from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Client, Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
-from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.shutdown import Shutdown
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.values.crdt import CRDT_TAG
+
+Refusal = Literal["expired", "closed", "too many operations", "over budget"]
 
 
 class Dispatch:
@@ -51,7 +55,8 @@ class Dispatch:
         self._gossip = context.component(Gossip)
         self._writes = context.component(Writes)
         self._reads = context.component(Reads)
-        self._serving = context.component(Serving)
+        self._throttle = context.component(RepairThrottle)
+        self._outliers = context.component(Outliers)
         self._shutdown = context.component(Shutdown)
         self._pacer = context.component(CrdtPacer)
         self._releases = self._gossip.releases
@@ -60,28 +65,28 @@ class Dispatch:
         """PUT or GET from a client of this node."""
         self._begin(client, request, sent_at_ms, forwarded=False)
 
-    def accepts_reads(self) -> bool:
-        """Whether `direct_read` may be called. One check covers any number of small reads."""
-        if self._cluster.closed is not None or self._budget.bytes_held >= self._budget.bytes_max:
-            return False
-        return len(self._operations.pending) < self._config.pending_ops_max
+    def refusal(self, deadline_ms: int, reader: Client | None = None) -> Refusal | None:
+        """Return why a get or put cannot be admitted now, or None. This has no side effects.
 
-    def direct_read(self, request: m.Get, waited_ms: int, client: bytes = b"") -> m.GetOk | None:
-        """Return the response to a direct read, or None if `on_request` must handle it.
-
-        `client` is given during a step.
+        The shortcuts call it too, so a new rule of admission belongs here. `reader` is the receiver
+        of a read's response, if that will count toward its share of the budget.
         """
-        if not request.flags & m.DIRECT:
-            return None
-        if waited_ms >= request.timeout_ms or waited_ms >= self._config.timeout_ms_max:
-            return None
-        try:
-            self.check_key(request.key)
-            if self._cluster.properties:
-                request = cast(m.Get, self.with_bucket_defaults(request, forwarded=False))
-            return self._serving.direct_read(request, client)
-        except (Rejected, m.Malformed):
-            return None
+        if deadline_ms <= self._turn.now_ms:
+            return "expired"
+        if self._cluster.closed is not None:
+            return "closed"
+        if len(self._operations.pending) >= self._config.pending_ops_max:
+            return "too many operations"
+        budget = self._budget
+        if budget.bytes_held >= budget.ample_bytes and not budget.has_room(reader):
+            return "over budget"
+        return None
+
+    def record_queue_delay(self, waited_ms: int, now_ms: int) -> None:
+        """Record how long a client's request has waited. -1 means that a step had none."""
+        self._throttle.record_queue_delay(waited_ms, now_ms)
+        if waited_ms >= 0:
+            self._outliers.on_request(waited_ms)
 
     def on_forward(self, sender: str, message: m.Forward, sent_at_ms: int) -> None:
         """Handle a request that another node forwarded to this replica."""
@@ -104,18 +109,18 @@ class Dispatch:
         forwarded: bool,
         paced: bool = False,
     ) -> None:
-        max_ms = self._config.timeout_ms_max
-        deadline_ms = sent_at_ms + (request.timeout_ms if request.timeout_ms < max_ms else max_ms)
-        if deadline_ms <= self._turn.now_ms:
+        deadline_ms = self._config.deadline_ms(sent_at_ms, request.timeout_ms)
+        refusal = self.refusal(deadline_ms, None if isinstance(request, m.Put) else client)
+        if refusal == "expired":
             self._stats["expired"] += 1  # the client has given up
             return
         try:
-            if self._cluster.closed is not None:
+            if refusal and self._cluster.closed is not None:
                 if self._cluster.draining and isinstance(request, m.Put):
                     self._shutdown.reject(client, request.req)
                     return
                 raise Rejected(*self._cluster.closed)
-            self._admit(None if isinstance(request, m.Put) else client, request.key)
+            self._admit(refusal, request.key)
             if (
                 isinstance(request, m.Put)
                 and not paced
@@ -132,19 +137,21 @@ class Dispatch:
                 self._writes.start(client, request, deadline_ms, forwarded)
             else:
                 self._reads.start(client, request, deadline_ms, forwarded)
-        except Rejected as refusal:
+        except Rejected as error:
             self._stats["refused"] += 1
-            self._replies.reply(client, refusal.response(request.req))
+            self._replies.reply(client, error.response(request.req))
 
-    def check_load(self, reader: Client | None) -> None:
-        """Raise `Rejected` if there is no room for a client's or peer's read, or else for a put."""
+    def check_load(self, reader: Client) -> None:
+        """On a node that is not closed, raise `Rejected` if there is no room for a range read."""
+        if refusal := self.refusal(NEVER_MS, reader):
+            raise self._overloaded(refusal)
+
+    def _overloaded(self, refusal: Refusal) -> Rejected:
+        if refusal == "over budget":
+            return self._replies.over_budget()
+        self._stats["overloaded"] += 1
         pending = len(self._operations.pending)
-        if pending >= self._config.pending_ops_max:
-            self._stats["overloaded"] += 1
-            raise Rejected(OVERLOADED, f"{self._me} has {pending} operations in flight")
-        budget = self._budget
-        if budget.bytes_held >= budget.ample_bytes and not budget.has_room(reader):
-            raise self._replies.over_budget()
+        return Rejected(OVERLOADED, f"{self._me} has {pending} operations in flight")
 
     def check_groups(self) -> None:
         """Raise `Rejected` unless every member supports groups."""
@@ -159,8 +166,9 @@ class Dispatch:
                 f"not know the version of {', '.join(unknown)}: start or remove any that are down",
             )
 
-    def _admit(self, reader: Client | None, key: bytes) -> None:
-        self.check_load(reader)
+    def _admit(self, refusal: Refusal | None, key: bytes) -> None:
+        if refusal:
+            raise self._overloaded(refusal)
         self.check_key(key)
 
     def check_key(self, key: bytes) -> None:

@@ -91,7 +91,7 @@ class Ranges:
         """Start a listing, or reject it."""
         head = ring.storage_key(request.key, self._table.partitions)
         ownership = self._table.ownerships[partition_of_storage_key(head)]
-        deadline_ms = sent_at_ms + min(request.timeout_ms, self._config.timeout_ms_max)
+        deadline_ms = self._config.deadline_ms(sent_at_ms, request.timeout_ms)
         op = RangeOperation(client, request.req, request.key, head, ownership, deadline_ms)
         op.size = len(request.span.low) + len(request.span.high)
         op.request, op.ranges = request, self

@@ -70,7 +70,7 @@ class Relay:
         # The checksum keeps a response from before a restart from matching another request.
         req = self._count << 32 | crc32(request)
         self._pending[message.node, req] = client
-        deadline_ms = sent_at_ms + min(message.timeout_ms, self._config.timeout_ms_max)
+        deadline_ms = self._config.deadline_ms(sent_at_ms, message.timeout_ms)
         left_ms = max(deadline_ms - self._cluster.turn.now_ms, 1)
         relayed = m.RelayScan(req=req, timeout_ms=left_ms, request=request)
         self._replies.outbox.append((message.node, relayed))

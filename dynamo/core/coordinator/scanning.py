@@ -116,8 +116,8 @@ class Scanning:
             text = f"{self._me} has {QUEUE_MAX} scan pages queued"
             self._relay.fail(client, message.req, OVERLOADED, text)
         else:
-            wait_ms = min(message.timeout_ms, self._config.timeout_ms_max)
-            self._queue.append((client, message, sent_at_ms + wait_ms))
+            deadline_ms = self._config.deadline_ms(sent_at_ms, message.timeout_ms)
+            self._queue.append((client, message, deadline_ms))
 
     def _refusal(self, partition: int, start: bytes, limit: int) -> str:
         partitions = self._table.partitions
@@ -130,7 +130,7 @@ class Scanning:
             return f"the scan page size must be 1 or more, not {limit}"
         return ""
 
-    def run(self) -> None:
+    def run(self, now_ms: int) -> None:
         """Serve queued pages, up to this step's limit."""
         queue = self._queue
         if not queue:

@@ -118,6 +118,11 @@ def timely_timeout_ms(age_ms: int) -> int:
     return 0 if age_ms < LATE_MS else (age_ms + 1) * LATE_SHARE
 
 
+def requested_expiry_ms(request: m.Put, start_ms: int) -> int:
+    """Return the expiry of a put with a TTL that begins at `start_ms`."""
+    return request.expires_ms or start_ms + request.ttl_ms
+
+
 class Writes:
     """Validates puts and stores them locally, then passes them to `Fanout`."""
 
@@ -142,7 +147,7 @@ class Writes:
         self._reservations = context.component(Reservations)
         self._failback = context.component(Failback)
         self.lookup = IdLookup(context, self._store_after_waiting)
-        self._choice = CoordinatorChoice(context, self.lookup, self._coordinate_as_fallback)
+        self.choice = CoordinatorChoice(context, self.lookup, self._coordinate_as_fallback)
 
     # --- validation and routing -----------------------------------------------------------------
 
@@ -163,7 +168,7 @@ class Writes:
         if flags & RESERVE and not request.attempt:
             is_overwrite = request.mode == AUTO and not (op.last_write_wins or flags & IF_SAME)
             op.may_wait = is_overwrite or flags & EDIT != 0 or flags & (IF_SAME | DELETE) == IF_SAME
-        if op.is_owner and self._choice.leaves(op):
+        if op.is_owner and self.choice.leaves(op):
             return
         if (
             op.at_most_once
@@ -185,7 +190,7 @@ class Writes:
                 # Forwarding stores nothing here. If the partition moves to this node before the
                 # next attempt, an empty row must not be taken to mean "never applied".
                 self._replica.ids.mark_incomplete(op.partition)
-            self._choice.forward(op)
+            self.choice.forward(op)
 
     def _earliest_send_ms(self, request: m.Put, deadline_ms: int) -> int:
         """The earliest time at which any attempt of this put can have been sent."""
@@ -287,7 +292,7 @@ class Writes:
             request.put_id,
             dvv.CRDT if flags & UPDATE else check_plain(payload, flags),
             self._turn.wall_ms,
-            (request.expires_ms or start_ms + request.ttl_ms) if request.ttl_ms else 0,
+            requested_expiry_ms(request, start_ms) if request.ttl_ms else 0,
             payload,
         )
         return op
@@ -416,7 +421,7 @@ class Writes:
             # Ownership changed during the lookup. The local row counts under the new phase.
             op.target_replicas(self._routing)
             op.purged_actors = []
-        if self._choice.hands_over(op):
+        if self.choice.hands_over(op):
             return
         try:
             is_stored = self._store_locally(op)
@@ -517,8 +522,7 @@ class Writes:
         self.replies.fail(op, response)
 
     def _is_applied(self, op: PutOperation, clock: dvv.Clock) -> bool:
-        put_id = op.value[dvv.PUT_ID]
-        return put_id in self._replica.superseded_ids or dvv.has_id(clock, put_id)
+        return self._replica.has_applied(op.value[dvv.PUT_ID], clock)
 
     def _resolve_context(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context | None:
         """Return the context to supersede, or None after CONFLICT or the start of a lookup."""

@@ -104,6 +104,10 @@ class Replica:
             stored != b"" or storage_key not in self.missing
         )
 
+    def has_applied(self, put_id: bytes, clock: dvv.Clock) -> bool:
+        """Whether a put is in `clock`, or is known to have been superseded (D5)."""
+        return put_id in self.superseded_ids or dvv.has_id(clock, put_id)
+
     def coverage(self, partitions: Iterable[int]) -> list[Any]:
         """Report what this replica lacks, including the rows that this step found to be lost."""
         if self.has_lost_rows:

@@ -98,6 +98,10 @@ class SyncStatus:
         self._buffered_ids: dict[tuple[int, str], dict[bytes, None]] = {}
         self._second_fetches: dict[tuple[int, str], bool] = {}  # -> whether it is still needed
 
+    def check(self) -> None:
+        """Assert that no partition is synced while its sync is still in progress."""
+        assert not any(map(self._trust.synced, self.unsynced)), "X1: it would count too early"
+
     def needs_sync_with(self, partition: int, name: str) -> bool:
         """Return whether an unsynced partition still needs to sync with this replica."""
         return name not in self.unsynced.get(partition, (name,)) and name in self._table.owners(
@@ -133,7 +137,7 @@ class SyncStatus:
                 self._trust.override(partition)
 
     def mark_unsynced(self, partition: int) -> None:
-        """Exclude a partition from read quorums until it has synced again."""
+        """Begin the sync of a partition that is unsynced, discarding any earlier progress."""
         self.unsynced[partition] = {}
         self._ballots_from[partition] = {}
         self._forget_freshness(partition)

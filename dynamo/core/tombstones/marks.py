@@ -98,7 +98,7 @@ class SweepMarks:
             if partition not in self._swept and collected(self._cluster, partition) <= self._base:
                 del self._cluster.newly_collected[partition]
         self.has_work = False  # rows were quarantined
-        self.move_due_ms = 0  # the next step of a quarantine
+        self._move_due_ms = 0  # the next step of a quarantine
         self._outdated = OutdatedRows(context, began_empty=not self._base)
         # A store that has seen no sweep waits for its peers only if it may be outdated, like a
         # backup from before any delete. Waiting makes the node miss writes, which then need hints.
@@ -179,6 +179,13 @@ class SweepMarks:
         if self._trust.is_withdrawn and not cluster.turn.is_paused:
             self._move_rows()
 
+    def quarantine_due_ms(self) -> int | None:
+        """Return when `run` will quarantine more rows, or None if it has none or no space."""
+        turn = self._cluster.turn
+        if not self._trust.is_withdrawn or turn.is_paused:
+            return None
+        return max(turn.now_ms + 1, self._move_due_ms)
+
     @property
     def partitions_left(self) -> int:
         """The number of partitions whose rows are withdrawn, and have yet to be quarantined."""
@@ -233,9 +240,9 @@ class SweepMarks:
 
     def _move_rows(self) -> None:
         now_ms = self._cluster.turn.now_ms
-        if now_ms < self.move_due_ms:
+        if now_ms < self._move_due_ms:
             return
-        self.move_due_ms = now_ms + rewrite_pause_ms(self._store)
+        self._move_due_ms = now_ms + rewrite_pause_ms(self._store)
         for partition in self._outdated.advance():
             self.record_sweep(partition, collected(self._cluster, partition))
             self.has_work = self._cluster.turn.sync = True

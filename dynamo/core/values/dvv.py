@@ -414,8 +414,10 @@ def by_age(value: Value) -> tuple[int, bool, int, bytes]:
     An expiry change loses a tie with any other write, such as the backdated delete of its payload.
     Of two changes of one payload, the later one comes first.
     """
-    is_expiry_change = value[FLAGS] >> WRITTEN_SHIFT != 0
-    return -written_ms(value), is_expiry_change, -value[STAMP_MS], value[PUT_ID]
+    put_id, flags, stamp_ms, _, _ = value
+    if flags >> WRITTEN_SHIFT:
+        return -written_ms(value), True, -stamp_ms, put_id
+    return -stamp_ms, False, -stamp_ms, put_id
 
 
 def expiry_times(clock: Clock, superseded: Iterable[bytes] = ()) -> tuple[int, int] | None:

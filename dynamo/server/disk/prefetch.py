@@ -93,12 +93,12 @@ class Prefetcher:
         self.descriptor = store.readers.descriptor  # signals the end of a read
         self.is_active = self._speed.is_slow  # messages must pass through `ready`
         self._speed.on_slow = self._activate
-        node.hold_message = self._hold
+        node.router.hold_message = self._hold
 
     def _activate(self) -> None:
         """Take over, even in the middle of a step. Its remaining messages have not been seen."""
         if not self.is_active:
-            self.is_active = self._node.offers_inbox = True
+            self.is_active = self._node.turn.offers_inbox = True
 
     def must_wait(self, request: m.Get) -> bool:
         """Whether a direct read cannot be served now, between two steps."""
@@ -110,7 +110,7 @@ class Prefetcher:
 
         Client requests for which there is no room are added to `rejected`.
         """
-        self._node.offers_inbox = False
+        self._node.turn.offers_inbox = False
         self._store.prefetched.evict()
         self._store.readers.finish()
         self._report_speed(now_ms)

@@ -120,7 +120,6 @@ class NodeMetrics:
         self._settings = settings
         self._node = node
         self._timing = timing
-        node.inspection.build = build_fingerprint()
         self._began_s = time.time()
         self._taken_s = -CACHE_S
         self._report: reports.Metrics | None = None
@@ -130,7 +129,7 @@ class NodeMetrics:
         now_s = time.monotonic()
         if self._report is None or now_s - self._taken_s >= CACHE_S:
             self._taken_s = now_s
-            status = self._node.inspection.status()
+            status = self._node.components.inspection.status()
             why = self._not_ready_reason(status)
             self._report = {
                 "node": self._settings.name,
@@ -218,7 +217,7 @@ class NodeMetrics:
         yield _gauge("requests_pending_bytes", text, self._node.budget.bytes_held)
 
     def _replicas(self, status: reports.Status) -> Iterable[Family]:
-        exchange = self._node.exchange
+        exchange = self._node.components.exchange
         sums = exchange.peer_progress.totals(self._node.turn.now_ms)
         yield _gauge("keys", "Keys stored on this node, including tombstones", status["keys"])
         text = "Keys stored on this node with unresolved siblings, whose reads raise ConflictError"
@@ -246,7 +245,9 @@ class NodeMetrics:
     def _site_lag(self) -> Family:
         """Return a sample for each pair of sites with replicas. JSON has no number for +Inf."""
         sites = [site for site in self._node.cluster.site_list() if site.state != EMPTY]
-        bounds = self._node.site_lag.report(monotonic_ms())["sites"] if len(sites) > 1 else {}
+        bounds = (
+            self._node.components.site_lag.report(monotonic_ms())["sites"] if len(sites) > 1 else {}
+        )
         samples = []
         for source, target in permutations(sites, 2):
             ms = bounds.get(source.name, {}).get(target.name)
@@ -269,7 +270,7 @@ class NodeMetrics:
             "Ring version; increases whenever partition ownership changes",
             status["ring"]["version"],
         )
-        moving = self._node.inspection.transfers()["transfers"]
+        moving = self._node.components.inspection.transfers()["transfers"]
         waiting = sum(item["stalled"] for item in moving)
         counts = [[{"state": "moving"}, len(moving) - waiting], [{"state": "waiting"}, waiting]]
         yield _gauge(

@@ -160,8 +160,8 @@ class SecretRotation:
         log.info("the secret file has changed", extra={"data": {"secrets": len(wanted.secrets)}})
 
     def _choose_sealing_keys(self) -> None:
-        has_old_nodes = bool(self._node.gossip.releases.behind(CONTEXT_KEY))
-        self._node.visibility.use_secrets(*self._applied.sealing_keys(has_old_nodes))
+        has_old_nodes = bool(self._node.components.gossip.releases.behind(CONTEXT_KEY))
+        self._node.components.visibility.use_secrets(*self._applied.sealing_keys(has_old_nodes))
 
     def _can_drain(self) -> bool:
         """Return whether this node is serving, and its clients could use another one."""

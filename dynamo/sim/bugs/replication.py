@@ -18,9 +18,9 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.trust import DiskTrust
 from dynamo.core.cluster import flow_control
 from dynamo.core.cluster.failure_detector import DOWN, FailureDetector
-from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.dispatch import Dispatch, Refusal
 from dynamo.core.coordinator.reads import GetOperation
-from dynamo.core.coordinator.requests import Client, Operation, Operations
+from dynamo.core.coordinator.requests import Operation, Operations
 from dynamo.core.coordinator.writes import Writes
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
@@ -453,13 +453,8 @@ def no_limit_to_operations(patcher: Patcher) -> None:
     """A coordinator admits every request and never returns OVERLOADED."""
     real = Dispatch._admit
 
-    def admit(self: Dispatch, reader: Client | None, key: bytes) -> None:
-        operations = self._operations
-        pending, operations.pending = operations.pending, {}
-        try:
-            real(self, reader, key)
-        finally:
-            operations.pending = pending
+    def admit(self: Dispatch, refusal: Refusal | None, key: bytes) -> None:
+        real(self, None if refusal == "too many operations" else refusal, key)
 
     patcher.set(Dispatch, "_admit", admit)
 

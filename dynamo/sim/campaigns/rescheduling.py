@@ -69,7 +69,7 @@ class PodScheduler:
         host = self._hosts[f"{address}:{PEER_PORT}"] = Host(pod, 0, 0)
         host.node = self.nodes[pod] = node
         for own, other in self._hosts.items():
-            self.nodes[other.name].gossip.set_seeds([x for x in self._hosts if x != own])
+            self.nodes[other.name].components.gossip.set_seeds([x for x in self._hosts if x != own])
         return node
 
     def kill(self, pod: str) -> None:
@@ -111,7 +111,7 @@ class PodScheduler:
         self.change(pod, "stage", verb=verb, node=node, **flags)
         if "task" not in self.change(pod, "commit", plan=self.change(pod, "plan").get("plan")):
             return False
-        tasks: Any = self.nodes[pod].inspection.handlers["tasks"]
+        tasks: Any = self.nodes[pod].components.inspection.handlers["tasks"]
         return self.run(SETTLE_LIMIT_MS, lambda: tasks()["tasks"][0]["state"] == "done")
 
     def is_settled(self) -> bool:

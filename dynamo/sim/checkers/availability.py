@@ -192,7 +192,9 @@ class AvailabilityChecker(Checker):
         if op.kind is not m.Put or not op.flags & m.DELETE or op.mode != m.AUTO:
             return False
         nodes = [self.world.hosts[name].node for name in reachable]
-        return not any(node and node.visibility.is_last_write_wins(op.key) for node in nodes)
+        return not any(
+            node and node.components.visibility.is_last_write_wins(op.key) for node in nodes
+        )
 
     def _is_met(self, op: Op, is_write: bool, owners: list[str], reachable: list[str]) -> bool:
         config, world = self.world.config, self.world

@@ -55,7 +55,7 @@ def _remaining_tombstone(world: WorldView, names: Sequence[str]) -> tuple[str, s
                     x: y
                     for x, host in world.hosts.items()
                     if host.node
-                    for y in [host.node.tombstone_gc.view()["kept_by"]]
+                    for y in [host.node.components.tombstone_gc.view()["kept_by"]]
                     if y
                 }
                 return "I15", f"{name} still has a tombstone of {storage_key.hex()}, kept by {kept}"

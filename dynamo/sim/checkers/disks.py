@@ -564,8 +564,8 @@ class LimitChecker(Checker):
         config, peers = node.config, len(self.world.hosts) - 1
         operations, hint_delivery, exchange, replica = (
             node.operations,
-            node.hint_delivery,
-            node.exchange,
+            node.components.hint_delivery,
+            node.components.exchange,
             node.replica,
         )
         held_bytes = _bytes_besides_largest(node)
@@ -623,9 +623,9 @@ class LimitChecker(Checker):
         left = {
             "operations": len(node.operations.pending),
             "bytes": node.budget.bytes_held,
-            "hints on the wire": len(node.hint_delivery._in_flight),
-            "walks": _walks(node.exchange),
-            "keys with waiting puts": len(node.reservations.waiting),
+            "hints on the wire": len(node.components.hint_delivery._in_flight),
+            "walks": _walks(node.components.exchange),
+            "keys with waiting puts": len(node.components.reservations.waiting),
             "partitions to index": len(index.rows_to_check) + len(index.entries_to_check),
         }
         return {what: count for what, count in left.items() if count}

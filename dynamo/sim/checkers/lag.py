@@ -39,7 +39,10 @@ class LagChecker(Checker):
         if self._has_timely_batch(node):
             return  # a report would separate its puts; the other nodes' reports include its bound
         site_of, now_ms = self.world.network.site_of, self.world.now_ms
-        self._statuses[host.name] = {"site": site_of(host.name), "lag": node.site_lag.report()}
+        self._statuses[host.name] = {
+            "site": site_of(host.name),
+            "lag": node.components.site_lag.report(),
+        }
         self._sampled_ms[host.name] = now_ms
         for names in ([host.name], self.world.network.in_site(site_of(host.name), self._statuses)):
             asked_ms = min(self._sampled_ms[name] for name in names)
@@ -113,7 +116,7 @@ class LagChecker(Checker):
             f"{name} reports {lag['sites']}"
             for name, host in world.hosts.items()
             if host.node is not None and world.census.status(name) == IN
-            for lag in (host.node.site_lag.report(),)
+            for lag in (host.node.components.site_lag.report(),)
             if any(
                 lag["sites"].get(source, {}).get(target, NEVER_MS) > limit_ms
                 for source, target in permutations(sites, 2)

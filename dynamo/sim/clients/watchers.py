@@ -243,7 +243,7 @@ class WatchClients:
                 or (record and not intact(storage_key, record))
             ):
                 continue
-            live = node.visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
+            live = node.components.visibility.live_values(dvv.decode(record[CHECKSUM_BYTES:]))
             overdue = sorted(filter(self._is_overdue, live), key=itemgetter(dvv.EXPIRES_MS))
             for count in range(len(overdue) + 1):
                 shown = [value for value in live if value not in overdue[:count]]

@@ -120,7 +120,7 @@ class Clones:
         ):
             return
         # The empty cursor is always valid.
-        page = cast(reports.AsidePage, node.quarantined_keys.page(""))
+        page = cast(reports.AsidePage, node.components.quarantined_keys.page(""))
         listed = {row["key"] for row in page["rows"]}
         world.mark("keys that only a clone had", len(listed))
         for write in world.acks.only_on(host.disk):

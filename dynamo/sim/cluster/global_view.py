@@ -15,6 +15,7 @@ import msgspec
 from dynamo.core.base.config import Config
 from dynamo.core.base.spaces import RING
 from dynamo.core.cluster import bootstrap, ring
+from dynamo.core.cluster.cluster_identity import ClusterIdentity
 from dynamo.core.cluster.items import (
     DISCARD,
     FORCED,
@@ -27,7 +28,7 @@ from dynamo.core.cluster.items import (
     AccessKeyRecord,
     DesiredStatus,
 )
-from dynamo.core.node import ClusterIdentity, Node
+from dynamo.core.node import Node
 
 CLUSTER = ClusterIdentity("sim", b"a secret of the simulated ring.")
 

@@ -32,11 +32,11 @@ from dynamo.core.cluster.flow_control import HINTS
 from dynamo.core.cluster.gossip import Gossip
 from dynamo.core.coordinator import batches, failback
 from dynamo.core.coordinator.batches import Batches
-from dynamo.core.coordinator.dispatch import Dispatch
+from dynamo.core.coordinator.dispatch import Dispatch, Refusal
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.reads import Reads
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, Operations, Rejected
+from dynamo.core.coordinator.requests import Operations, Rejected
 from dynamo.core.coordinator.routing import Routing
 from dynamo.core.coordinator.serving import Serving
 from dynamo.core.coordinator.writes import Writes
@@ -122,11 +122,11 @@ def _whole_object(real: Real, roll: Roll) -> Real:
 def _overloaded(real: Real, roll: Roll) -> Real:
     """A node rejects a request as overloaded although it has capacity."""
 
-    def admit(self: Dispatch, reader: Client | None, key: bytes) -> None:
+    def admit(self: Dispatch, refusal: Refusal | None, key: bytes) -> None:
         if roll():
             pending = len(self._operations.pending)
             raise Rejected(m.OVERLOADED, f"{self._me} has {pending} operations in flight")
-        real(self, reader, key)
+        real(self, refusal, key)
 
     return admit
 

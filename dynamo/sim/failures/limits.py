@@ -136,8 +136,8 @@ class LossLimits:
             (node := hosts[other].node) is not None
             and node.ready
             and not node.replica.has_lost_rows
-            and not node.loss_outcomes.view()["healing"]["arcs"]
-            and not node.loss_outcomes.view()["gone"]["arcs"]
+            and not node.components.loss_outcomes.view()["healing"]["arcs"]
+            and not node.components.loss_outcomes.view()["gone"]["arcs"]
             and not hosts[other].disk.still_rotten()
             for other in self._beside(name, touched)
         )

@@ -123,7 +123,7 @@ class ChangeableCluster(SimulatedCluster):
         name, node = next(iter(contacts.items()))
         # A node that is replaced while it appears to be up would be expected to hand off its data.
         for old in (x.get("node", "") for x in changes if x.get("verb") == "replace"):
-            if old not in self._responsive() and node.changes.state(old) == "up":
+            if old not in self._responsive() and node.components.changes.state(old) == "up":
                 raise Refusal(f"{name} has not detected yet that {old} is down")
         self.world.command(name, "clear", {})
         for change in changes:
@@ -152,7 +152,7 @@ class ChangeableCluster(SimulatedCluster):
         """Describe what a committed change is waiting for, or return "" if it is done."""
         contacts = self._contacts(changes)
         for name, node in contacts.items():
-            tasks: Any = node.inspection.handlers["tasks"]()
+            tasks: Any = node.components.inspection.handlers["tasks"]()
             report = next((x for x in tasks["tasks"] if x["task"] == task), None)
             if report is None:
                 return f"{name} has not received the task yet"

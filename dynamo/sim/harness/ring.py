@@ -182,7 +182,10 @@ class Ring(ImpairableCluster, Clock):
         }
 
     def _reports(self, what: str) -> dict[str, Any]:
-        return {name: getattr(node.inspection, what)() for name, node in self._responsive().items()}
+        return {
+            name: getattr(node.components.inspection, what)()
+            for name, node in self._responsive().items()
+        }
 
     # --- clients ----------------------------------------------------------------------------------
 

@@ -97,7 +97,7 @@ class CalmStretches:
         world = self._world
         for host in world.hosts.values():
             if host.node is not None:
-                world.run_until(host.when(host.node.batches._failback.until_ms))
+                world.run_until(host.when(host.node.components.batches._failback.until_ms))
         for stretch in self._stretches:
             client = self._rng.choice(self.clients)
             for number in range(BURSTS_IN_MOVE if stretch.kind == RING_CHANGE else BURSTS):

@@ -134,7 +134,9 @@ class Drill:
         replies = self._ask(reports.STATUS)
         for name, host in self._world.hosts.items():
             if host.node and name in replies:  # its last step may be a while ago
-                replies[name]["lag"] = host.node.site_lag.report(host.clock(self._world.now_ms))
+                replies[name]["lag"] = host.node.components.site_lag.report(
+                    host.clock(self._world.now_ms)
+                )
         return Survey(self._ring, replies)
 
     def _health(self, survey: Survey) -> Verdict:
@@ -142,7 +144,11 @@ class Drill:
 
     def _ask(self, what: str) -> dict[str, Any]:
         nodes = {name: self._world.hosts[name].node for name in self._ring.nodes}
-        return {name: node.inspection.handlers[what]() for name, node in nodes.items() if node}
+        return {
+            name: node.components.inspection.handlers[what]()
+            for name, node in nodes.items()
+            if node
+        }
 
     def _claims(self, survey: Survey) -> dict[Call, bool]:
         """Return whether each get and put should succeed, according to `health --without`."""

@@ -65,7 +65,8 @@ class LivenessPhase:
         for host in self._world.hosts.values():
             if host.node is not None and host.disk.still_rotten():
                 host.disk.stepping = True  # the node reads, and finds any corruption
-                host.node.scrub.read_all()  # which hosts can be spared depends on known corruption
+                # Which hosts can be spared depends on the corruption that is known.
+                host.node.components.scrub.read_all()
                 host.disk.stepping = False
         for name, how in self._scenario.broken:
             if name in self.core and self._can_spare(name):

@@ -335,7 +335,7 @@ def _convergence_limit_ms(scenario: Draw, world: World) -> int:
 
 def _hurry_scrubs(world: World) -> list[Scrub]:
     """Speed up all scrubs, because a ring with undetected corruption has not converged."""
-    scrubs = [host.node.scrub for host in world.hosts.values() if host.node is not None]
+    scrubs = [host.node.components.scrub for host in world.hosts.values() if host.node is not None]
     for scrub in scrubs:
         scrub.hurry()
     return scrubs

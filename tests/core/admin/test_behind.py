@@ -9,7 +9,7 @@ from tests.support.manual_ring import ManualRing
 
 
 def behind(hand: ManualRing, name: str) -> int:
-    return hand.nodes[name].inspection.behind()["arcs"]
+    return hand.nodes[name].components.inspection.behind()["arcs"]
 
 
 def test_replica_is_behind_after_its_full_disk_has_refused_a_write() -> None:
@@ -43,7 +43,7 @@ def test_replica_is_behind_after_a_hint_if_a_peer_has_refilled(has_refilled: boo
     hand.heal()
     hand.hold = lambda source, _, x: source == fallback and isinstance(x, m.Replicate)
     hand.run(500)
-    hand.nodes[target].exchange.hurry_all()
+    hand.nodes[target].components.exchange.hurry_all()
     hand.run(50)
     assert (hand.values(target), behind(hand, target)) == ([], 0)
     hand.release()

@@ -317,7 +317,10 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
     commit(hand, "n1")
     node = hand.nodes["n1"]
     [task] = RingView(
-        node.config, node.cluster, node.changes.state, node.exchange.awaited_down_nodes
+        node.config,
+        node.cluster,
+        node.components.changes.state,
+        node.components.exchange.awaited_down_nodes,
     ).tasks()["tasks"]
     assert any("dynamo cluster remove n2 --force" in text for text in task["waiting"])
     plan = done_plan(hand, "remove", "n2", force=True)

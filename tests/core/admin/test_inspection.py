@@ -105,7 +105,7 @@ def test_status_reports_partitions_still_being_counted() -> None:
     name = hand.owners()[1]
     assert ask(hand, name, "status")["counting"] == 0
     hand.nodes[name].replica.trees.begin(hand.partition())
-    assert hand.nodes[name].inspection.status()["counting"] == 1
+    assert hand.nodes[name].components.inspection.status()["counting"] == 1
 
 
 def test_key_inspection_shows_siblings_and_tombstones_per_dot() -> None:
@@ -341,7 +341,7 @@ def arrive(cluster: Any) -> None:
 
 def test_transfers_and_gossip_queries_return_component_reports() -> None:
     hand = ManualRing(3)
-    inspection = hand.nodes["n1"].inspection
+    inspection = hand.nodes["n1"].components.inspection
     movers = (lambda: [{"what": "copy", "arc": 3}], lambda: [{"what": "drop"}])
     inspection._callbacks = inspection._callbacks._replace(
         transfer_views=movers, rate=lambda: 12, gossip=lambda: {"rounds": 4}
@@ -378,6 +378,6 @@ def test_hint_after_a_restart_counts_as_behind_if_a_peer_has_refilled(has_refill
     hand.start("n1")
     hand.run(700)
     node = hand.nodes["n1"]
-    assert node.inspection.behind()["arcs"] == 0
+    assert node.components.inspection.behind()["arcs"] == 0
     node.replica.hinted_ms = node.turn.now_ms
-    assert node.inspection.behind()["arcs"] == has_refilled
+    assert node.components.inspection.behind()["arcs"] == has_refilled

@@ -98,7 +98,7 @@ def test_a_width_waits_until_every_member_has_reported_support(level):
     if level is None:
         hand.stores["n1"].delete(META, b"releases")
     else:
-        hand.nodes["n1"].gossip.releases.heard("n3", level)
+        hand.nodes["n1"].components.gossip.releases.heard("n3", level)
     assert "n3" in refused(hand, "n1", "plan")[0]
     assert "n3" in refused(hand, "n1", "stage", verb="scatter-width", scatter_width=4)[0]
 
@@ -108,7 +108,7 @@ def test_a_node_without_support_cannot_join_a_ring_with_a_width():
     stage_width(hand, 4)
     hand.apply()
     hand.launch("n5")
-    hand.nodes["n1"].gossip.releases.heard("n5", SCATTER_WIDTH - 1)
+    hand.nodes["n1"].components.gossip.releases.heard("n5", SCATTER_WIDTH - 1)
     assert "n5" in refused(hand, "n1", "stage", verb="join", node="n5")[0]
 
 

@@ -41,7 +41,11 @@ def test_every_key_has_exactly_n_rows_after_each_change():
         hand.apply()
         assert all(hand.read("n2", key) == [key] for key in KEYS)
         hand.until(lambda count=count: copies(hand) == {count})
-        assert hand.ring("n3").n == hand.nodes["n3"].inspection.status()["ring"]["n"] == count
+        assert (
+            hand.ring("n3").n
+            == hand.nodes["n3"].components.inspection.status()["ring"]["n"]
+            == count
+        )
 
 
 def test_the_plan_shows_the_moves_and_what_a_lower_n_risks():
@@ -127,7 +131,7 @@ def test_a_plan_needs_replicas_and_nodes_for_them(site, count):
 def test_both_features_wait_until_every_member_has_reported_support(level):
     hand = SiteRing()
     hand.launch("u1")
-    releases = hand.nodes["n1"].gossip.releases
+    releases = hand.nodes["n1"].components.gossip.releases
     hand.stage_replicas(2)
     hand.kill("n3")
     hand.run(5)
@@ -336,11 +340,11 @@ def with_unreported_nodes(*names):
     gossip = (m.Gossip, m.Buckets, m.Items)
     hand.lose = lambda source, target, x: type(x) in gossip and source in names and target == "n1"
     hand.launch(*names)
-    hand.nodes["n1"].gossip.hurry(["n2"])
+    hand.nodes["n1"].components.gossip.hurry(["n2"])
     hand.nodes["n1"].cluster.turn.awake = True
     hand.run(2_000)
     hand.heal()
-    assert hand.nodes["n1"].gossip.releases.unreported(names) == [*names]
+    assert hand.nodes["n1"].components.gossip.releases.unreported(names) == [*names]
     return hand
 
 
@@ -368,7 +372,7 @@ def test_a_node_requests_the_version_of_a_member_that_has_not_reported_it(verb, 
         body = {"plan": done(hand, "n1", "plan")["plan"]}
     hand.run(2_000)
     hand.stores["n1"].delete(META, b"releases")
-    hand.nodes["n1"].gossip.releases._levels.clear()
+    hand.nodes["n1"].components.gossip.releases._levels.clear()
     refusal = hand._ask("n1", m.Change(1, 1_000, verb, msgspec.json.encode(body)), 200)
     assert msgspec.json.decode(refusal.body)["code"] == "not_ready"
     assert change(hand, "n1", verb, **body)[0] == 1
@@ -377,7 +381,7 @@ def test_a_node_requests_the_version_of_a_member_that_has_not_reported_it(verb, 
 def test_a_stopped_node_of_unknown_version_is_reported_as_down():
     hand = with_unreported_nodes("u1")
     hand.kill("u1")
-    hand.until(lambda: hand.nodes["n1"].changes.state("u1") == "down")
+    hand.until(lambda: hand.nodes["n1"].components.changes.state("u1") == "down")
     _, refusal = change(hand, "n1", "stage", verb="join", node="u1", site="us")
     assert refusal["code"] == "node_down"
     assert refusal["error"].endswith("the version of u1: start or remove any that are down")

@@ -56,15 +56,15 @@ def put(hand, via="n1", **options):
 def test_a_read_between_steps_ages_the_bound():
     hand = small_sites()
     node, now_ms = hand.nodes["n1"], hand.now + 5
-    lag_ms = node.site_lag.report()["own"]["us"]
+    lag_ms = node.components.site_lag.report()["own"]["us"]
     request = m.Get(1, 1_000, hand.full(), 1, 0, 0, 0, m.SLOPPY | m.DIRECT)
     assert node.read_between_steps(now_ms, request, now_ms, hand.epoch_ms + now_ms) is not None
-    assert node.site_lag.report()["own"]["us"] == lag_ms + 5
+    assert node.components.site_lag.report()["own"]["us"] == lag_ms + 5
 
 
 def test_a_ring_with_one_site_sends_no_polls():
     hand = SiteRing()
-    assert hand.nodes["n1"].site_lag.report()["sites"] == {}
+    assert hand.nodes["n1"].components.site_lag.report()["sites"] == {}
     assert not any(isinstance(message, m.AskLag) for *_, message in hand.sent)
 
 
@@ -120,7 +120,7 @@ def test_the_bound_waits_for_rows_that_a_removed_node_restores():
     hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, rows)
     hand.start(removed)
     hand.until(lambda: hand.nodes[removed].returning.state_name == "compared")
-    hand.nodes[removed].quarantined_keys.change({"do": "offer"})
+    hand.nodes[removed].components.quarantined_keys.change({"do": "offer"})
     hand.until(lambda: via in hand.holders("v"))
     assert_covers_until_healed(hand, hand.now + 100)
 
@@ -186,7 +186,7 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
         hand.kill(name)
     hand.run(2_000)
     assert 0 <= hand.lag() - (hand.now - destroyed_ms) < 300
-    between_steps = hand.nodes["u1"].site_lag.report(hand.now + 700)
+    between_steps = hand.nodes["u1"].components.site_lag.report(hand.now + 700)
     assert between_steps["sites"]["eu"]["us"] >= hand.lag() + 700
 
 
@@ -211,17 +211,19 @@ def test_a_comparison_from_before_a_restart_does_not_count_toward_the_bound():
     """The coordinator forgets its put, so only the other replica can notice that it is missing."""
     hand = small_sites()
     coordinator, other = hand.owners()[:2]
-    view = hand.nodes[other].site_lag.report()["view"]
+    view = hand.nodes[other].components.site_lag.report()["view"]
     stop_rows(hand)
     written_ms = put(hand, coordinator)
     hand.kill(coordinator)
     hand.wipe(coordinator)
     hand.start(coordinator)
-    hand.until(lambda: hand.nodes[other].site_lag.report()["view"] != view)
+    hand.until(lambda: hand.nodes[other].components.site_lag.report()["view"] != view)
     for _ in range(20):
         hand.run(50)
-        assert hand.nodes[other].site_lag.report()["own"] == {}
-        lags = [node.site_lag.report()["sites"].get("eu", {}) for node in hand.nodes.values()]
+        assert hand.nodes[other].components.site_lag.report()["own"] == {}
+        lags = [
+            node.components.site_lag.report()["sites"].get("eu", {}) for node in hand.nodes.values()
+        ]
         assert all(lag["us"] >= hand.now - written_ms for lag in lags if "us" in lag)
     hand.heal()
     hand.until(lambda: is_current(hand))
@@ -230,13 +232,13 @@ def test_a_comparison_from_before_a_restart_does_not_count_toward_the_bound():
 
 def test_the_bound_of_a_member_that_has_not_noticed_a_restart_does_not_count(monkeypatch):
     hand = small_sites()
-    unaware, observer = hand.nodes["n2"].site_lag, hand.nodes["u1"].site_lag
+    unaware, observer = hand.nodes["n2"].components.site_lag, hand.nodes["u1"].components.site_lag
     hand.until(lambda: observer.report()["sites"].get("eu"))
     view = unaware.report()["view"]
     monkeypatch.setattr(unaware, "_view_of", lambda site: view)
     hand.kill("n1")
     restarted_ms = hand.now
-    restarted = hand.start("n1").site_lag
+    restarted = hand.start("n1").components.site_lag
     hand.until(lambda: restarted.report()["own"])
     hand.run(3 * hand.config.probe_ms)
     assert observer.report(hand.now)["sites"]["eu"]["us"] >= hand.now - restarted_ms

@@ -15,12 +15,16 @@ def test_a_refilled_node_reports_no_bound_until_the_other_site_has_its_rows() ->
     hand.wipe("n1")
     hand.lose = lambda source, target, message: isinstance(message, ROW_MESSAGES)
     node, peer = hand.start("n1"), hand.nodes["n2"]
-    hand.until(lambda: node.site_lag.report()["view"] == peer.site_lag.report()["view"])
+    hand.until(
+        lambda: (
+            node.components.site_lag.report()["view"] == peer.components.site_lag.report()["view"]
+        )
+    )
     assert node.replica.keys == 0
     hand.lose = lambda source, target, x: target == "u1" and isinstance(x, ROW_MESSAGES)
-    hand.until(lambda: node.exchange.ready)
+    hand.until(lambda: node.components.exchange.ready)
     assert hand.holders("v") == ["n1", "n2"]
-    assert node.site_lag.report()["own"] == {}
+    assert node.components.site_lag.report()["own"] == {}
     hand.heal()
-    hand.until(lambda: "us" in node.site_lag.report()["own"])
+    hand.until(lambda: "us" in node.components.site_lag.report()["own"])
     assert hand.holders("v") == ["n1", "n2", "u1"]

@@ -70,7 +70,7 @@ def test_repair_resumes_after_a_lost_page():
     load(hand, 20, missing_at="n2")
     hand.lose = lambda src, dst, message: isinstance(message, m.KeysAre)
     for node in hand.nodes.values():
-        node.exchange.hurry_all()
+        node.components.exchange.hurry_all()
     hand.run(200)
     assert not roots_agree(hand)
     hand.heal()
@@ -89,7 +89,7 @@ def test_two_replicas_sync_while_the_third_can_send_but_not_receive(deaf):
     hand.lose = lambda src, dst, message: dst == deaf
     for name in hand.names:
         if name != deaf:  # it sent its root hash, but never received the follow-up request
-            hand.nodes[name].exchange.peer_progress.peers[deaf].differing[0] = True
+            hand.nodes[name].components.exchange.peer_progress.peers[deaf].differing[0] = True
     hand.run(12_000)
     a, b = (hand.nodes[name].replica.trees.root(0) for name in hand.names if name != deaf)
     assert a == b
@@ -208,7 +208,7 @@ def test_equal_replicas_exchange_roots_and_nothing_else():
     hand.settle(50)
     hand.sent.clear()
     for node in hand.nodes.values():
-        node.exchange.hurry_all()
+        node.components.exchange.hurry_all()
     hand.run(20)
     kinds = {type(msg) for _, _, msg in hand.sent} - {m.Ping, m.Pong}
     assert kinds == {m.Roots, m.RootsAre}
@@ -246,7 +246,7 @@ def test_two_wiped_replicas_do_not_mark_each_other_synced():
     assert not hand.nodes[a].ready
     assert not hand.nodes[b].ready
     assert isinstance(hand.get(a, r=1, timeout_ms=100, ms=110), m.Failed)
-    exchange = hand.nodes[a].exchange
+    exchange = hand.nodes[a].components.exchange
     assert exchange.awaited_down_nodes([hand.partition()]) == {c: 1}, (
         "the missing replica is reported"
     )
@@ -296,7 +296,7 @@ def test_former_replica_does_not_pull_the_partition_back():
     move(hand, new, b, c)
     hand.sent.clear()
     for node in hand.nodes.values():
-        node.exchange.hurry_all()
+        node.components.exchange.hurry_all()
     hand.run(1500)
     assert not hand.values(a)
     partition = hand.partition()
@@ -343,8 +343,8 @@ def test_unsynced_replica_ignores_peers_with_a_different_ownership_register():
         hand.nodes[name].cluster.adopt(partition, coming)
     hand.kill(other)
     hand.nodes[a].trust.report_partition(WRITES_MISSED, partition)
-    hand.nodes[a].exchange.on_unsynced(partition)
-    hand.nodes[a].exchange.hurry_all()
+    hand.nodes[a].components.exchange.on_unsynced(partition)
+    hand.nodes[a].components.exchange.hurry_all()
     hand.run(1500)
     assert not hand.nodes[a].trust.synced(partition)
     hand.lose = lambda src, dst, message: type(message) in gossip_kinds
@@ -498,7 +498,7 @@ def test_frequently_changing_leaf_is_skipped_while_others_are_repaired():
 
 def test_least_recently_synced_partition_is_repaired_first():
     hand = ManualRing(exchange_arcs=1, exchange_ms=1_000_000)
-    exchange = hand.nodes["n1"].exchange
+    exchange = hand.nodes["n1"].components.exchange
     peer = exchange._peers["n2"]
     ages = {partition: (partition * 5) % 8 for partition in peer.partition_ids}
     peer.partition_ids.update(ages)
@@ -516,7 +516,7 @@ def test_least_recently_synced_partition_is_repaired_first():
 
 def test_unsynced_partition_is_repaired_before_differing_ones():
     hand = ManualRing(exchange_arcs=1, exchange_ms=1_000_000)
-    exchange = hand.nodes["n1"].exchange
+    exchange = hand.nodes["n1"].components.exchange
     peer = exchange._peers["n2"]
     peer.partition_ids.update({partition: partition for partition in peer.partition_ids})
     peer.differing.update(dict.fromkeys(peer.partition_ids, True))
@@ -537,7 +537,7 @@ def test_only_unsynced_partitions_are_compared_between_rounds():
     """Regression: all partitions were compared with all peers in one step, delaying clients."""
     hand = ManualRing(exchange_ms=5_000)
     hand.run(6_000)
-    exchange = hand.nodes["n1"].exchange
+    exchange = hand.nodes["n1"].components.exchange
     hand.lose = lambda src, dst, message: isinstance(message, m.RootsAre)
     hand.nodes["n1"].trust.report_partition(WRITES_MISSED, 3)
     exchange.on_unsynced(3)
@@ -561,7 +561,7 @@ def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
     hand = ManualRing(replica_timeout_ms=100_000, partitions=32, exchange_bytes_per_s=100_000)
     load(hand, 120, missing_at="n3")
     for name in ("n1", "n2"):
-        hand.nodes[name].exchange.throttle.paused = True
+        hand.nodes[name].components.exchange.throttle.paused = True
     hand.kill("n3")
     hand.stores["n3"].unclean = True
     hand.start("n3")
@@ -578,7 +578,7 @@ def test_partition_is_repaired_from_one_peer_when_the_peers_agree():
 def test_sync_requests_are_sent_one_at_a_time_under_client_load():
     """Regression: a restarted node sent 16 at once and handled all responses in one step."""
     hand = ManualRing(exchange_ms=1_000_000, exchange_bytes_per_s=1 << 20)
-    exchange = hand.nodes["n1"].exchange
+    exchange = hand.nodes["n1"].components.exchange
     for peer in exchange._peers.values():
         peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     for _ in range(200):
@@ -602,17 +602,17 @@ def test_sync_requests_are_sent_one_at_a_time_under_client_load():
 def test_pausing_repair_does_not_stop_an_unsynced_replica():
     hand = ManualRing(replica_timeout_ms=100_000, exchange_ms=200)
     for node in hand.nodes.values():
-        node.exchange.throttle.paused = True
+        node.components.exchange.throttle.paused = True
     load(hand, 30, missing_at="n3")
     hand.settle(3_000)
     assert not roots_agree(hand)
-    hand.nodes["n3"].exchange.throttle.paused = False
+    hand.nodes["n3"].components.exchange.throttle.paused = False
     hand.run(5_000)
     assert roots_agree(hand)
-    hand.nodes["n3"].exchange.throttle.paused = True
+    hand.nodes["n3"].components.exchange.throttle.paused = True
     hand.kill("n3")
     hand.wipe("n3")
-    hand.start("n3").exchange.throttle.paused = True
+    hand.start("n3").components.exchange.throttle.paused = True
     hand.run(3_000)
     assert hand.nodes["n3"].ready
 

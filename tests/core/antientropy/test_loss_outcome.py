@@ -61,7 +61,7 @@ def restart(hand: ManualRing, name: str) -> None:
 def gone(hand: ManualRing) -> dict[str, int | None]:
     """Let the repair end, and return each reporting node's count, or None if it is not exact."""
     hand.settle(2_500)
-    views = {name: node.loss_outcomes.view() for name, node in hand.nodes.items()}
+    views = {name: node.components.loss_outcomes.view() for name, node in hand.nodes.items()}
     assert not any(view["healing"]["arcs"] for view in views.values())
     losses = {name: view["gone"] for name, view in views.items() if view["gone"]["arcs"]}
     assert all(hand.nodes[name].latest_loss_ms for name in losses)
@@ -105,7 +105,9 @@ def test_replicas_refilled_from_a_damaged_disk_do_not_repair_it(counted):
 def test_a_loss_without_a_count_is_estimated():
     hand, lost = with_permanent_loss(counted=False)
     assert (
-        len(lost) / 2 <= hand.nodes["n1"].loss_outcomes.view()["gone"]["estimate"] <= 2 * len(lost)
+        len(lost) / 2
+        <= hand.nodes["n1"].components.loss_outcomes.view()["gone"]["estimate"]
+        <= 2 * len(lost)
     )
 
 
@@ -122,7 +124,7 @@ def test_partitions_whose_replicas_all_restart_empty_are_lost(n, pause_s):
             ring.start(name)
             ring.advance(pause_s)
         ring.advance(30)
-        views = [host.node.loss_outcomes.view() for host in ring.world.hosts.values()]
+        views = [host.node.components.loss_outcomes.view() for host in ring.world.hosts.values()]
         assert {x for view in views for x in view["gone"]["arcs"]} == expected != set()
 
 
@@ -161,7 +163,7 @@ def test_writes_and_deletes_do_not_change_the_count():
     lost = damage(hand, "n1")
     intact = [key for key in KEYS if key not in lost]
     replace_disks(hand, "n2", "n3")
-    hand.nodes["n1"].scrub.read_all()
+    hand.nodes["n1"].components.scrub.read_all()
     new = [f"new{number}" for number in range(60)]
     write(hand, new)
     write(hand, new, "again")
@@ -264,7 +266,7 @@ def test_one_intact_replica_repairs_a_loss(counted):
         restart(hand, "n1")
     replace_disks(hand, "n2")
     hand.run(1_500)
-    assert hand.nodes["n1"].loss_outcomes.view()["healing"]["arcs"] == [0]
+    assert hand.nodes["n1"].components.loss_outcomes.view()["healing"]["arcs"] == [0]
     hand.start("n3")
     assert_repaired(hand)
 

@@ -38,7 +38,7 @@ def partition_bounds(hand: ManualRing, key: str) -> tuple[bytes, bytes]:
 
 
 def gaps(hand: ManualRing, name: str) -> dict:
-    return hand.nodes[name].inspection.status()["gaps"]
+    return hand.nodes[name].components.inspection.status()["gaps"]
 
 
 def events(hand: ManualRing, name: str, kind: str) -> list[str]:
@@ -156,7 +156,7 @@ def test_merkle_tree_rebuild_restarts_when_rows_are_lost():
     trees = hand.nodes["n1"].replica.trees
     storage_keys = [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
     trees.start_rebuild(0)
-    hand.nodes["n1"].exchange.wake()
+    hand.nodes["n1"].components.exchange.wake()
     while trees.rebuilding[0].at <= storage_keys[100]:
         hand.run(1)
     assert storage_keys[100] < trees.rebuilding[0].at < storage_keys[500]
@@ -235,12 +235,12 @@ def test_interrupted_expiry_index_rebuild_continues_after_a_restart():
     store = hand.stores["n1"]
     store.corrupt_range(DUE, *ALL)
     store.compact()
-    hand.nodes["n1"].lost_rows.run()
+    hand.nodes["n1"].components.lost_rows.run()
     store.commit()
     hand.kill("n1")
     node = hand.start("n1")
     hand.run(100)
-    assert node.tombstone_gc.view()["keys"] == 1
+    assert node.components.tombstone_gc.view()["keys"] == 1
 
 
 def test_retry_is_not_applied_again_after_put_ids_are_lost():

@@ -42,7 +42,7 @@ def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     hand.kill(hand.a)
     hand.run(400)
     hand.nodes[hand.b].trust.report_partition(WRITES_MISSED, hand.partition())
-    hand.nodes[hand.b].exchange.sync_status.mark_unsynced(hand.partition())
+    hand.nodes[hand.b].components.exchange.sync_status.mark_unsynced(hand.partition())
     hand.go(x, hand.b, hand.c)
     hand.run(3_000)
     assert not hand.is_done(x, hand.b, hand.c)
@@ -57,11 +57,11 @@ def test_response_requested_before_becoming_unsynced_is_ignored():
     a, b, c = hand.owners()
     node = hand.nodes[a]
     hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
-    node.exchange.compare([hand.partition()], hand.now)
+    node.components.exchange.compare([hand.partition()], hand.now)
     hand.run(5)
     assert hand.held
     node.trust.report_partition(WRITES_MISSED, hand.partition())
-    node.exchange.on_unsynced(hand.partition())
+    node.components.exchange.on_unsynced(hand.partition())
     hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))
     hand.release()
     hand.run(5)

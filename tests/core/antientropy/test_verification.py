@@ -18,7 +18,7 @@ def hand():
 
 @pytest.fixture
 def verification(hand):
-    verification = hand.nodes["n1"].exchange.verification
+    verification = hand.nodes["n1"].components.exchange.verification
     hand.until(lambda: not verification.unverified_sites())
     return verification
 
@@ -26,7 +26,7 @@ def verification(hand):
 def latest_request(hand):
     """Start a comparison of roots, and return its request number."""
     hand.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.RootsAre)
-    hand.nodes["n1"].exchange.compare([0], hand.now)
+    hand.nodes["n1"].components.exchange.compare([0], hand.now)
     hand.until(lambda: hand.held)
     return hand.held[-1][2].req
 

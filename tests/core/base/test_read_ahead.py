@@ -144,8 +144,10 @@ def test_a_group_lists_every_key_in_order(hand, reverse):
 def test_usage_counts_every_key(hand):
     hand.fill()
     node = hand.nodes["n1"]
-    usage = Usage(node.cluster, hand.stores["n1"], node.replica, node.visibility, node.read_ahead)
-    node.inspection.queries["usage"] = usage.buckets
+    usage = Usage(
+        node.cluster, hand.stores["n1"], node.replica, node.components.visibility, node.read_ahead
+    )
+    node.components.inspection.queries["usage"] = usage.buckets
     keys, cursor = 0, "0000"
     while cursor:
         page = json.loads(hand.ask(m.Status(1, 400, f"usage {cursor}")).body)
@@ -156,7 +158,7 @@ def test_usage_counts_every_key(hand):
 
 def test_the_scrub_reads_every_row(hand):
     hand.fill()
-    scrub = hand.nodes["n1"].scrub
+    scrub = hand.nodes["n1"].components.scrub
     scrub.hurry()
     hand.until(lambda: not scrub.hurried)
     assert scrub.stats["rows_scrubbed"] >= KEYS

@@ -81,7 +81,7 @@ def test_read_between_steps_leaves_an_unsynced_key_to_a_step(ring):
 def test_merkle_hashes_wait_but_probes_do_not(ring):
     ring.begin_put("a")
     ring.sent.clear()
-    ring.nodes["n1"].exchange.hurry_all()
+    ring.nodes["n1"].components.exchange.hurry_all()
     ring.run(STALL_MS // 2)
     assert {type(message) for _, _, message in ring.sent} == {m.Ping, m.Pong}
     ring.end_syncs()

@@ -57,7 +57,7 @@ def test_a_busy_node_that_has_fallen_silent_gets_the_usual_timeout():
 def test_the_allowance_ends_after_the_steps_have_become_short():
     hand, first, last = ring_with_long_steps(2)
     hand.run(2 * LONG_STEPS_KEPT_MS)
-    assert not hand.nodes[first].busy_nodes.allowance_ms(last)
+    assert not hand.nodes[first].components.busy_nodes.allowance_ms(last)
 
 
 def make_busy(hand: ManualRing, names: list[str]) -> None:

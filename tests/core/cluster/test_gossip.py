@@ -157,7 +157,7 @@ def test_response_to_a_previous_boot_does_not_confirm_membership():
     """G5: the response was in flight while the node lost its disk."""
     some = Ring()
     some.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.Items)
-    some.nodes["n1"].gossip.hurry(["n2"])
+    some.nodes["n1"].components.gossip.hurry(["n2"])
     some.run(300)
     late = [entry for entry in some.held if entry[2].step == g.LAST]
     assert late
@@ -255,7 +255,7 @@ def test_large_differences_are_reconciled_in_both_directions():
             some.cluster(name).adopt(partition, ownership)
         some.cluster(name).changed_keys.clear()
     some.sent.clear()
-    some.nodes["n1"].gossip.hurry(["n2"])
+    some.nodes["n1"].components.gossip.hurry(["n2"])
     some.run(200)
     assert some.same("n1", "n2")
     words = [len(some.spoken(src, dst)) for src, dst in (("n1", "n2"), ("n2", "n1"))]
@@ -314,7 +314,7 @@ def test_too_many_updates_are_left_to_rounds():
 
 def test_report_lists_peers_with_the_same_state():
     some = Ring()
-    report = some.nodes["n1"].gossip.report()
+    report = some.nodes["n1"].components.gossip.report()
     assert report["hash"] == f"{some.cluster('n2').hash:016x}"
     assert sorted(report["peers"]) == ["n2", "n3"]
     assert all(peer["same"] for peer in report["peers"].values())

@@ -105,7 +105,7 @@ def test_an_upgraded_ring_changes_primaries_by_commit_without_copying() -> None:
 def test_primaries_stay_while_a_member_runs_an_older_release() -> None:
     with legacy_bootstrap():
         hand = ManualRing(3)
-    hand.nodes["n1"].gossip.releases.heard("n3", 1)
+    hand.nodes["n1"].components.gossip.releases.heard("n3", 1)
     assert "nothing is staged" in change(hand, "n1", "plan")[1]["error"]
 
 

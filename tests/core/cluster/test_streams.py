@@ -187,7 +187,7 @@ def test_neither_read_repair_nor_anti_entropy_repeats_a_transfer():
     hand.put_large()
     hand.trickle(hand.last, 50)
     for node in hand.nodes.values():
-        node.exchange.hurry_all()
+        node.components.exchange.hurry_all()
     assert type(hand.get(hand.first, r=3)) is m.GetOk
     hand.trickle(hand.last, 2_000)
     assert hand.total("large_messages") == 2
@@ -228,7 +228,7 @@ def test_an_overwrite_does_not_move_the_previous_value():
 
 def test_an_older_node_gets_whole_messages():
     hand = LargeRing(3)
-    hand.nodes[hand.first].gossip.releases.heard(hand.last, CHUNKS - 1)
+    hand.nodes[hand.first].components.gossip.releases.heard(hand.last, CHUNKS - 1)
     assert type(hand.put_large(w=3)) is m.PutOk
     assert (hand.copies_to(hand.second), hand.copies_to(hand.last)) == (1, 0)
 

@@ -197,7 +197,7 @@ def run_load(hand: LossyRing, clients: Clients, frames: int) -> None:
 def rotate_secret(hand: LossyRing) -> None:
     for pair in hand.nodes.values():
         for node in pair.both:
-            node.visibility.use_secrets(b"rotated" * 5, CLUSTER.secret)
+            node.components.visibility.use_secrets(b"rotated" * 5, CLUSTER.secret)
 
 
 def stop_a_node(hand: LossyRing) -> None:

@@ -145,7 +145,7 @@ def test_a_late_put_does_not_join_a_batch_with_the_same_deadline(hand):
 def test_a_put_whose_context_may_name_purged_actors_is_not_batched(hand):
     node, puts = hand.nodes["n1"], []
     for key in hand.keys_of("n1", 2):
-        context = node.visibility.seal_context(key, [(b"purged actor", 1, [])])
+        context = node.components.visibility.seal_context(key, [(b"purged actor", 1, [])])
         puts.append(hand.new_put(key, context=context))
     assert batched(hand, puts) == 0
 
@@ -170,7 +170,7 @@ def test_a_batch_stores_a_hint_for_a_replica_that_is_down(hand, down, via, routi
     assert batched(hand, puts, via) == 3
     assert [type(x) for x in hand.answers(puts)] == [m.PutOk] * 3
     assert hand.nodes[via].hints.counts() == {down: 3}
-    assert hand.nodes[via].writes._failback.has_substituted == (down == "n1")
+    assert hand.nodes[via].components.writes._failback.has_substituted == (down == "n1")
     hand.compare_contents()
 
 
@@ -252,7 +252,7 @@ def test_puts_are_not_batched_while_the_link_to_another_site_is_congested(monkey
     hand.add_site("us", nodes=1, replicas=1)
     primary = hand.owners()[0]
     for node in hand.nodes[primary].both:
-        monkeypatch.setattr(node.sender, "is_congested", lambda name: name == "u1")
+        monkeypatch.setattr(node.components.sender, "is_congested", lambda name: name == "u1")
     assert batched(hand, [hand.new_put(x) for x in hand.keys_of(primary, 3)], primary) == 0
     assert not any(to == "u1" and type(x) is m.ReplicateBatch for _, to, x in hand.sent)
 

@@ -32,7 +32,7 @@ def new_puts(hand: PairedRing, **fields: Any) -> list[m.Put]:
     """Return a put for each of `NAMES`, which replaces what n1 has."""
     node, puts = hand.nodes["n1"], []
     for name in NAMES:
-        context = node.visibility.seal_context(hand.full(name), hand.row("n1", name))
+        context = node.components.visibility.seal_context(hand.full(name), hand.row("n1", name))
         puts.append(hand.new_put(hand.full(name), context=context, **fields))
     return puts
 
@@ -78,7 +78,7 @@ def test_a_former_replica_keeps_its_rows_while_its_batch_is_in_flight():
     hand.adopt(0, ring.proposal(2, ring.DONE, ("n2", "n3", "n4"), ()))
     hand.run(800)
     assert hand.nodes["n1"].replica.keys == 4
-    assert "in flight" in hand.nodes["n1"].row_handover.view()[0]["why"]
+    assert "in flight" in hand.nodes["n1"].components.row_handover.view()[0]["why"]
     hand.release()
     hand.until(lambda: not hand.nodes["n1"].replica.keys)
     assert len(payloads(hand, "n4")) == len(NAMES)
@@ -97,7 +97,7 @@ def test_a_shutdown_waits_for_a_batch(hand, slow):
 def test_the_site_lag_covers_a_batch_that_the_other_site_lacks(hand):
     hand.add_site("us", nodes=1, replicas=1)
     hand.adopt(0, ring.proposal(1 << 16, ring.DONE, (*REPLICAS, "u1"), ()))
-    hand.until(lambda: not hand.nodes["n1"].gossip.releases.unreported())
+    hand.until(lambda: not hand.nodes["n1"].components.gossip.releases.unreported())
     hand.until(lambda: hand.lag() is not None and hand.lag() < 20)
     begin(hand, "u1")
     written_ms = hand.now - 2
@@ -259,7 +259,7 @@ def test_a_batch_counts_as_new_data_for_the_detection_of_rollbacks(hand):
 def test_a_tree_that_is_being_rebuilt_includes_the_rows_of_a_batch(hand):
     batch, trees = held_batch(hand), hand.nodes["n2"].replica.trees
     rebuild = trees.rebuilding[0] = PartialTree(b"\xff")
-    hand.nodes["n2"].serving.store_batch("n1", batch)
+    hand.nodes["n2"].components.serving.store_batch("n1", batch)
     assert rebuild.tree.rows == len(NAMES)
 
 

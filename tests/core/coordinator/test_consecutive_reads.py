@@ -53,12 +53,13 @@ def test_frames_of_gets_and_puts_get_the_same_responses_at_the_same_times(sync_m
     hand.set_properties(b"latest", conflicts="newest", r=3)
     counts: list[int] = []
     for pair in hand.nodes.values():
+        enabled, disabled = (node.components.read_shortcuts for node in pair.both)
 
-        def serve_reads(inbox: m.Inbox, start: int, real: Any = pair.node._serve_reads) -> int:
-            counts.append(real(inbox, start))
+        def serve_reads(*arguments: Any, real: Any = enabled.serve_consecutive) -> int:
+            counts.append(real(*arguments))
             return counts[-1]
 
-        pair.node._serve_reads, pair.copy._serve_reads = serve_reads, lambda inbox, start: 0
+        enabled.serve_consecutive, disabled.serve_consecutive = serve_reads, lambda *_: 0
     rng = random.Random(sync_ms)
     for frame in range(120):
         via = rng.choice(hand.names)
@@ -82,7 +83,7 @@ def test_the_queuing_delay_of_a_later_read_slows_background_work():
     hand = ManualRing(3)
     node, (first, (client, last, _)) = hand.nodes["n1"], direct_reads(hand, 2)
     node.step(hand.now, [first, (client, last, hand.now - 500)], hand.epoch_ms + hand.now)
-    assert node.throttle.backoff > 1
+    assert node.components.throttle.backoff > 1
 
 
 def test_reads_after_a_slow_one_are_offered_to_the_server(monkeypatch):
@@ -90,10 +91,10 @@ def test_reads_after_a_slow_one_are_offered_to_the_server(monkeypatch):
     node, store = hand.nodes["n1"], hand.stores["n1"]
 
     def slow_get(space: int, key: bytes) -> None:
-        node.offers_inbox = True
+        node.turn.offers_inbox = True
 
     monkeypatch.setattr(store, "get", slow_get)
-    node.hold_message = lambda incoming: held.append(incoming) is None
+    node.router.hold_message = lambda incoming: held.append(incoming) is None
     inbox = direct_reads(hand, 3)
     outbox = node.step(hand.now, inbox, hand.epoch_ms + hand.now)
     assert [x.req for to, x in outbox if to == b"client"] == [0]
@@ -105,7 +106,7 @@ def test_a_paused_node_with_outdated_rows_serves_none_of_the_reads(monkeypatch):
     node = hand.nodes["n1"]
     monkeypatch.setattr(hand.stores["n1"], "can_write", lambda: False)
     hand.run(1)
-    node.marks._withdraw()
+    node.components.marks._withdraw()
     outbox = node.step(hand.now, direct_reads(hand, 3), hand.epoch_ms + hand.now)
     assert [x.code for to, x in outbox if to == b"client"] == [m.NOT_READY] * 3
 

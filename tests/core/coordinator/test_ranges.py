@@ -132,7 +132,7 @@ def test_groups_stay_enabled_for_a_new_disk_while_a_member_is_down():
 def test_an_older_node_cannot_join_a_ring_with_groups():
     node = filled().nodes["n1"]
     node.cluster.merge("n/n9", node.cluster.records["n2"])
-    node.gossip.releases.heard("n9", 1)
+    node.components.gossip.releases.heard("n9", 1)
     with pytest.raises(Refusal, match=r"n9 needs 0\.4\.0"):
         _check_newcomer("n9", node.cluster)
 

@@ -40,7 +40,7 @@ def test_each_field_of_a_put_is_compared_on_hot_keys_or_declared_irrelevant(name
 @pytest.mark.parametrize("name", [x for x in names_of(m.Get) if x not in SERVED_BY_DIRECT_READS])
 def test_a_replica_does_not_serve_a_direct_read_with_an_option(name):
     hand = ManualRing(3)
-    serving = hand.nodes[hand.owners()[0]].serving
+    serving = hand.nodes[hand.owners()[0]].components.serving
     get = replace(GET, key=hand.full(), flags=m.SLOPPY | m.DIRECT)
     assert serving.direct_read(get) is not None
     assert serving.direct_read(changed(get, name)) is None

@@ -129,7 +129,7 @@ def test_a_put_continues_if_the_holder_never_returns(key):
     key.hand.run(key.hand.nodes[key.node].config.replica_timeout_ms)
     key.send("b", key.response(b))
     assert key.values == ["b"]
-    assert not key.hand.nodes[key.node].reservations.waiting
+    assert not key.hand.nodes[key.node].components.reservations.waiting
 
 
 def test_a_stalled_node_forgets_the_puts_that_timed_out(key):
@@ -138,7 +138,7 @@ def test_a_stalled_node_forgets_the_puts_that_timed_out(key):
     key.hand.now += 2000
     key.hand.run(2)
     assert key.response(b).code == m.TIMED_OUT
-    assert not key.hand.nodes[key.node].reservations.waiting
+    assert not key.hand.nodes[key.node].components.reservations.waiting
 
 
 def test_a_put_that_has_waited_gives_its_replicas_the_full_timeout(key):

@@ -79,8 +79,8 @@ def test_a_put_is_not_carried_by_one_with_other_options(hand, option):
 def test_a_put_is_not_carried_by_one_whose_row_has_lost_it(hand):
     node, (first, second) = hand.nodes["n1"].node, siblings(hand, 2)
     record = hand.record("n1")
-    node.offers_inbox = True
-    node.hold_message = lambda _: hand.stores["n1"].put(OBJECTS, hand.storage_key(), record)
+    node.turn.offers_inbox = True
+    node.router.hold_message = lambda _: hand.stores["n1"].put(OBJECTS, hand.storage_key(), record)
     node.step(hand.now, [(b"client", put, hand.now) for put in (first, second)], hand.epoch_ms)
     assert (len(node.operations.pending), node.stats["puts_carried"]) == (2, 0)
 

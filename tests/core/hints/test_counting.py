@@ -62,8 +62,8 @@ def test_a_node_with_uncounted_hints_never_reports_that_it_has_none(restarted):
     assert not node.hints.pending
     assert not node.hints.empty
     assert node.hints.has_pending(int.from_bytes(keys[-1][:2], "big"))
-    assert node.inspection.roots()["owed"][hint_target]
-    assert node.inspection.status()["hints_uncounted"]
+    assert node.components.inspection.roots()["owed"][hint_target]
+    assert node.components.inspection.status()["hints_uncounted"]
 
 
 def test_a_corrupt_hint_that_was_never_counted_schedules_anti_entropy(restarted):

@@ -410,9 +410,9 @@ def test_write_coordinated_by_a_fallback_is_handed_off_to_every_replica(owners_b
 
 def test_boot_counter_is_stored_and_incremented():
     hand = ManualRing()
-    assert hand.nodes["n1"].inspection.status()["boot"] == 1
+    assert hand.nodes["n1"].components.inspection.status()["boot"] == 1
     hand.kill("n1")
-    assert hand.start("n1").inspection.status()["boot"] == 2
+    assert hand.start("n1").components.inspection.status()["boot"] == 2
     assert hand.stores["n1"].get(META, b"boot") == (2).to_bytes(8, "big")
 
 
@@ -460,7 +460,7 @@ def test_hint_for_a_replaced_target_goes_to_all_current_replicas(to_reroute):
     hand.run(20)
     assert hand.values(other) == ["v1"]
     assert hand.hints(spare) == 0
-    assert hand.nodes[spare].inspection.hints()["rerouted"] == 1
+    assert hand.nodes[spare].components.inspection.hints()["rerouted"] == 1
     assert balanced(hand, spare)
     assert not hand.nodes[spare].hints.to_reroute
     hand.nodes[spare].check_rows()
@@ -669,7 +669,9 @@ def test_hint_is_kept_while_all_replicas_are_removed(to_reroute):
         hand.nodes.pop(name, None)
     hand.run(20)
     assert hand.nodes[spare].hints.counts() == {hint_target: 1}
-    assert hand.nodes[spare].hint_delivery.next_due_ms() is None, "no delivery is scheduled"
+    assert hand.nodes[spare].components.hint_delivery.next_due_ms() is None, (
+        "no delivery is scheduled"
+    )
     give(hand, (other,))
     hand.run(20)
     assert hand.values(other) == ["v1"]
@@ -690,7 +692,7 @@ def test_hints_are_rerouted_after_a_restart(to_reroute):
 
 def test_rerouting_is_bounded_per_step(to_reroute):
     hand, hint_target, spare, other = to_reroute
-    hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].hint_delivery
+    hints, hint_delivery = hand.nodes[spare].hints, hand.nodes[spare].components.hint_delivery
     obj = hints.peek(hand.storage_key())
     keys = [f"x{i}" for i in range(3_000)]
     keys = [key for key in keys if hand.partition(key) == hand.partition()][: 3 * REROUTE_ROWS]

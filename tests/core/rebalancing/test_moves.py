@@ -122,7 +122,7 @@ def test_satisfied_or_missing_goal_causes_no_moves():
     hand.run(300)
     kinds = {type(msg) for _, _, msg in hand.sent}
     assert not kinds & {m.Promise, m.Register, m.Vote}
-    assert all(not node.moves.view() for node in hand.nodes.values())
+    assert all(not node.components.moves.view() for node in hand.nodes.values())
 
 
 def test_concurrent_moves_are_limited_by_transfer_arcs():
@@ -221,7 +221,7 @@ def test_move_without_a_quorum_waits_and_names_the_down_replicas(stage):
     hand.flying = [entry for entry in hand.flying if entry[1] == new]
     hand.run(3000)
     assert not hand.is_done(new, hand.b, hand.c)
-    (line,) = hand.nodes[new].moves.view()
+    (line,) = hand.nodes[new].components.moves.view()
     first, second = sorted((hand.b, hand.c), key=(hand.a, hand.b, hand.c).index)
     assert line["why"] == (
         f"{first} and {second} are down, 2 of 3 replicas must confirm the move"
@@ -351,13 +351,13 @@ def test_abandoned_higher_promise_does_not_block_a_move():
     version = hand.ownership(new).ver
     hand.kill(hand.a)
     ballot = (99 << ring.BALLOT_BITS) + version % (1 << ring.BALLOT_BITS)
-    code, *_ = hand.nodes[hand.b].acceptor.ballots.promise(
+    code, *_ = hand.nodes[hand.b].components.acceptor.ballots.promise(
         hand.partition(), ballot, version, COPYING
     )
     assert code == paxos.YES
     hand.until(lambda: hand.ownership(hand.b).phase == DONE)
     assert hand.ownership(hand.b).current == (new, hand.b, hand.c)
-    assert hand.nodes[hand.b].acceptor.ballots.held(hand.partition()).ballot > ballot
+    assert hand.nodes[hand.b].components.acceptor.ballots.held(hand.partition()).ballot > ballot
     assert sum(node.stats["moves_rolled_on"] for node in hand.nodes.values()) == 1, "V4"
     hand.start(hand.a)
     hand.check_data()
@@ -376,7 +376,7 @@ def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
     hand.kill(hand.c)
     hand.heal()
     hand.run(3_000)
-    line = hand.nodes[new].moves.view()[0]
+    line = hand.nodes[new].components.moves.view()[0]
     assert hand.ownership(new).phase == COPYING
     assert hand.c in line["why"]
     for name in (hand.a, hand.c):
@@ -595,7 +595,8 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.run(1)
     hand.kill(new)
     held = {
-        name: hand.nodes[name].acceptor.ballots.held(hand.partition()) for name in (hand.a, hand.b)
+        name: hand.nodes[name].components.acceptor.ballots.held(hand.partition())
+        for name in (hand.a, hand.b)
     }
     assert {vote.about for vote in held.values()} == {hand.ownership(hand.a).ver}
     hand.kill(hand.a)
@@ -603,7 +604,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     hand.lose = lambda src, dst, msg: dst == hand.a and isinstance(msg, m.RootsAre)
     hand.start(hand.a)
     hand.run(paxos.ABSTAIN_MS + 200)
-    mine = hand.nodes[hand.a].acceptor.ballots
+    mine = hand.nodes[hand.a].components.acceptor.ballots
     assert mine.abstains(hand.partition()), "it has not synced with any peer"
     assert (
         mine.promise(hand.partition(), 99 << 16, *hand.ownership(hand.a)[:2])[0] == paxos.UNSYNCED
@@ -622,8 +623,8 @@ def test_wiped_replica_abstains_until_earlier_promises_expire():
     began = hand.now
     node = hand.nodes[hand.a]
     hand.until(lambda: node.trust.synced(hand.partition()))
-    assert node.acceptor.ballots.abstains(hand.partition())
-    hand.until(lambda: not node.acceptor.ballots.abstains(hand.partition()))
+    assert node.components.acceptor.ballots.abstains(hand.partition())
+    hand.until(lambda: not node.components.acceptor.ballots.abstains(hand.partition()))
     assert hand.now - began >= paxos.ATTEMPT_MS * 2 - 1
 
 
@@ -707,7 +708,7 @@ def test_removed_node_stops_driving_moves():
     hand.until_sent("copy")
     hand.nodes[new].cluster.change(f"w/{new}", DesiredStatus(5, REMOVED, 1, 0))
     hand.run(2)
-    assert not hand.nodes[new].moves.view()
+    assert not hand.nodes[new].components.moves.view()
     hand.go(hand.a, hand.b, hand.c, via=hand.b)
     hand.until_done(hand.a, hand.b, hand.c)
 
@@ -733,11 +734,11 @@ def test_blocked_move_is_reported_stalled_only_after_several_attempts():
     for name in (hand.b, hand.c):
         hand.kill(name)
     hand.run(20)
-    assert [line["stalled"] for line in hand.nodes[new].moves.view()] == [False]
-    hand.until(lambda: hand.nodes[new].moves.view()[0]["stalled"], 60_000)
+    assert [line["stalled"] for line in hand.nodes[new].components.moves.view()] == [False]
+    hand.until(lambda: hand.nodes[new].components.moves.view()[0]["stalled"], 60_000)
     for _ in range(3_000):  # including the start of each new attempt
         hand.run(1)
-        assert hand.nodes[new].moves.view()[0]["stalled"]
+        assert hand.nodes[new].components.moves.view()[0]["stalled"]
 
 
 def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
@@ -753,13 +754,13 @@ def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
             hand.go(new, *owners[1:], partition=partition)
     hand.until_sent("copy")
     hand.run(1_000)
-    copying, *waiting = hand.nodes[new].moves.view()
+    copying, *waiting = hand.nodes[new].components.moves.view()
     assert copying["why"].startswith("copying from")
     assert {line["why"] for line in waiting} == {"queued behind 1 partition"}
     assert not any(line["stalled"] for line in (copying, *waiting))
     hand.isolate(new)
     hand.run(200)  # its source is suspect, but not yet down
-    assert hand.nodes[new].moves.view()[0]["stalled"]
+    assert hand.nodes[new].components.moves.view()[0]["stalled"]
 
 
 # --- data transfer --------------------------------------------------------------------------------
@@ -807,7 +808,7 @@ def test_transfer_switches_to_another_source_when_its_source_dies():
     new = hand.spare[0]
     hand.go(hand.a, hand.b, new)
     hand.until(lambda: hand.nodes[new].stats["exchange_pulled"] >= 16)
-    (line,) = hand.nodes[new].moves.view()
+    (line,) = hand.nodes[new].components.moves.view()
     source = line["why"].removeprefix("copying from ")
     assert source in hand.owners()
     assert line["rows"] >= 16
@@ -965,7 +966,7 @@ def test_invalid_move_messages_are_counted_and_ignored():
     hand.run(3)
     assert hand.nodes[hand.a].stats["malformed"] == 11
     assert hand.ownership(hand.a) == ownership
-    assert hand.nodes[hand.a].acceptor.ballots.held(partition) == paxos.NOTHING
+    assert hand.nodes[hand.a].components.acceptor.ballots.held(partition) == paxos.NOTHING
 
 
 def test_wiped_node_starts_with_no_moves():
@@ -975,4 +976,4 @@ def test_wiped_node_starts_with_no_moves():
     hand.kill("n4")
     hand.wipe("n4")
     node = hand.start("n4")
-    assert not node.moves.view()
+    assert not node.components.moves.view()

@@ -172,7 +172,7 @@ class Storm(MovingRing):
         else:
             raise AssertionError(self.why())
         for node in self.nodes.values():
-            node.exchange.hurry_all()
+            node.components.exchange.hurry_all()
         for _ in range(1_500):
             self.tick()
         for key in KEYS:

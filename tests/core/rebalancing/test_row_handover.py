@@ -118,7 +118,7 @@ class Ring(ManualRing):
         ]
 
     def why(self, name: str) -> str:
-        return self.nodes[name].row_handover.view()[0]["why"]
+        return self.nodes[name].components.row_handover.view()[0]["why"]
 
     def count(self, kind: type[m.Message], src: str = "", dst: str = "") -> int:
         return sum(
@@ -149,7 +149,7 @@ def test_rows_are_handed_to_all_replicas_and_then_dropped(hand):
     assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 10, 10, 10]
     for node in hand.nodes.values():
         node.check_rows()
-        assert node.row_handover.view() == []
+        assert node.components.row_handover.view() == []
     assert [hand.nodes[name].trust.synced(0) for name in OLD] == [False] * 3
     hand.sync(*NEW)
     assert hand.read("n4", "v3") == ["v"]
@@ -172,7 +172,9 @@ def test_no_rows_are_offered_while_the_partition_is_moving(hand):
     assert hand.holders(keys) == list(OLD)
     assert hand.count(m.Offer) == 0
     assert hand.why("n1") == "the partition is being moved"
-    assert hand.nodes["n2"].row_handover.view() == [], "a write replica's rows are not orphans"
+    assert hand.nodes["n2"].components.row_handover.view() == [], (
+        "a write replica's rows are not orphans"
+    )
 
 
 def test_handover_tolerates_lost_and_duplicated_messages(monkeypatch):
@@ -203,7 +205,7 @@ def test_rows_are_kept_while_a_replica_is_down(hand):
     hand.run(60)
     assert hand.holders(keys) == [*OLD, "n4", "n5"], "reachable replicas get the rows at once"
     assert hand.why("n1") == "n6 is down"
-    assert hand.nodes["n1"].row_handover.view()[0]["to"] == "", "nothing was sent to n6"
+    assert hand.nodes["n1"].components.row_handover.view()[0]["to"] == "", "nothing was sent to n6"
     hand.run(FRESH_MS)
     hand.start("n6")
     hand.teach("n6")
@@ -257,7 +259,7 @@ def test_handover_restarts_after_the_holder_crashes(monkeypatch):
     hand.run(400)
     hand.give(*NEW)
     hand.run(8)
-    view = hand.nodes["n1"].row_handover.view()[0]
+    view = hand.nodes["n1"].components.row_handover.view()[0]
     assert 0 < view["rows"] < 30
     hand.kill("n1")
     hand.run(50)
@@ -280,8 +282,9 @@ def test_crash_before_the_drop_is_committed_keeps_all_rows(hand):
         hand.now += 1
         inbox = [(src, msg, hand.now) for src, dst, msg in hand.flying if dst == "n1"]
         hand.flying = [entry for entry in hand.flying if entry[1] != "n1"]
-        hand.nodes["n1"]._handle(inbox, hand.now)
-        hand.nodes["n1"]._run_due(hand.now)
+        hand.nodes["n1"].turn.now_ms = hand.now
+        hand.nodes["n1"].router.handle(inbox, hand.now)
+        hand.nodes["n1"]._background.run(hand.now)
         if not hand.nodes["n1"].replica.keys:
             break
         store.commit()
@@ -637,7 +640,7 @@ def test_transfer_view_names_the_receiving_node(monkeypatch):
     hand.release()
     hand.hold = lambda src, dst, message: isinstance(message, m.Offered)
     hand.run(3)
-    assert hand.nodes["n1"].row_handover.view()[0]["to"] == "n4"
+    assert hand.nodes["n1"].components.row_handover.view()[0]["to"] == "n4"
 
 
 # --- Superseded put ids ---------------------------------------------------------------------------
@@ -707,7 +710,7 @@ def test_handover_obeys_the_transfer_rate_limit(monkeypatch):
     hand.run(400)
     hand.give(*NEW)
     hand.run(3000)
-    sent = hand.nodes["n1"].row_handover.view()[0]["bytes"]
+    sent = hand.nodes["n1"].components.row_handover.view()[0]["bytes"]
     assert 3 << 20 < sent <= 4 << 20
     assert "transfer_bytes_per_s" in hand.why("n1")
     hand.run(5000)
@@ -723,7 +726,7 @@ def test_handover_limits_concurrent_partitions_and_pages(monkeypatch):
     offers = [msg for src, _, msg in hand.sent if src == "n1" and isinstance(msg, m.Offer)]
     assert len(offers) == 2 * 3
     assert len({msg.arc for msg in offers}) == 2
-    view = hand.nodes["n1"].row_handover.view()
+    view = hand.nodes["n1"].components.row_handover.view()
     assert len(view) == 16
     assert view[-1]["why"] == "queued behind other partitions"
     hand.release()
@@ -740,7 +743,9 @@ def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
     hand.give(*NEW, partition_ids=tuple(range(12)))
     hand.give("n4", "n5", partition_ids=tuple(range(12, 16)))
     hand.run(400)
-    assert {entry["arc"] for entry in hand.nodes["n1"].row_handover.view()} <= set(range(12))
+    assert {entry["arc"] for entry in hand.nodes["n1"].components.row_handover.view()} <= set(
+        range(12)
+    )
     left = {storage_key[1] for storage_key in hand.rows("n1")}
     assert left
     assert left <= set(range(12))

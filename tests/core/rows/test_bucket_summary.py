@@ -121,7 +121,7 @@ class OneNode:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, partitions: int = 1) -> None:
         self.hand = ManualRing(nodes=1, partitions=partitions)
         self.node, self.store = self.hand.nodes["n1"], self.hand.stores["n1"]
-        self.node.scrub.paused = True
+        self.node.components.scrub.paused = True
         self.rows_read = self.bytes_read = 0
         real = MemoryStore.scan
 
@@ -146,7 +146,7 @@ class OneNode:
     def start(self) -> None:
         self.rows_read = self.bytes_read = 0
         self.node = self.hand.start("n1")
-        self.node.scrub.paused = True
+        self.node.components.scrub.paused = True
 
     def scan(self, match: bytes, limit: int = 256) -> list[bytes]:
         hand, keys = self.hand, []
@@ -202,7 +202,9 @@ def test_bucket_with_most_rows_is_read_without_a_seek_per_row(one, monkeypatch):
 
 def test_top_keys_of_a_bucket_reads_only_that_bucket(one):
     node, one.rows_read = one.node, 0
-    usage = Usage(node.cluster, one.store, node.replica, node.visibility, node.read_ahead)
+    usage = Usage(
+        node.cluster, one.store, node.replica, node.components.visibility, node.read_ahead
+    )
     page = usage.top(f"{SMALL.hex()} 0000")
     assert len(page["keys"]) == one.rows_read == 20
     assert page["cursors"] == {"0": ""}
@@ -210,10 +212,10 @@ def test_top_keys_of_a_bucket_reads_only_that_bucket(one):
 
 def test_bucket_checksum_reads_only_that_bucket(one):
     one.rows_read = 0
-    checksums = one.node.inspection._bucket(SMALL.hex(), "0")
+    checksums = one.node.components.inspection._bucket(SMALL.hex(), "0")
     assert one.rows_read == 20
     one.node.replica.trees.tree(0).buckets = None
-    assert one.node.inspection._bucket(SMALL.hex(), "0") == checksums != {}
+    assert one.node.components.inspection._bucket(SMALL.hex(), "0") == checksums != {}
 
 
 @pytest.mark.parametrize("limit", [1, 256])
@@ -240,7 +242,7 @@ def test_summary_is_loaded_after_a_clean_shutdown(one):
 
 @pytest.mark.parametrize("fault", ["saved by 0.6.0", "corrupt", "stale", "crash"])
 def test_scan_reads_rows_until_an_unusable_summary_is_rebuilt(one, fault):
-    one.node.tree_rebuilder.save()
+    one.node.components.tree_rebuilder.save()
     [(name, stale)] = one.store.scan(TREES, BOOT_KEY + b"\0", CONFLICTS_PREFIX)
     one.write([SMALL + b"later"])
     one.node.close()
@@ -281,7 +283,7 @@ def test_scrub_counts_and_replaces_a_wrong_summary(one):
     one.node.replica.trees.buckets(0).remove(ring.storage_key(SMALL + b"k1", 1))
     with pytest.raises(AssertionError, match="M4"):
         one.node.check_rows()
-    one.node.scrub.read_all()
+    one.node.components.scrub.read_all()
     one.hand.run(200)
     assert one.node.stats["trees_wrong"] == 1
     assert len(one.scan(SMALL)) == 20

@@ -66,12 +66,12 @@ def write(node: Node, full: bytes, values: list[dvv.Value]) -> bytes:
 
 
 def counted(node: Node) -> int:
-    return node.inspection.status()["conflicts"]
+    return node.components.inspection.status()["conflicts"]
 
 
 def conflicting_reads(node: Node) -> int:
     """Count the rows that a client would receive as a conflict."""
-    count, visibility = 0, node.visibility
+    count, visibility = 0, node.components.visibility
     for storage_key, record in node.replica.rows(b"", b"\xff" * 3, 1 << 30):
         is_newest = visibility.is_last_write_wins(full_key_of(storage_key))
         live = visibility.visible_values(dvv.decode(record[CHECKSUM_BYTES:]), is_newest)
@@ -90,7 +90,9 @@ def test_only_siblings_that_a_read_reports_are_counted_and_listed(hand, name):
     node, (values, now, later) = hand.nodes["n1"], ROWS[name]
     write(node, hand.full(), values)
     assert counted(node) == conflicting_reads(node) == now
-    usage = Usage(node.cluster, hand.stores["n1"], node.replica, node.visibility, node.read_ahead)
+    usage = Usage(
+        node.cluster, hand.stores["n1"], node.replica, node.components.visibility, node.read_ahead
+    )
     assert [key["conflict"] for key in usage.top(" 0000,0001")["keys"]] == [now]
     hand.now += 2_000
     hand.run(2)
@@ -132,14 +134,14 @@ def test_the_count_is_right_after_a_restart_with_writes_during_the_recount(hand,
     store.fresh = store.unclean = False
     node = hand.start("n1")
     assert bool(node.replica.trees.rebuilding) == (last_run != "clean")
-    assert bool(node.inspection.status()["conflicts_uncounted"]) == (last_run != "clean")
+    assert bool(node.components.inspection.status()["conflicts_uncounted"]) == (last_run != "clean")
     resolved = dvv.encode([(b"\1" * 12, 2, [value("resolved")]), (b"\2" * 12, 1, [])])
     for number, name in enumerate(rng.sample(names, 100)):
         node.replica.merge(hand.partition(name), hand.storage_key(name), resolved)
         if number % 2:
             write(node, hand.full(f"new {name}"), [value("c"), value("d")])
         hand.run(2)
-    assert not node.inspection.status()["conflicts_uncounted"]
+    assert not node.components.inspection.status()["conflicts_uncounted"]
     assert counted(node) == conflicting_reads(node) == len(names) - 50
 
 

@@ -94,7 +94,7 @@ def test_the_count_of_dead_rows_survives_a_restart():
     hand.kill("n1")
     hand.start("n1")
     hand.run(4_000)
-    assert sum(node.tombstone_gc.view()["keys"] for node in hand.nodes.values()) == 30
+    assert sum(node.components.tombstone_gc.view()["keys"] for node in hand.nodes.values()) == 30
 
 
 def run_older_release(hand, name: str) -> None:
@@ -122,10 +122,10 @@ def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
     assert store.get(META, INDEX_COMPLETE) is None, "so that a downgrade rebuilds the old index"
     hand.kill("n1")
     node = hand.start("n1")
-    assert node.tombstone_gc.view()["unindexed"], "an interrupted build continues"
+    assert node.components.tombstone_gc.view()["unindexed"], "an interrupted build continues"
     hand.run(8 * QUIET_MS)
     assert (rows(hand), hand.read("n1", "page0")) == ({"n1": 1}, ["v"])
-    assert not node.tombstone_gc.view()["unindexed"]
+    assert not node.components.tombstone_gc.view()["unindexed"]
     assert [*store.scan(EXPIRY), *store.scan(DUE)] == []
 
 
@@ -141,7 +141,7 @@ def test_the_scrub_corrects_an_index_that_is_wrong():
     hand.run(8 * QUIET_MS)
     assert set(rows(hand).values()) == {2}
     for node in hand.nodes.values():
-        node.scrub.read_all()
+        node.components.scrub.read_all()
     hand.run(8 * QUIET_MS)
     assert (set(rows(hand).values()), hand.read("n1", "live")) == ({1}, ["live"])
     for name, node in hand.nodes.items():
@@ -156,7 +156,7 @@ def finish_scrub(hand) -> None:
     for _ in range(5_000):
         hand.run(1)
         is_checking = index.rows_to_check or index.entries_to_check
-        is_rebuilding = node.tree_rebuilder.next_due_ms() < NEVER_MS
+        is_rebuilding = node.components.tree_rebuilder.next_due_ms() < NEVER_MS
         if node.stats["scrubs"] > passes and not is_checking and not is_rebuilding:
             return
     raise AssertionError("the scrub has not ended")
@@ -165,15 +165,15 @@ def finish_scrub(hand) -> None:
 def begin_scrub(rows: int = 500, partitions: int = 1):
     """Return a node with expiring rows that is about to read the first slice of a pass."""
     hand = collecting_ring(1, partitions=partitions)
-    hand.nodes["n1"].scrub.read_all()
+    hand.nodes["n1"].components.scrub.read_all()
     fill(hand, "session", rows, HOUR_MS)
-    hand.nodes["n1"].scrub.hurry()
+    hand.nodes["n1"].components.scrub.hurry()
     return hand
 
 
 def read_one_slice(hand) -> list[bytes]:
     """Return the storage keys, of which the scrub has then read the first but not the last."""
-    while not hand.nodes["n1"].scrub.rows:
+    while not hand.nodes["n1"].components.scrub.rows:
         hand.run(1)
     return [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
 
@@ -188,7 +188,7 @@ def test_a_scrub_reads_each_row_once_if_its_entry_fits_in_memory(
     for passes in (1, 2):
         finish_scrub(hand)
         assert reads[OBJECTS] == passes * (500 + read_again)
-        hand.nodes["n1"].scrub.hurry()
+        hand.nodes["n1"].components.scrub.hurry()
 
 
 def test_one_read_of_each_row_corrects_the_trees_and_the_index(monkeypatch):
@@ -217,7 +217,7 @@ def test_writes_on_both_sides_of_the_scrub_need_no_correction():
     for number in range(20):
         hand.put("n1", f"v{number}", key=f"session{number}", ttl_ms=number % 2 * HOUR_MS, ms=1)
         hand.put("n1", f"w{number}", key=f"new{number}", ttl_ms=HOUR_MS, ms=1)
-    assert node.scrub.hurried
+    assert node.components.scrub.hurried
     finish_scrub(hand)
     assert (node.stats["trees_wrong"], node.stats["expiry_entries_corrected"]) == (0, 0)
     node.check_rows()
@@ -231,10 +231,10 @@ def test_the_entry_of_a_row_that_is_lost_behind_the_scrub_is_removed(damage):
     if damage == "corrupt":
         store.put(OBJECTS, first, b"corrupt record")
         node.replica.record(first)
-        node.scrub.paused = True
+        node.components.scrub.paused = True
     else:
         store.delete(OBJECTS, first)
-        node.scrub.read_all()
+        node.components.scrub.read_all()
     hand.run(50)
     assert len(list(store.scan(DUE))) == 499
 
@@ -242,16 +242,16 @@ def test_the_entry_of_a_row_that_is_lost_behind_the_scrub_is_removed(damage):
 def test_a_tree_is_verified_after_a_restart_within_its_partition():
     hand = begin_scrub()
     read_one_slice(hand)
-    hand.nodes["n1"].scrub._save_position()  # as an embedded node does
+    hand.nodes["n1"].components.scrub._save_position()  # as an embedded node does
     hand.nodes["n1"].replica.trees.change(bytes(4), 1, 0)
     hand.nodes["n1"].close()
     hand.kill("n1")
     hand.stores["n1"].fresh = hand.stores["n1"].unclean = False
     node = hand.start("n1")
-    node.scrub.hurry()
+    node.components.scrub.hurry()
     while not node.stats["scrubs"]:
         hand.run(1)
-    node.scrub.paused = True
+    node.components.scrub.paused = True
     hand.run(50)
     assert (node.stats["trees_wrong"], node.replica.keys) == (1, 500)
     node.check_rows()

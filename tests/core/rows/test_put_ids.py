@@ -46,7 +46,9 @@ def test_an_id_is_not_applied_after_the_peer_has_lost_the_row_that_superseded_it
         hand.nodes[name].trust.report_corruption(partition)
     hand.lose = lambda src, dst, message: True
     hand.run()
-    hand.nodes[b].exchange.sync_status.buffer_ids(a, [[partition, [value_id("acked")]]], {})
+    hand.nodes[b].components.exchange.sync_status.buffer_ids(
+        a, [[partition, [value_id("acked")]]], {}
+    )
     hand.lose = lambda src, dst, message: src == b and type(message) is m.RootsAre
     hand.run(2_000)
     hand.heal()
@@ -89,7 +91,7 @@ def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
         isinstance(message, m.Replicate) and message.req and dst == a
     )
     for node in hand.nodes.values():
-        node.exchange.hurry_all()
+        node.components.exchange.hurry_all()
     hand.run(400)  # anti-entropy delivers the rows before the hints arrive
     hand.settle()
     hand.run(3_000)  # longer than ids are kept
@@ -134,7 +136,7 @@ def test_a_future_replica_returns_the_successor_of_a_value_that_it_hides():
     context = hand.context(a)
     hand.hold = lambda src, dst, message: isinstance(message, m.Fetched)
     get = m.Get(999, 1_000, hand.full(), 1, 0, 0, 0, 0)
-    hand.nodes[future].reads.start(b"client", get, hand.now + 1_000, forwarded=True)
+    hand.nodes[future].components.reads.start(b"client", get, hand.now + 1_000, forwarded=True)
     hand.run(3)
     hand.put(a, "new", mode=m.CAUSAL, context=context, ms=4)
     hand.release()

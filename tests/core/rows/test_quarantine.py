@@ -61,8 +61,8 @@ def test_every_outdated_hint_of_a_partition_is_quarantined_and_no_other():
     for key, entry in (recent, RECENT), (with_row, OLD), (old, OLD), (elsewhere, OLD):
         node.hints.add(key, "n2", dvv.encode([entry]), True, 0)
 
-    node.marks._outdated.add(0, is_of_b)
-    assert node.marks._outdated.advance() == [0]
+    node.components.marks._outdated.add(0, is_of_b)
+    assert node.components.marks._outdated.advance() == [0]
     assert node.events[-1] == ("set aside", 0, 0, 3)
     assert [key for key, _ in hand.stores["n1"].scan(HINTS)] == [marker, recent, elsewhere]
     assert [key for key, _ in hand.stores["n1"].scan(ASIDE)] == [with_row, old]

@@ -215,7 +215,7 @@ def test_tree_saved_by_an_earlier_boot_is_ignored():
     store.crash()
     third = again(hand)
     third.check_rows()
-    hand.nodes["n1"].tree_rebuilder.save()
+    hand.nodes["n1"].components.tree_rebuilder.save()
 
 
 def test_corrupt_saved_tree_is_ignored():
@@ -239,7 +239,7 @@ def test_trees_are_rebuilt_incrementally_while_the_node_serves(monkeypatch):
     trees = node.replica.trees
     assert trees.unknown
     assert hand.read("n1", "key7") == ["v7"]
-    answer = node.inspection.roots()
+    answer = node.components.inspection.roots()
     assert answer["unknown"] == sorted(trees.unknown)
     assert not set(answer["roots"]) & set(map(str, trees.unknown))
     node.check_rows()
@@ -262,9 +262,9 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
         return trees.rows - before
 
     def set_rate(bytes_per_s: int) -> None:
-        node.changes.handlers["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
+        node.components.changes.handlers["repair"]({"do": "rate", "bytes_per_s": bytes_per_s})
 
-    usual, rate = grown(100), node.throttle.rate
+    usual, rate = grown(100), node.components.throttle.rate
     set_rate(rate // 500)
     assert grown(500) <= 1
     set_rate(rate)
@@ -282,7 +282,7 @@ def slice_times(monkeypatch, every_ms: int, sender: str = "client", wait_ms: int
     node, times = hand.start("n1"), []
     hand.run(1)
     for _ in range(100):
-        node.throttle.record_queue_delay(wait_ms if sender == "client" else -1, hand.now)
+        node.components.throttle.record_queue_delay(wait_ms if sender == "client" else -1, hand.now)
     request = m.Status(1, 1_000, "roots") if sender == "client" else m.Ping(1)
     for elapsed_ms in range(100):
         now_ms, rows = hand.now + 1 + elapsed_ms, node.replica.keys
@@ -291,7 +291,9 @@ def slice_times(monkeypatch, every_ms: int, sender: str = "client", wait_ms: int
             node.step(now_ms, [] if elapsed_ms % every_ms else inbox)
         if node.replica.keys > rows:
             times.append(elapsed_ms)
-            assert node.tree_rebuilder.next_due_ms() > now_ms, "one slice per millisecond"
+            assert node.components.tree_rebuilder.next_due_ms() > now_ms, (
+                "one slice per millisecond"
+            )
     return times
 
 
@@ -327,13 +329,13 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
         hand.isolate("n1")  # so that it cannot sync
         for partition in range(node.config.partitions):
             node.trust.report_partition(WRITES_MISSED, partition)
-            node.exchange.on_unsynced(partition)
+            node.components.exchange.on_unsynced(partition)
         if others_too:
-            node.throttle.set_rate(node.throttle.rate // 100)
-            node.exchange.peer_progress.peers["n2"].unsynced[0] = None
+            node.components.throttle.set_rate(node.components.throttle.rate // 100)
+            node.components.exchange.peer_progress.peers["n2"].unsynced[0] = None
         before = node.replica.trees.rows
         for _ in range(60):
-            node.throttle.record_queue_delay(0, hand.now)
+            node.components.throttle.record_queue_delay(0, hand.now)
             hand.run(1)
         grown.append(node.replica.trees.rows - before)
     assert 3 * grown[0] <= grown[1] >= 15
@@ -352,7 +354,7 @@ def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch)
     node = hand.nodes["n1"]
     assert node.replica.trees.unknown
     node.trust.report_partition(WRITES_MISSED, 0)
-    node.exchange.on_unsynced(0)
+    node.components.exchange.on_unsynced(0)
     hand.run(3_000)
     assert not node.trust.synced(0)
     monkeypatch.undo()
@@ -370,7 +372,7 @@ def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypa
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
     node = hand.start("n1")
     node.trust.report_partition(WRITES_MISSED, 0)
-    node.exchange.on_unsynced(0)
+    node.components.exchange.on_unsynced(0)
     let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
     hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
     hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)

@@ -27,7 +27,9 @@ class CopiedRing(DuplicatesRing):
         self.stores[handle].durability = "fsync"
         node = super().start(handle)
         ring = [x for x in self.places if x.startswith("copy") == handle.startswith("copy")]
-        node.gossip.set_seeds([f"10.0.0.1:{self.places[x]}" for x in ring if x != handle])
+        node.components.gossip.set_seeds(
+            [f"10.0.0.1:{self.places[x]}" for x in ring if x != handle]
+        )
         return node
 
     def copy_all(self) -> list[str]:
@@ -54,7 +56,7 @@ class CopiedRing(DuplicatesRing):
             self.start(name)
 
     def lost_partitions(self, name: str) -> list[int]:
-        return self.nodes[name].loss_outcomes.view()["gone"]["arcs"]
+        return self.nodes[name].components.loss_outcomes.view()["gone"]["arcs"]
 
     def owned_only_by(self, *names: str) -> list[int]:
         table = self.nodes[names[0]].table
@@ -71,7 +73,7 @@ def test_nodes_in_their_first_run_report_no_loss_after_their_copies_have_served(
     ring.run(500)
     for name in ring.names:
         assert ring.lost_partitions(name) == []
-        assert not ring.nodes[name].inspection.status()["began_empty"]
+        assert not ring.nodes[name].components.inspection.status()["began_empty"]
         assert ring.nodes[name].ready
         assert ring.read(name) == ["v"]
 
@@ -151,7 +153,7 @@ def test_empty_disk_is_reported_by_a_node_that_rejoins_through_a_seed_from_a_new
     ring.run(200)
     ring.lose = ring.of_ghosts
     ring.run(600)
-    assert node.inspection.status()["began_empty"]
+    assert node.components.inspection.status()["began_empty"]
 
 
 def test_boot_number_of_a_grown_ring_is_not_taken_for_that_of_a_copy():
@@ -161,4 +163,4 @@ def test_boot_number_of_a_grown_ring_is_not_taken_for_that_of_a_copy():
     report = m.Claim("n1", ADDRESS_REPORT, 0, 0, number, 1, "10.0.0.1", 6090, 7090)
     ring.flying.append(("n2", "n1", report))
     ring.run(100)
-    assert ring.nodes["n1"].inspection.status()["began_empty"]
+    assert ring.nodes["n1"].components.inspection.status()["began_empty"]

@@ -65,7 +65,7 @@ def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     assert not node.ready, "X1: it must not count toward reads until it has synced"
     assert written_after(hand, a) == ["v2", "v3"]
     assert node.ready
-    assert hand.nodes[a].rollback.lost_boot.number >= 2 + starts
+    assert hand.nodes[a].components.rollback.lost_boot.number >= 2 + starts
 
 
 def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):

@@ -106,10 +106,10 @@ def test_clone_started_next_to_its_original_yields_without_effect():
     assert ring.stores["n3"].get(3, b"incarnation") == incarnation
     assert ring.nodes["n3"].ready
     for name in ("n1", "n2", "n3"):
-        status = ring.nodes[name].inspection.status()
+        status = ring.nodes[name].components.inspection.status()
         assert status["duplicates"] == {"n3": ["10.0.0.1:6004"]}
         assert status["duplicate_of"] == ""
-    assert copy.inspection.status()["duplicate_of"] == "10.0.0.1:6003"
+    assert copy.components.inspection.status()["duplicate_of"] == "10.0.0.1:6003"
 
 
 def test_yielded_clone_rejects_writes():
@@ -158,8 +158,8 @@ def test_original_wins_after_both_served_during_a_network_partition():
     ring.heal()
     ring.run(400)
     assert ring.serving("n3") == ["n3"]
-    assert copy.inspection.status()["taken_alone"] == 1
-    (row,) = copy.quarantined_keys.page("")["rows"]
+    assert copy.components.inspection.status()["taken_alone"] == 1
+    (row,) = copy.components.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
     ring.settle()
     assert ring.read("n1", "k1") == []
@@ -183,7 +183,7 @@ def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
     ring.run(400)
     assert ring.serving("n3") == ["n3"]
-    (row,) = copy.quarantined_keys.page("")["rows"]
+    (row,) = copy.components.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
 
@@ -201,7 +201,7 @@ def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finishe
     assert copy.table.adopt(
         partition, moved if has_finished else old._replace(phase=COPYING, next=owners)
     )
-    (row,) = copy.quarantined_keys.page("")["rows"]
+    (row,) = copy.components.quarantined_keys.page("")["rows"]
     assert bytes.fromhex(row["key"]) == ring.full("k1")
 
 
@@ -229,7 +229,7 @@ def test_moved_node_serves_once_its_old_address_does_not_respond():
     assert node.cluster.closed is None
     ring.settle()
     assert ring.nodes["n1"].cluster.member("n3").peer_port == 7050
-    assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
+    assert ring.nodes["n1"].components.inspection.status()["duplicates"] == {}
 
 
 def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
@@ -263,7 +263,7 @@ def test_node_replaces_a_stopped_clone_that_reached_the_same_boot_number():
     ring.run(100)
     ring.isolate("n3")
     original = ring.nodes["n3"]
-    original.rollback._set_number(1024)
+    original.components.rollback._set_number(1024)
     original.cluster.raise_incarnation(9)
     moved = original.cluster.records["n3"]._replace(incarnation=5, client_port=6050, peer_port=7050)
     ring.nodes["n1"].cluster.merge_all([["n/n3", list(moved)], ["l/n3", list(Boot(1024, 7))]])
@@ -301,7 +301,7 @@ def test_node_yields_only_to_a_claim_that_responds_to_it():
         ring.flying.append(("n1", "n3", claim(ring, rank=0)))
         ring.run(60)
     assert ring.serving("n3") == ["n3"]
-    ring.flying.append(("n1", "n3", claim(ring, rank=0, answers=node.duplicates._ident)))
+    ring.flying.append(("n1", "n3", claim(ring, rank=0, answers=node.components.duplicates._ident)))
     ring.run(5)
     assert ring.serving("n3") == []
 
@@ -310,7 +310,7 @@ def test_claim_relayed_by_a_removed_node_is_ignored():
     ring = DuplicatesRing(4)
     ring.nodes["n1"].cluster.change("w/n4", DesiredStatus(2, REMOVED, 1, 0))
     ring.run(60)
-    asks = claim(ring, rank=0, answers=ring.nodes["n3"].duplicates._ident)
+    asks = claim(ring, rank=0, answers=ring.nodes["n3"].components.duplicates._ident)
     ring.flying.append(("n4", "n3", asks))
     ring.run(5)
     assert ring.serving("n3") == ["n3"]
@@ -349,12 +349,12 @@ def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
     ring.clone("n3", "copy")
     copy = ring.start("copy")
     ring.run(500)
-    assert not copy.duplicates.should_restart(ring.now)
+    assert not copy.components.duplicates.should_restart(ring.now)
     heard_ms = ring.now
     ring.kill("n3")
     ring.run(100)
-    assert not copy.duplicates.should_restart(heard_ms + d.GONE_MS - 100)
-    assert copy.duplicates.should_restart(heard_ms + d.GONE_MS + 1)
+    assert not copy.components.duplicates.should_restart(heard_ms + d.GONE_MS - 100)
+    assert copy.components.duplicates.should_restart(heard_ms + d.GONE_MS + 1)
 
 
 def test_claim_traffic_between_duplicates_is_bounded():
@@ -384,7 +384,7 @@ def test_malformed_claim_is_counted_and_dropped(wrong):
     ring.flying.append(("n2", "n1", wrong))
     ring.run(3)
     assert ring.nodes["n1"].stats["malformed"] == 1
-    assert ring.nodes["n1"].inspection.status()["duplicates"] == {}
+    assert ring.nodes["n1"].components.inspection.status()["duplicates"] == {}
 
 
 def test_remembered_claims_are_bounded():
@@ -395,7 +395,7 @@ def test_remembered_claims_are_bounded():
             ring.flying.append(("n2", "n1", message))
         ring.run(1)
     ring.run(2)
-    heard = ring.nodes["n1"].duplicates._heard
+    heard = ring.nodes["n1"].components.duplicates._heard
     assert len(heard) == d.NAMES_MAX
     assert {len(places) for places in heard.values()} == {d.ADDRESSES_MAX}
 
@@ -409,6 +409,6 @@ def test_known_node_starting_with_an_empty_disk_is_reported():
     node = ring.start("n3")
     ring.run(50)
     assert ("began empty", "n3") in node.events
-    assert node.inspection.status()["began_empty"]
-    assert not ring.nodes["n1"].inspection.status()["began_empty"]
-    assert not node.rollback.began_empty(ring.now + 3_600_000)
+    assert node.components.inspection.status()["began_empty"]
+    assert not ring.nodes["n1"].components.inspection.status()["began_empty"]
+    assert not node.components.rollback.began_empty(ring.now + 3_600_000)

@@ -41,7 +41,7 @@ def test_scrub_finds_and_repairs_unread_corrupt_rows():
 
 def test_scrub_pass_takes_the_configured_time():
     hand, keys = filled(3 * SLICE_ROWS, scrub_ms=3_000)
-    scrub = hand.nodes["n1"].scrub
+    scrub = hand.nodes["n1"].components.scrub
     began = scrub.stats["rows_scrubbed"]
     passes = scrub.report()["passes"]
     hand.run(1_500)
@@ -53,7 +53,7 @@ def test_scrub_pass_takes_the_configured_time():
 
 def test_scrub_can_be_hurried_and_paused():
     hand, keys = filled()
-    scrub = hand.nodes["n3"].scrub
+    scrub = hand.nodes["n3"].components.scrub
     corrupt(hand, "n3", keys[7])
     hand.run(500)
     assert scrub.stats["rot_scrubbed"] == 0, "a pass takes a week"
@@ -62,7 +62,7 @@ def test_scrub_can_be_hurried_and_paused():
     hand.run(200)
     assert scrub.hurried
     scrub.paused = False
-    hand.nodes["n3"].exchange.wake()  # as an operator's request does
+    hand.nodes["n3"].components.exchange.wake()  # as an operator's request does
     hand.run(6 * SLICE_MS)
     assert not scrub.hurried
     assert scrub.stats["rot_scrubbed"] == 1
@@ -70,13 +70,13 @@ def test_scrub_can_be_hurried_and_paused():
 
 def test_scrub_resumes_after_a_restart():
     hand, keys = filled(3 * SLICE_ROWS)
-    scrub = hand.nodes["n1"].scrub
+    scrub = hand.nodes["n1"].components.scrub
     scrub.hurry()
     hand.run(2 * SLICE_MS)
     assert scrub.hurried
     read = scrub.stats["rows_scrubbed"]
     hand.kill("n1")
-    scrub = hand.start("n1").scrub
+    scrub = hand.start("n1").components.scrub
     while not scrub.report()["passes"]:
         scrub.hurry()
         hand.run(SLICE_MS)
@@ -105,7 +105,7 @@ def test_key_corrupt_on_all_replicas_fails_reads_until_rewritten():
     key = keys[0]
     for name in hand.owners(key):
         corrupt(hand, name, key)
-        hand.nodes[name].scrub.read_all()
+        hand.nodes[name].components.scrub.read_all()
     hand.settle(1_500)
     assert all(node.ready for node in hand.nodes.values())
     answer = hand.get(hand.owners(key)[1], key=key, timeout_ms=300, ms=320)

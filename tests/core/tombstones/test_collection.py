@@ -36,7 +36,7 @@ def outsider(hand: ManualRing) -> str:
 def kept_by(hand: ManualRing) -> dict[str, str]:
     blockers: dict[str, str] = {}
     for node in hand.nodes.values():
-        blockers.update(node.tombstone_gc.view()["kept_by"])
+        blockers.update(node.components.tombstone_gc.view()["kept_by"])
     return blockers
 
 
@@ -160,7 +160,7 @@ def test_row_on_a_former_replica_blocks_collection(is_counted: bool, monkeypatch
     if not is_counted:  # as after a crash, until the partition's tree has been rebuilt
         monkeypatch.setattr(replica.trees, "known", lambda partition: False)
         monkeypatch.setattr(replica.trees.tree(0), "rows", 0)
-        monkeypatch.setattr(hand.nodes[former].row_handover, "run", lambda now_ms: None)
+        monkeypatch.setattr(hand.nodes[former].components.row_handover, "run", lambda now_ms: None)
     delete(hand)
     hand.run(8 * QUIET_MS)
     assert all(hand.row(name) for name in hand.owners()), "the tombstone is kept"

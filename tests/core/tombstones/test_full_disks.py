@@ -112,7 +112,7 @@ def test_tombstone_is_kept_if_its_hint_was_delivered_only_after_the_sweeps():
 
 def test_refused_hints_block_their_partition_while_a_member_runs_an_older_release():
     hand, fallback = ring_with_a_deleted_value_in_a_refused_hint()
-    releases = hand.nodes[fallback].gossip.releases
+    releases = hand.nodes[fallback].components.gossip.releases
     releases.level = lambda name: PURGE_BESIDE_HINTS - 1
     hand.settle(10 * QUIET_MS)
     assert all(hand.row(name) for name in hand.owners())

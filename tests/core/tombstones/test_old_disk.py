@@ -178,7 +178,7 @@ def test_a_member_restores_or_purges_its_quarantined_keys_in_batches(
 ):
     monkeypatch.setattr(f"dynamo.core.{limit}", 1)
     hand = outdated_ring("n1", has_purged=False)
-    quarantined = hand.start("n1").quarantined_keys
+    quarantined = hand.start("n1").components.quarantined_keys
     run_until(hand, lambda: quarantined.count == len(KEYS))
     assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": True}
     assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": False}

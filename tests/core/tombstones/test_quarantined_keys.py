@@ -106,7 +106,7 @@ def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) ->
 
 def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
     for name in hand.rest:
-        hand.nodes[name].returned_nodes._reports.clear()
+        hand.nodes[name].components.returned_nodes._reports.clear()
     output = run_cli(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
     assert output.count('"siblings":[7]') == 2
 
@@ -171,7 +171,7 @@ def test_restored_disk_sets_aside_only_keys_that_the_ring_lacks() -> None:
     hand.start(second)
     hand.run(100)
     hand.settle(6_000)
-    quarantined = hand.nodes[second].quarantined_keys
+    quarantined = hand.nodes[second].components.quarantined_keys
     assert [bytes.fromhex(row["key"])[8:] for row in quarantined.page("")["rows"]] == [b"ends"]
     assert quarantined.count == 1
     assert hand.read(second, "stays") == ["v"]
@@ -183,7 +183,7 @@ def test_purge_does_not_count_rows_that_the_node_has_in_service() -> None:
         hand.put("n1", "v", key=key)
         quarantine_row(hand.stores["n1"], hand.storage_key(key), hand.record("n1", key))
     hand.forget_row("n1", "lost")
-    quarantined = hand.nodes["n1"].quarantined_keys
+    quarantined = hand.nodes["n1"].components.quarantined_keys
     assert quarantined.change({"do": "forget"})["keys"] == 1
 
 
@@ -201,7 +201,7 @@ def test_only_replica_keeps_its_data_after_losing_the_collection_mark() -> None:
     hand.start("n1")
     hand.run(2_500)
     assert hand.read("n1", "stays") == ["v"]
-    assert hand.nodes["n1"].quarantined_keys.page("")["rows"] == []
+    assert hand.nodes["n1"].components.quarantined_keys.page("")["rows"] == []
 
 
 def test_hint_set_aside_by_an_older_release_is_listed() -> None:
@@ -216,7 +216,7 @@ def test_hint_set_aside_by_an_older_release_is_listed() -> None:
     hand.kill("n1")
     hand.start("n1")
     hand.run(200)
-    (row,) = hand.nodes["n1"].quarantined_keys.page("")["rows"]
+    (row,) = hand.nodes["n1"].components.quarantined_keys.page("")["rows"]
     assert row["key"] == hand.full("other").hex()
     assert not quarantine_row(store, storage_key, encode_record(storage_key, obj)), (
         "only one row is kept per key"
@@ -230,7 +230,7 @@ def test_listing_and_purging_are_paged_and_reject_a_bad_cursor(
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.BATCH_KEYS", 7)
     hand = ring_with_removed(("n5",), 1, partitions=1)
     hand.reunite()
-    quarantined = hand.nodes["n5"].quarantined_keys
+    quarantined = hand.nodes["n5"].components.quarantined_keys
     assert "error" in quarantined.page("no hex")
     rows, after = [], ""
     while True:

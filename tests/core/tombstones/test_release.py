@@ -143,7 +143,7 @@ def test_one_wrong_clock_releases_nothing_early(is_alone):
     hand.run(4_000)
     assert not node.trust.in_doubt
     assert hand.payload_holders() == sorted([first, second])
-    assert ("second node" in node.tombstone_gc.view()["release_blocked"]) == is_alone
+    assert ("second node" in node.components.tombstone_gc.view()["release_blocked"]) == is_alone
 
 
 def test_nothing_is_released_while_a_member_is_too_old():
@@ -153,7 +153,10 @@ def test_nothing_is_released_while_a_member_is_too_old():
     hand.put_large("n1", ttl_ms=100)
     hand.run(8 * QUIET_MS)
     assert hand.payload_holders() == ["n1", "n2"]
-    assert "n3 runs an older version" in hand.nodes["n1"].tombstone_gc.view()["release_blocked"]
+    assert (
+        "n3 runs an older version"
+        in hand.nodes["n1"].components.tombstone_gc.view()["release_blocked"]
+    )
 
 
 def test_full_disks_accept_the_hints_of_expired_and_deleted_values():

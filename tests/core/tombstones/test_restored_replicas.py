@@ -84,7 +84,7 @@ def test_rows_return_when_every_replica_is_restored_or_empty(ring, empty, monkey
     ring.start(*ring.replicas)
     ring.assert_serves(*LIVE, "deleted")
     assert [ring.quarantined(name) for name in ring.replicas] == [[], [], []]
-    assert not any(node.quarantined_keys.count for node in ring.hand.nodes.values())
+    assert not any(node.components.quarantined_keys.count for node in ring.hand.nodes.values())
 
 
 @pytest.mark.parametrize("last_is_current", [True, False])
@@ -99,7 +99,7 @@ def test_reads_fail_until_the_last_replica_has_reported(ring, last_is_current):
     assert ring.states(*early) == {Partition.OUTDATED}
     assert all(read_fails(ring.hand, via) for via in (*early, ring.survivor))
     with pytest.raises(Refusal, match="only copies"):
-        ring.hand.nodes[early[0]].quarantined_keys.change({"do": "forget"})
+        ring.hand.nodes[early[0]].components.quarantined_keys.change({"do": "forget"})
     ring.start(last)
     ring.assert_serves(*LIVE, *([] if last_is_current else ["deleted"]))
     assert ("deleted" in ring.quarantined(early[0])) == last_is_current
@@ -108,7 +108,9 @@ def test_reads_fail_until_the_last_replica_has_reported(ring, last_is_current):
 def test_an_operator_can_force_a_purge_during_the_wait(ring):
     ring.restore(*ring.replicas)
     ring.start(ring.replicas[0])
-    ring.hand.nodes[ring.replicas[0]].quarantined_keys.change({"do": "forget", "force": True})
+    ring.hand.nodes[ring.replicas[0]].components.quarantined_keys.change(
+        {"do": "forget", "force": True}
+    )
     assert ring.quarantined(ring.replicas[0]) == []
 
 
@@ -206,7 +208,7 @@ def test_keys_that_were_in_quarantine_before_the_backup_stay_there(ring, is_writ
     assert hand.read(first, "c", r=3) == ["old c"]
     assert hand.read(first, "deleted", r=3) == ["new"] * is_written_again
     run_until(hand, lambda: ring.quarantined(first) == ["deleted"])
-    hand.nodes[first].quarantined_keys.change({"do": "forget"})
+    hand.nodes[first].components.quarantined_keys.change({"do": "forget"})
     assert not list(hand.stores[first].scan(COMPARED))
 
 
@@ -245,7 +247,7 @@ def test_a_replica_that_turns_out_to_be_current_stops_the_reinstatement(ring):
     first, second, last = ring.replicas
     ring.restore(*ring.replicas)
     ring.start(first, second)
-    status = ring.hand.nodes[first].exchange.sync_status
+    status = ring.hand.nodes[first].components.exchange.sync_status
     status.record_freshness(0, last, IS_OUTDATED, ring.hand.now)
     assert list(status.to_reinstate) == [0]
     status.record_freshness(0, last, CURRENT, ring.hand.now)  # its real disk was mounted
@@ -273,7 +275,7 @@ def test_a_purge_is_allowed_once_a_current_replica_responds(ring):
     ring.hand.lose = lambda source, target, x: type(x) in (m.Keys, m.Parents)
     ring.start(first)
     assert ring.states(first) == {Partition.OUTDATED}
-    assert ring.hand.nodes[first].quarantined_keys.change({"do": "forget"})["keys"] == 4
+    assert ring.hand.nodes[first].components.quarantined_keys.change({"do": "forget"})["keys"] == 4
 
 
 def test_a_replica_of_an_earlier_release_counts_as_current(ring):

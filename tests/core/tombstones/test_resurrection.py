@@ -17,7 +17,7 @@ def test_removed_node_that_missed_a_collection_does_not_resurrect_keys(joined_la
     a, b, c = hand.owners()
     d = next(name for name in hand.names if name not in hand.owners())
     if joined_late:
-        hand.nodes[c].marks._base += 5_000  # higher than any mark in the ring so far
+        hand.nodes[c].components.marks._base += 5_000  # higher than any mark in the ring so far
     hand.put(a, "v")
     hand.isolate(c)
     hand.run(400)

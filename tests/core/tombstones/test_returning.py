@@ -55,7 +55,7 @@ def test_outdated_keys_are_kept_and_restored_only_on_request():
     held = hand.stored("n5", OLD)
     hand.reunite()
     assert hand.listed("n5", outdated=True) == sorted(held + NEW)
-    hand.nodes["n5"].quarantined_keys.change({"do": "forget"})
+    hand.nodes["n5"].components.quarantined_keys.change({"do": "forget"})
     hand.run(300)
     restart(hand, "n5")
     hand.run(1_500)
@@ -69,7 +69,7 @@ def test_purging_all_keys_deletes_every_row():
     hand = ring_with_removed(("n5",), 1)
     hand.reunite()
     keys = len(hand.listed("n5", outdated=True))
-    result = hand.nodes["n5"].quarantined_keys.change({"do": "forget", "all": True})
+    result = hand.nodes["n5"].components.quarantined_keys.change({"do": "forget", "all": True})
     hand.run(50)
     assert (result["keys"], result["more"]) == (keys, False)
     assert list(hand.stores["n5"].scan(OBJECTS)) == []
@@ -205,7 +205,7 @@ def test_key_is_no_longer_offered_once_the_ring_has_it():
     hand.restore("n4")
     hand.run(returning.REPORT_MS + 500)
     assert hand.listed("n5") == []
-    assert hand.nodes["n1"].returned_nodes.quarantine_holders() == {}
+    assert hand.nodes["n1"].components.returned_nodes.quarantine_holders() == {}
 
 
 def test_comparison_resumes_after_restarts_and_lost_responses():
@@ -218,7 +218,7 @@ def test_comparison_resumes_after_restarts_and_lost_responses():
         restart(hand, "n5")
     hand.run(6_000)
     assert hand.listed("n5") == sorted(NEW)
-    assert hand.nodes["n1"].returned_nodes.report()["n5"]["keys"] == len(NEW)
+    assert hand.nodes["n1"].components.returned_nodes.report()["n5"]["keys"] == len(NEW)
 
 
 def test_rows_are_compared_again_if_the_result_is_corrupt():
@@ -286,7 +286,7 @@ def test_restore_stops_when_its_command_is_interrupted(monkeypatch):
     monkeypatch.setattr(returning, "RESTORE_MS", 400)
     hand = ring_with_removed(("n5",), 1, exchange_rows=1)
     hand.reunite(4_000)
-    hand.nodes["n5"].quarantined_keys.change({"do": "offer"})
+    hand.nodes["n5"].components.quarantined_keys.change({"do": "offer"})
     hand.run(2_000)
     assert 0 < len(present(hand, NEW)) < len(NEW)
     hand.restore("n5")
@@ -308,7 +308,7 @@ def test_writes_on_a_replica_and_a_fallback_node_are_restored_after_their_remova
         ring.advance(5)
         kv, host = ring.client(), ring.world.hosts["n1"]
         assert list(kv.scan()) == []
-        while host.node.quarantined_keys.change({"do": "offer"})["more"]:
+        while host.node.components.quarantined_keys.change({"do": "offer"})["more"]:
             ring.world.wants_turn(host)
             ring.advance(0.1)
         assert {entry.key: entry.value for entry in kv.scan()} == items
@@ -333,8 +333,8 @@ def test_removed_site_returns_without_changing_the_ring():
         ring.heal()
         ring.advance(15)
         assert [entry.key for entry in us.scan()] == ["counter"]
-        assert [host.node.quarantined_keys.count for host in removed] == [2, 2]
-        while removed[0].node.quarantined_keys.change({"do": "offer"})["more"]:
+        assert [host.node.components.quarantined_keys.count for host in removed] == [2, 2]
+        while removed[0].node.components.quarantined_keys.change({"do": "offer"})["more"]:
             ring.world.wants_turn(removed[0])
             ring.advance(0.1)
         assert (us["unsent"], us.counter("counter").value) == (1, 5)
@@ -358,7 +358,7 @@ def test_handover_of_an_earlier_release_is_refused_and_makes_it_quarantine_its_r
     assert m.DeletedAre(7, 0, 0, MARK_MAX - 1, []) in responses
     assert not [x for _, dst, x in hand.sent if dst == "n5" and isinstance(x, m.Offered)]
     assert hand.nodes[replica].stats["offers_refused"] == 2
-    assert hand.nodes[replica].returned_nodes.report()["n5"]["state"] == "old release"
+    assert hand.nodes[replica].components.returned_nodes.report()["n5"]["state"] == "old release"
 
 
 def test_purge_log_of_an_earlier_release_is_deleted():

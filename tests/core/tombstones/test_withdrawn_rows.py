@@ -82,7 +82,7 @@ def test_no_withdrawn_row_is_served_sent_or_merged_and_other_nodes_accept_writes
     assert hand.put("n1", "rejected", key=key, w=1, ms=1).code == m.NOT_READY
     assert isinstance(hand.put("n2", "later", key=key, ms=3), m.PutOk)
     assert hand.get("n2", key, r=3, ms=3) is None
-    status = node.inspection.status()
+    status = node.components.inspection.status()
     assert (status["ready"], status["partitions_to_quarantine"]) == (False, 1)
     assert not [x for src, _, x in hand.sent[sent:] if src == "n1" and type(x) in m.ROW_MESSAGES]
     assert_recovers(hand, **{key: ["later"]})
@@ -148,7 +148,9 @@ def test_rows_that_moved_before_a_crash_are_reinstated_and_earlier_ones_are_not(
 @pytest.mark.parametrize("action", ["offer", "forget"])
 def test_an_incomplete_quarantine_can_be_neither_restored_nor_purged(action):
     with pytest.raises(Refusal, match="still moving"):
-        withdrawn_ring().nodes["n1"].quarantined_keys.change({"do": action, "force": True})
+        withdrawn_ring().nodes["n1"].components.quarantined_keys.change(
+            {"do": action, "force": True}
+        )
 
 
 @pytest.mark.thorough
@@ -158,8 +160,8 @@ def test_a_scan_that_was_queued_before_the_withdrawal_is_rejected():
     hand.stores["n1"].disk_exhausted = True
     hand.run(1)
     scan = m.Scan(req=7, timeout_ms=1000, arc=0, ver=1, phase=0, start=b"", limit=10, match=b"")
-    node.scanning.on_scan(b"client", scan, hand.now)
-    node.marks._withdraw()
+    node.components.scanning.on_scan(b"client", scan, hand.now)
+    node.components.marks._withdraw()
     node.turn.awake = True
     hand.run(1)
     assert hand.answer(7).code == m.NOT_READY
@@ -176,7 +178,7 @@ def test_the_quarantine_of_an_unsynced_partition_is_read_only_once(monkeypatch):
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
     hand = withdrawn_ring()
     hand.isolate("n1")
-    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    quarantined, store = hand.nodes["n1"].components.quarantined_keys, hand.stores["n1"]
     count = len(DELETED + LIVE) + 1
     run_until(hand, lambda: quarantined.count == count)
     read, real_scan = set(), store.scan
@@ -198,7 +200,7 @@ def test_a_paused_node_ignores_a_new_type_of_message():
     class Unlisted(m.Message, tag=127):
         pass
 
-    pause = ManualRing(1).nodes["n1"].write_pause
+    pause = ManualRing(1).nodes["n1"].components.write_pause
     assert pause.admit(m.Ping(1))
     assert not pause.admit(Unlisted())
 
@@ -213,7 +215,7 @@ def test_a_duplicate_does_not_report_zero_writes_if_it_has_examined_only_some_hi
         hand.lose = lambda source, target, message, lost=targets: target in lost
         hand.put("n1", key, key=key, w=1, ms=200)
     node.trust.report(DUPLICATE_LATER)
-    assert node.quarantined_keys.duplicate_writes == 1
+    assert node.components.quarantined_keys.duplicate_writes == 1
 
 
 @pytest.mark.thorough
@@ -248,7 +250,7 @@ def recovered_ring(monkeypatch) -> ManualRing:
     monkeypatch.setattr("dynamo.core.tombstones.quarantined_keys.RECHECK_MS", 100)
     hand = withdrawn_ring()
     assert_recovers(hand)
-    assert hand.nodes["n1"].quarantined_keys.count == len(DELETED) + 1
+    assert hand.nodes["n1"].components.quarantined_keys.count == len(DELETED) + 1
     return hand
 
 
@@ -256,7 +258,7 @@ def recovered_ring(monkeypatch) -> ManualRing:
 @pytest.mark.parametrize("action", ["offer", "forget"])
 def test_only_the_first_and_last_batch_scan_the_quarantine_from_its_start(monkeypatch, action):
     hand = recovered_ring(monkeypatch)
-    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    quarantined, store = hand.nodes["n1"].components.quarantined_keys, hand.stores["n1"]
     assert quarantined.change({"do": action})["more"]
     starts, real_scan = [], store.scan
 
@@ -278,7 +280,7 @@ def test_only_the_first_and_last_batch_scan_the_quarantine_from_its_start(monkey
 @pytest.mark.thorough
 def test_a_purge_after_an_interrupted_one_includes_rows_that_were_added_meanwhile(monkeypatch):
     hand = recovered_ring(monkeypatch)
-    quarantined, store = hand.nodes["n1"].quarantined_keys, hand.stores["n1"]
+    quarantined, store = hand.nodes["n1"].components.quarantined_keys, hand.stores["n1"]
     rows = list(store.scan(ASIDE))
     for _ in range(3):
         quarantined.change({"do": "forget"})
