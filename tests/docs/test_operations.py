@@ -125,7 +125,7 @@ def test_slow_nodes_rotations_and_changed_files_are_exported(node_metrics: NodeM
         "outliers": outliers,
         "peers": {"n2": "up", "n3": "down"},
     }
-    node.components.inspection.status = lambda: status | {"links": {}}  # type: ignore[method-assign]
+    node.components.inspection.status = lambda: status | {"links": {}}
     lines = format_metrics(node_metrics.report()["metrics"]).splitlines()
     assert {"dynamo_secret_rotating 1.0", "dynamo_restart_blocked 1.0"} <= {*lines}
     assert [line for line in lines if line.startswith("dynamo_avoided_nodes")] == [

@@ -127,7 +127,8 @@ def test_message_that_arrives_in_chunks_waits_for_its_rows_too(rig):
     page = keys_are(range(3))
     data = msgspec.msgpack.encode(page)
     position = {"number": 1, "size": len(data), "offset": 0, "age_ms": 0, "is_write": False}
-    rig.node.on_chunk(PEER, m.Chunk(req=1, timeout_ms=TIMEOUT_MS, data=data, **position), 0)
+    chunk = m.Chunk(req=1, timeout_ms=TIMEOUT_MS, data=data, **position)
+    rig.node.router._on_chunk(PEER, chunk, 0)
     assert rig.finish() == [(PEER, page)]
 
 

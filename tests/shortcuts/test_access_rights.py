@@ -75,6 +75,14 @@ def ring(tmp_path_factory):
         yield ring
 
 
+@pytest.fixture(autouse=True)
+def rebind_shortcut(ring, path, monkeypatch):
+    """The nodes were built before `path` replaced the method."""
+    for node in ring.nodes:
+        shortcuts = node.components.read_shortcuts
+        monkeypatch.setattr(node, "read_between_steps", shortcuts.between_steps)
+
+
 @pytest.fixture
 def loader(ring):
     with ring.connect("loader") as kv:

@@ -252,9 +252,20 @@ def test_client_of_a_destroyed_site_changes_scope_when_another_is_cut_off(bench:
     assert client.scope() != scope
 
 
-@pytest.mark.parametrize(("r", "is_violation"), [(m.ALL, False), (0, True)])
-def test_a_call_may_continue_after_its_session_fails_to_read_all_replicas(r, is_violation) -> None:
-    failed, following = Op(m.Get, b"k", 1, GetParams(r=r)), Op(m.Get, b"k", 1, GetParams())
+@pytest.mark.parametrize(
+    ("level", "session", "earlier_reads", "is_violation"),
+    [
+        (m.ALL, Mock(), 1, False),
+        (0, Mock(), 1, True),
+        (m.ALL, None, 1, True),
+        (m.ALL, Mock(), 0, True),
+    ],
+)
+def test_a_call_may_continue_after_its_session_fails_to_read_all_replicas(
+    level, session, earlier_reads, is_violation
+) -> None:
+    failed, other = Op(m.Get, b"k", 1, GetParams(level, level)), Op(m.Get, b"k", 1, GetParams())
     failed.error, client = QuorumUnavailable("too few replicas"), Mock()
-    undegraded._check(client, b"k", Mock(ops=[failed, following]), "modify")
+    call = Mock(ops=[other] * earlier_reads + [failed, other], caller=Mock(session=session))
+    undegraded._check(client, b"k", call, "modify")
     assert client.oracle.accuse.called == is_violation

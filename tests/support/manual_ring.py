@@ -87,6 +87,11 @@ class ManualRing:
         )
         return self.nodes[name]
 
+    def mark_synced(self, name: str, partition: int) -> None:
+        """Complete the sync of a node's partition without copying anything."""
+        self.nodes[name].components.exchange.sync_status.unsynced.pop(partition, None)
+        self.nodes[name].trust.report_sync(partition)
+
     def kill(self, name: str) -> None:
         """Crash a node immediately. Messages that it has already sent remain in flight."""
         self.stores[name].crash()

@@ -66,7 +66,9 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
 def expiring_values_unreadable(patcher: Patcher) -> None:
     """No value with a TTL is ever returned."""
     real = dvv.live_among
-    patcher.set(dvv, "live_among", lambda values, at_ms, ids: real(values, at_ms and NEVER_MS, ids))
+    patcher.set(
+        dvv, "live_among", lambda values, wall_ms, *more: real(values, wall_ms and NEVER_MS, *more)
+    )
 
 
 @bug("I36: a value is absent after its expiry", "I36", "I20", trigger=EXPIRING, profile="swarm")

@@ -521,6 +521,7 @@ def test_unsynced_partition_is_repaired_before_differing_ones():
     peer.partition_ids.update({partition: partition for partition in peer.partition_ids})
     peer.differing.update(dict.fromkeys(peer.partition_ids, True))
     last = max(peer.partition_ids)
+    hand.nodes["n1"].trust.report_partition(WRITES_MISSED, last)
     exchange.sync_status.mark_unsynced(last)
     exchange.wake()
     hand.sent.clear()

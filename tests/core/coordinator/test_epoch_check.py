@@ -62,7 +62,7 @@ class Still(ManualRing):
             node.cluster.adopt(self.partition(), self.phases[phase])
             node.step(self.now, [])  # discard the messages that this triggers
             if phase >= SWITCHED or name != self.d:
-                node.trust.report_sync(self.partition())
+                self.mark_synced(name, self.partition())
             else:
                 node.trust.report_partition(REPLICAS_CHANGED, self.partition())
 

@@ -56,7 +56,7 @@ class Ring(ManualRing):
     def sync(self, *names: str) -> None:
         for name in names:
             for partition in range(self.config.partitions):
-                self.nodes[name].trust.report_sync(partition)
+                self.mark_synced(name, partition)
 
     def give(
         self, *owners: str, only: tuple[str, ...] = (), partition_ids: tuple[int, ...] = ()
