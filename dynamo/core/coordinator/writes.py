@@ -620,6 +620,8 @@ class Writes:
             if op.options.flags & DELETE and not op.is_owner:
                 self._check_delete(op, [])
             op.maybe_applied = attempt > 0
+            if self._turn.is_paused or (op.is_owner and not self._copy.has_put(op)):
+                self.validate(op.request)  # the disk may have filled up while it was forwarded (N3)
             if op.is_owner:  # it has just become a replica
                 self._check_reachable(op)
                 self._look_up_or_store(op, attempt)

@@ -1,0 +1,36 @@
+"""A node checks its disk again before it coordinates a put that it has forwarded in vain (N3)."""
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import HINTS, OBJECTS
+from tests.support.paired_ring import one_partition
+
+
+@pytest.mark.parametrize("via", ["n2", "n4"], ids=["replica", "fallback node"])
+@pytest.mark.parametrize("is_delete", [False, True])
+@pytest.mark.parametrize("disk", ["free", "in reserve", "exhausted"])
+def test_a_put_is_stored_only_if_the_disk_still_has_space(via, is_delete, disk):
+    hand = one_partition(4)
+    hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
+    put = hand.new_put(
+        hand.full(),
+        value=b"" if is_delete else b"v",
+        mode=m.AUTO if via == "n2" else m.CAUSAL,
+        flags=m.SLOPPY | (m.DELETE if is_delete else 0),
+        routing=m.SUBSTITUTE,
+        w=1,
+    )
+    hand.delayed.append((hand.now, b"client", via, put, hand.now))
+    hand.run(3)
+    assert any(isinstance(message, m.Forward) for _, _, message in hand.sent)
+    for store in hand.disks[via]:
+        store.disk_full, store.disk_exhausted = disk != "free", disk == "exhausted"
+    hand.run(1_000)
+
+    may_store = disk == "free" or (disk == "in reserve" and is_delete)
+    key = hand.storage_key()
+    stored = [store.get(space, key) for store in hand.stores.values() for space in (OBJECTS, HINTS)]
+    assert any(stored) == may_store
+    response = hand.answer()
+    assert isinstance(response, m.PutOk) if may_store else response.maybe_applied
