@@ -366,6 +366,8 @@ class Exchange:
             peer.partition_ids[partition] = sent_at_ms
             peer.skipped_rounds.pop(partition, None)
             peer.keys.pop(partition, None)
+            if partition in peer.differing and not self._needs_sync_with(partition, sender):
+                del peer.differing[partition]  # hints or another replica have repaired it
             is_synced = partition not in peer.unsynced
             self._catch_up.on_comparison(partition, sender, sent_at_ms, is_synced)
 
@@ -430,14 +432,20 @@ class Exchange:
             self._ledger.record_sync(partition, sender, reply.coverage[partition], is_synced)
         self.sync_status.record_sync(partition, sender, is_synced, freshness)
 
+    def _needs_sync_with(self, partition: int, name: str) -> bool:
+        """Whether a refill, a requested repair or a loss awaits a complete sync with this peer."""
+        return (
+            self.sync_status.needs_sync_with(partition, name)
+            or self.verification.needs(partition, name)
+            or self._ledger.needs_sync_with(partition, name)
+        )
+
     def _differs(
         self, name: str, peer: PeerSync, partition: int, immediate: bool, now_ms: int
     ) -> None:
         """Queue a walk of a differing partition, or give the peer time to walk it first."""
         self.stats["differences"] += 1
-        lacks = self.sync_status.needs_sync_with(partition, name)
-        lacks = lacks or self.verification.needs(partition, name)
-        lacks = lacks or self._ledger.needs_sync_with(partition, name)
+        lacks = self._needs_sync_with(partition, name)
         first = (self._me < name) == (partition % 2 == 0)
         if lacks or first or partition in peer.deferred:
             peer.deferred.pop(partition, None)

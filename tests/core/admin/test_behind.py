@@ -49,3 +49,14 @@ def test_replica_is_behind_after_a_hint_if_a_peer_has_refilled(has_refilled: boo
     hand.release()
     hand.run(3)
     assert (hand.values(target), behind(hand, target)) == (["hinted"], has_refilled)
+
+
+def test_replica_is_not_behind_once_it_matches_although_its_walk_is_still_deferred() -> None:
+    hand = ManualRing(2, partitions=1, exchange_ms=500)
+    hand.settle(100)
+    parts = hand.nodes["n1"].components
+    parts.sender.on_backlog("n2", m.Backlog(30_000), hand.now)
+    parts.exchange.peer_progress.peers["n2"].differing[0] = True  # hints have repaired it since
+    assert behind(hand, "n1") == 1
+    hand.run(1_500)
+    assert behind(hand, "n1") == 0
