@@ -24,6 +24,7 @@ from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.clients import undegraded
 from dynamo.sim.clients.caller import Caller
+from dynamo.sim.runs import final_checks
 from dynamo.sim.runs.drill import CALL_MS, Drill
 from tests.sim.test_checkers import KEY, SKEY, A, Bench, put_id, value
 from tests.support.sim_config import CONFIG
@@ -269,3 +270,22 @@ def test_a_call_may_continue_after_its_session_fails_to_read_all_replicas(
     call = Mock(ops=[other] * earlier_reads + [failed, other], caller=Mock(session=session))
     undegraded._check(client, b"k", call, "modify")
     assert client.oracle.accuse.called == is_violation
+
+
+@pytest.mark.parametrize(("status", "is_lost"), [(REMOVED, True), (IN, False)])
+def test_a_corrupt_key_is_unreadable_if_only_a_removed_node_has_a_copy(bench, status, is_lost):
+    world = bench.world
+    world.hosts["n1"].node.replica.missing[SKEY] = None
+    world.judges = []
+    world.hosts["n2"].disk.put(OBJECTS, SKEY, b"a row")
+    world.census = Mock(status=lambda name: status if name == "n2" else IN)
+    assert final_checks._is_named_lost(world, KEY) == is_lost
+
+
+def test_an_inspection_notices_a_row_that_changes_without_being_purged(bench):
+    disk = bench.world.hosts["n1"].disk
+    disk.put(OBJECTS, SKEY, b"an expired value")
+    before = final_checks._rows(bench.world)
+    assert final_checks._rows(bench.world) == before
+    disk.put(OBJECTS, SKEY, b"a released value")
+    assert final_checks._rows(bench.world) != before

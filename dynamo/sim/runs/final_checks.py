@@ -18,7 +18,7 @@ from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.flow_control import TIMEOUT_MS_MAX
-from dynamo.core.cluster.items import LEFT
+from dynamo.core.cluster.items import LEFT, REMOVED
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES, intact
 from dynamo.sim.admin.inspector import Inspector
@@ -147,12 +147,12 @@ def _ring_time(host: Host, at_ms: int) -> int:
 
 
 def _is_named_lost(world: World, key: bytes) -> bool:
-    """Return whether a key's only row is corrupt, so that no read can return it.
+    """Return whether the only row of a key on any member is corrupt, so that no read can return it.
 
     The row checks decide whether that loss was allowed.
     """
     storage_key = ring.storage_key(key, world.config.partitions)
-    running = [host for host in world.hosts.values() if host.node is not None]
+    running = [world.hosts[name] for name in world.running if world.census.status(name) != REMOVED]
     return any(
         storage_key in host.node.replica.missing for host in running if host.node
     ) and not any(host.disk.peek(OBJECTS, storage_key) for host in running)
@@ -169,12 +169,12 @@ def _inspect(world: World, keys: list[bytes]) -> None:
                 operator.ask(name, what)
         world.run_until(world.now_ms + INSPECT_MS)
         if _rows(world) == before:
-            break  # otherwise tombstones were purged while the responses were in flight
+            break  # otherwise rows were purged or released while the responses were in flight
     operator.judge(busiest)
 
 
-def _rows(world: World) -> list[int]:
-    return [sum(1 for _ in host.disk.scan(OBJECTS)) for host in world.hosts.values()]
+def _rows(world: World) -> list[list[tuple[bytes, bytes]]]:
+    return [list(host.disk.scan(OBJECTS)) for host in world.hosts.values()]
 
 
 def _drain(world: World) -> None:
