@@ -153,6 +153,8 @@ def _find_shared_shortages(bodies: Mapping[str, bytes], into: str) -> dict[str, 
     by_disk: dict[str, list[tuple[str, str, reports.PreparedBackup]]] = {}
     for name, body in bodies.items():
         prepared = json.loads(body)
+        if prepared is None:  # the node reports no space requirement
+            continue
         for place, copy in ((into or data_dirs, prepared), (data_dirs, prepared.get("checkpoint"))):
             if copy and copy["copy_bytes"]:
                 by_disk.setdefault(copy["disk"]["id"], []).append((name, place, copy))

@@ -172,3 +172,8 @@ def test_with_nodes_that_cannot_prepare_the_ring_must_not_change() -> None:
     assert runs._find_disturbances(notes, ["a", "b"]) == {}
     notes["b"] |= {"ring_version": 2, "members": ["a", "b", "c"]}
     assert sorted(runs._find_disturbances(notes, ["a", "b"])) == ["a", "c"]
+
+
+def test_a_node_that_reports_no_space_requirement_causes_no_shortage():
+    """A node of an earlier release can respond to PREPARE with null."""
+    assert runs._find_shared_shortages({"n1": b"null", "n2": b"null"}, "") == {}
