@@ -34,3 +34,22 @@ def test_a_put_is_stored_only_if_the_disk_still_has_space(via, is_delete, disk):
     assert any(stored) == may_store
     response = hand.answer()
     assert isinstance(response, m.PutOk) if may_store else response.maybe_applied
+
+
+@pytest.mark.parametrize("is_exhausted", [False, True])
+def test_a_put_that_the_primary_has_rejected_fails_without_an_effect(is_exhausted):
+    hand = one_partition(3)
+    hand.hold = lambda src, dst, message: isinstance(message, m.Forward)
+    put = hand.new_put(hand.full(), mode=m.AUTO, routing=m.SUBSTITUTE)
+    hand.delayed.append((hand.now, b"client", "n2", put, hand.now))
+    hand.run(3)
+    assert hand.held
+    for node in hand.nodes["n1"].both:
+        node.cluster.closed = m.NOT_READY, "it is starting"
+    for store in hand.disks["n2"]:
+        store.disk_full, store.disk_exhausted = True, is_exhausted
+    hand.release()
+    hand.run(20)
+
+    assert hand.stores["n2"].get(OBJECTS, hand.storage_key()) is None
+    assert (hand.answer().code, hand.answer().maybe_applied) == (m.DISK_FULL, False)
