@@ -44,6 +44,8 @@ class ResentPuts:
     def without_copies(self, key: bytes, caller: int, values: list[Any]) -> list[Any]:
         """Return the values of a response that are not copies of this caller's resent puts."""
         puts = [put for put in self._puts.get(key, ()) if put.caller == caller]
+        if not puts:
+            return values
         return [
             value
             for value in values
