@@ -85,13 +85,13 @@ def _merged(siblings: list[Any]) -> list[Any]:
 def merge_crdt_siblings(values: list[Any]) -> list[Any]:
     """Return a key's values, newest first, with CRDT states of the same type merged."""
     kinds: dict[int, list[Any]] = {}
-    plain = [value for value in values if value[m.VALUE_PAYLOAD][:1] != b"\x05"]
-    if len(values) - len(plain) < 2:
+    states = [value for value in values if value[m.VALUE_PAYLOAD][:1] == b"\x05"]
+    if len(states) < 2:
         return values
+    plain = [value for value in values if value[m.VALUE_PAYLOAD][:1] != crdt.CRDT_TAG]
     try:
-        for value in values:
-            if value[m.VALUE_PAYLOAD][:1] == crdt.CRDT_TAG:
-                kinds.setdefault(crdt.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
+        for value in states:
+            kinds.setdefault(crdt.kind_of(value[m.VALUE_PAYLOAD]), []).append(value)
         merged = [_merged(siblings) for siblings in kinds.values()]
     except Malformed:
         return values  # decoding them reports the error
