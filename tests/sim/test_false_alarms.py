@@ -20,6 +20,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, IN, REMOVED, DesiredStatus
 from dynamo.sim.admin.operators import Operator, Step
 from dynamo.sim.checkers.degraded import DegradedChecker
+from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import Acknowledged
 from dynamo.sim.checkers.lag import LagChecker
 from dynamo.sim.clients import undegraded
@@ -279,7 +280,8 @@ def test_a_corrupt_key_is_unreadable_if_only_a_removed_node_has_a_copy(bench, st
     world.judges = []
     world.hosts["n2"].disk.put(OBJECTS, SKEY, b"a row")
     world.census = Mock(status=lambda name: status if name == "n2" else IN)
-    assert final_checks._is_named_lost(world, KEY) == is_lost
+    exemption = final_checks._corruption_exemption(world, KEY)
+    assert exemption is (Exemption.ONLY_ON_REMOVED_NODES if is_lost else None)
 
 
 def test_an_inspection_notices_a_row_that_changes_without_being_purged(bench):

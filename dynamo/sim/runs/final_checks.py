@@ -70,7 +70,7 @@ def check_all(world: World, rest: Callable[[], object], read_ms: int = READ_MS) 
     for reader in readers:
         for key, error in reader.failures.items():
             text = f"a healed ring did not respond to {reader.name}: {error}"
-            oracle.accuse("I13", key, text, unless=Exemption.LOW_W.when(_is_named_lost(world, key)))
+            oracle.accuse("I13", key, text, unless=_corruption_exemption(world, key))
     rest()
     rows = {name: dict(world.hosts[name].disk.scan(OBJECTS)) for name in world.running}
     superseded_at = cache(partial(_superseded_ids, world))
@@ -146,16 +146,20 @@ def _ring_time(host: Host, at_ms: int) -> int:
     return host.node.detector.clocks.at(host.clock(at_ms), at_ms + host.wall_ms)
 
 
-def _is_named_lost(world: World, key: bytes) -> bool:
-    """Return whether the only row of a key on any member is corrupt, so that no read can return it.
+def _corruption_exemption(world: World, key: bytes) -> Exemption | None:
+    """Return why no read can return a key whose only row on any member is corrupt, or None.
 
     The row checks decide whether that loss was allowed.
     """
     storage_key = ring.storage_key(key, world.config.partitions)
-    running = [world.hosts[name] for name in world.running if world.census.status(name) != REMOVED]
-    return any(
-        storage_key in host.node.replica.missing for host in running if host.node
-    ) and not any(host.disk.peek(OBJECTS, storage_key) for host in running)
+    members = [name for name in world.running if world.census.status(name) != REMOVED]
+    nodes = [world.hosts[name].node for name in members]
+    if not any(storage_key in node.replica.missing for node in nodes if node):
+        return None
+    holders = [name for name in world.running if world.hosts[name].disk.peek(OBJECTS, storage_key)]
+    if not holders:
+        return Exemption.LOW_W
+    return Exemption.ONLY_ON_REMOVED_NODES.when(not any(name in members for name in holders))
 
 
 def _inspect(world: World, keys: list[bytes]) -> None:
