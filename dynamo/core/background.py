@@ -1,7 +1,7 @@
 """Schedules a node's background jobs.
 
 A step runs the jobs only if one of them is due, or has been woken by a message or a change. It then
-runs all of them, in order, and each returns at once if it has nothing to do.
+runs all that the node's condition allows, in order. Each returns at once if it has nothing to do.
 
 To add a job, implement `BackgroundJob`, and give it a row in `Background._list_jobs`.
 """

@@ -505,12 +505,14 @@ class Fanout:
         self._stats["puts_taught"] += 1
         theirs, superseded = dvv.decode(returned), self._replica.superseded_ids
         self.copy.merge_remote(op, returned)
+        row: dvv.Clock = []  # decoded at most once, so that carried puts share its values
         for put in (*op.replication.carried, op):
             state = put.replication
             merged = dvv.merge(state.clock, theirs)
             if put.update is None and not superseded.keys().isdisjoint(dvv.ids_of(merged)):
                 # Later puts may have replaced these values, so the response depends on them (N1).
-                merged = dvv.merge(merged, dvv.decode(self.copy.obj(op.storage_key, op.is_owner)))
+                row = row or dvv.decode(self.copy.obj(op.storage_key, op.is_owner))
+                merged = dvv.merge(merged, row)
                 op.step = self._turn.step
             state.clock = dvv.drop_superseded(merged, superseded)
             self._record_siblings(state)

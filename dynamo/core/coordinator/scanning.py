@@ -138,7 +138,7 @@ class Scanning:
         rows = size = 0
         while queue and rows < STEP_ROWS and size < PAGE_BYTES:
             client, message, deadline_ms = entry = queue.popleft()
-            if deadline_ms <= self._turn.now_ms:
+            if deadline_ms <= now_ms:
                 self._stats["expired"] += 1
                 continue
             if withdrawal := self._cluster.withdrawal:  # since it was queued

@@ -171,9 +171,7 @@ class Serving:
         ):
             return
         obj = self.copy.obj(storage_key, self._me in self._table.writers(partition))
-        known = message.put_id in self._replica.superseded_ids or message.put_id in dvv.ids_of(
-            dvv.decode(obj)
-        )
+        known = self._replica.has_applied(message.put_id, dvv.decode(obj))
         status = self._failback.on_ask_id(sender, message)
         counts = int(self._replica.counts_toward_r(partition, storage_key, obj))
         if isinstance(message, m.AskIdUnlessSame):

@@ -1,5 +1,7 @@
 """A put reports its siblings correctly even if a repair or a later put overtakes it."""
 
+from unittest.mock import Mock
+
 import pytest
 from msgspec.structs import replace
 
@@ -61,3 +63,17 @@ def test_a_put_that_learns_of_a_sibling_lists_the_replacement_of_another():
     later = hand.new_put(hand.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3)
     response, _ = hand.send("n1", [put, later])
     assert payloads(response) == [b"c", b"d", b"missed"]
+
+
+def test_carried_puts_share_one_read_of_the_row_that_has_the_replacement(monkeypatch):
+    hand = one_partition(3)
+    first = hand.put("n1", "a", w=m.ALL)
+    hand.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
+    hand.put("n2", "missed", mode=m.CAUSAL)
+    copy = hand.nodes["n1"].components.fanout.copy
+    monkeypatch.setattr(copy, "obj", Mock(wraps=copy.obj))
+    puts = [hand.new_put(hand.full(), value=b"c", mode=m.CAUSAL, ttl_ms=60_000) for _ in range(8)]
+    later = hand.new_put(hand.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3)
+    *responses, _ = hand.send("n1", [*puts, later])
+    assert [payloads(x) for x in responses] == [[b"c"] * 8 + [b"d", b"missed"]] * 8
+    assert copy.obj.call_count <= 2  # one for each replica's response
