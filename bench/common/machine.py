@@ -57,6 +57,14 @@ def memory_mb(pids: Iterable[int]) -> list[float]:
     return [round(int(stat[21]) * page / 1e6, 1) for stat in map(_stat, pids) if stat]
 
 
+def descriptors(pid: int) -> int:
+    """Return the number of open file descriptors of a process, or 0 if it has exited."""
+    try:
+        return len(os.listdir(f"/proc/{pid}/fd"))
+    except OSError:
+        return 0
+
+
 def descendants(pid: int) -> list[int]:
     stats = {int(entry): _stat(int(entry)) for entry in os.listdir("/proc") if entry.isdigit()}
     pids = [pid]

@@ -298,17 +298,18 @@ def slow_member(result: Json) -> Plot:
 
 
 def soak(result: Json) -> Plot:
-    """Resources, latency and backlogs over time. The outage is shaded."""
-    figure, axes = canvas(8, 13.0, sharex=True, height_ratios=(3, 3, 3, 3, 3, 1.5, 3, 2))
-    latency, failures, backlog, clears = axes[4:]
+    """Resources, latency and backlogs over time. The outage and maintenance are shaded."""
+    figure, axes = canvas(9, 13.0, sharex=True, height_ratios=(3, 3, 2, 3, 2, 3, 1.5, 3, 2))
+    latency, failures, backlog, clears = axes[5:]
     samples, series, outage = result["samples"], result["series"], result["outage"]
     minutes = [each["at_s"] / 60 for each in samples]
     resources = {
         "cores": "CPU, all nodes\n[cores]", "memory_mb": "memory, largest\nnode [MB]",
-        "disk_mb": "disk, largest\nnode [MB]", "written_mb_s": "written, all\nnodes [MB/s]",
+        "descriptors": "descriptors,\nlargest node", "disk_mb": "disk, largest\nnode [MB]",
+        "written_mb_s": "written, all\nnodes [MB/s]",
     }  # fmt: skip
     for axis, (name, label) in zip(axes, resources.items(), strict=False):
-        axis.plot(minutes, [each[name] for each in samples], color=colour(0), linewidth=1.1)
+        axis.plot(minutes, [each.get(name) for each in samples], color=colour(0), linewidth=1.1)
         axis.set_ylabel(label)
     for number, name in enumerate(("tombstones", "hints")):
         backlog.plot(minutes, [x[name] for x in samples], color=colour(number + 2), label=name)
@@ -317,7 +318,7 @@ def soak(result: Json) -> Plot:
     clears.plot(*zip(*costs, strict=True), "o", markersize=4, color=colour(0))
     clears.set_ylabel("CPU of a\nclear [ms]")
     clears.set_xlabel("time [min]")
-    for axis in (*axes[:4], backlog, clears):
+    for axis in (*axes[:5], backlog, clears):
         axis.set_ylim(0, 1.1 * axis.get_ylim()[1])
         axis.yaxis.set_major_formatter(plain)
     width = result["config"]["seconds"] / len(series) / 60
@@ -329,9 +330,12 @@ def soak(result: Json) -> Plot:
     plots.draw_failures(failures, middles, [each["failed"] for each in series], width)
     for axis in (latency, backlog):
         axis.legend(loc="upper left", bbox_to_anchor=(1.0, 1.0))
+    periods = [(outage["killed_s"], outage["restarted_s"])]
+    periods += [(task["began_s"], task["ended_s"]) for task in result.get("maintenance", ())]
     for axis in axes:
-        axis.axvspan(outage["killed_s"] / 60, outage["restarted_s"] / 60, color="#eeeeee", zorder=0)
+        for began_s, ended_s in periods:
+            axis.axvspan(began_s / 60, ended_s / 60, color="#eeeeee", zorder=0)
     axes[0].set_title(f"Soak of {result['config']['store']}, {result['config']['keys']:,} keys")
     marks = [mark | {"at_s": mark["at_s"] / 60} for mark in result["marks"]]
     draw_marks(axes, {"repeats": [{"marks": marks}]})
-    return Plot("soak", f"{result['about']}. One node is down in the shaded period.", figure)
+    return Plot("soak", f"{result['about']}. One node is down in the first shaded period.", figure)

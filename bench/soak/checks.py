@@ -3,16 +3,30 @@
 from __future__ import annotations
 
 from statistics import median
+from typing import NamedTuple
 
 from bench.soak.target import NODES, Comparison
 from dynamo.bench.results.report import Report, Table, Verdict, compose, digits, others_busy
 from dynamo.bench.results.summary import Json
 
 LEVEL_SHARE = 0.05  # growth from one quarter to the next that still counts as level
-LEVEL_MB = {"memory_mb": 16.0, "disk_mb": 32.0}  # or this much: half of a memtable, and a whole one
+P99_SHARE, P99_MS = 0.25, 2.0  # the same for p99, which varies more, or this much
 BACKLOG_S = 60.0  # at the end, at most the expiries of this period may await their purge
 JUDGED_S = 1_200.0  # a shorter run ends while caches and memtables are still filling
 EXAMPLES_SHOWN = 3
+
+
+class Resource(NamedTuple):
+    label: str
+    unit: str
+    allowance: float  # growth that counts as level, whatever its share
+
+
+RESOURCES = {
+    "memory_mb": Resource("memory", " MB", 16.0),  # half of a memtable
+    "descriptors": Resource("descriptor use", "", 8.0),
+    "disk_mb": Resource("disk use", " MB", 32.0),  # a memtable
+}
 
 
 def _quarter(result: Json, name: str, number: int) -> list[Json]:
@@ -60,8 +74,9 @@ def _median_cpu_ms(clears: list[Json]) -> float | None:
 def verdicts(result: Json) -> list[Verdict]:
     """Judge a run. In a short one, growth and a slow recovery are only warnings."""
     is_long = result["config"]["seconds"] >= JUDGED_S
-    trends = [_level(result, "memory_mb"), _level(result, "disk_mb"), _purged(result)]
-    trends.append(_recovered(result))
+    trends = [_level(result, name) for name in _sampled(result)]
+    trends += [_level_p99(result), _purged(result), _recovered(result)]
+    trends += [_maintained(result, task) for task in result.get("maintenance", ())]
     if not _quarter(result, "clears", 4):
         trends.append((False, "No clear of the small bucket began and ended in the last quarter."))
     return [
@@ -93,13 +108,38 @@ def _calls(result: Json) -> Verdict:
     return False, f"{text} Errors: {listed or 'none, so the load generator fell behind'}."
 
 
+def _sampled(result: Json) -> dict[str, Resource]:
+    """Return the resources that a result has. Earlier releases did not count descriptors."""
+    return {name: each for name, each in RESOURCES.items() if name in result["samples"][0]}
+
+
 def _level(result: Json, name: str) -> Verdict:
+    label, unit, allowance = RESOURCES[name]
     size, grown = median(x[name] for x in last_quarter(result)), growth(result, name)
-    limit = max(LEVEL_MB[name], LEVEL_SHARE * size)
-    subject = "Memory" if name == "memory_mb" else "Disk use"
+    limit = max(allowance, LEVEL_SHARE * size)
     state = "is level" if grown <= limit else "GROWS"
-    change = f"{grown:+,.0f} MB in the last quarter (limit {limit:,.0f})"
-    return grown <= limit, f"{subject} {state} at {size:,.0f} MB: {change}."
+    change = f"{grown:+,.0f}{unit} in the last quarter (limit {limit:,.0f})"
+    return grown <= limit, f"{label.capitalize()} {state} at {size:,.0f}{unit}: {change}."
+
+
+def _level_p99(result: Json) -> Verdict:
+    """Compare the median p99 of the intervals in the last two quarters, which ignores a spike."""
+    values = [interval["p99_ms"] for interval in result["series"]]
+    middle, start = len(values) // 2, len(values) * 3 // 4
+    last = median(values[start:])
+    third = median(values[middle:start] or [last])
+    limit = max(P99_MS, P99_SHARE * third)
+    is_level = last - third <= limit
+    change = f"{last - third:+,.1f} ms in the last quarter (limit {limit:,.1f})"
+    return is_level, f"p99 {'is level' if is_level else 'GROWS'} at {last:,.1f} ms: {change}."
+
+
+def _maintained(result: Json, task: Json) -> Verdict:
+    """A backup or a restart in the last quarter would hide growth, or look like it."""
+    took = f"The {task['what']} took {task['ended_s'] - task['began_s']:,.0f} s"
+    if task["ended_s"] > 0.75 * result["config"]["seconds"]:
+        return False, f"{took}, and had NOT ended before the last quarter."
+    return True, f"{took}, with a p99 of {digits(task['calls']['p99_ms'])} ms."
 
 
 def _purged(result: Json) -> Verdict:
@@ -129,7 +169,7 @@ def report(result: Json) -> Report:
     if (quiet_ms := costs(result)["quiet_clear_ms"]) is not None:
         notes.append(f"After the run, without other calls, a clear took {quiet_ms:,.1f} ms of CPU.")
     notes.append(
-        "CPU and bytes written are totals of all nodes. Memory and disk use are of the largest "
+        "CPU and bytes written are totals of all nodes. Other resources are of the largest "
         f"node. The load generator used {result['client_cores']} cores. Building and starting the "
         f"store took {result['prepared_s']} s."
     )
@@ -154,14 +194,8 @@ def _rows(result: Json) -> list[tuple[str, str, str]]:
         for part in (last, samples)
     ]
     rows.append(("written", f"{digits(written[0])} MB/s", f"{digits(written[1])} MB/s"))
-    sizes = {
-        "memory_mb": "memory",
-        "disk_mb": "disk use",
-        "tombstones": "tombstones",
-        "hints": "hints",
-    }
-    for name, label in sizes.items():
-        unit = " MB" if name.endswith("_mb") else ""
+    sizes = [(name, each.label, each.unit) for name, each in _sampled(result).items()]
+    for name, label, unit in [*sizes, ("tombstones", "tombstones", ""), ("hints", "hints", "")]:
         typical, peak = median(x[name] for x in last), max(x[name] for x in samples)
         rows.append((label, f"{typical:,.0f}{unit}", f"up to {peak:,.0f}{unit}"))
     return rows

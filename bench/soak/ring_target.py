@@ -72,26 +72,38 @@ class RingTarget:
     def __init__(self, ring: Ring, about: str) -> None:
         self._ring, self._victim = ring, ring.nodes[-1]
         self._serving = addresses_of(ring)  # a query of the killed node would wait for its timeout
-        self.about = about
+        self.about, self.nodes, self.url = about, ring.nodes, ring.url
         self.folders = [ring.path / name / "data" for name in ring.nodes]
         self.pids = pids_of(ring)
 
     @asynccontextmanager
     async def connect(self, timeout_s: float) -> AsyncIterator[RingClient]:
-        url = self._ring.url
-        async with dynamo.connect_async(url, key="", timeout=timeout_s, wait=CONVERGE_S) as kv:
+        async with dynamo.connect_async(self.url, key="", timeout=timeout_s, wait=CONVERGE_S) as kv:
             yield RingClient(kv)
 
     def kill(self) -> None:
-        del self._serving[self._victim]
+        self._stop_sampling(self._victim)
         self._ring.kill(self._victim)
 
     def restart(self) -> None:
-        bulk.launch(self._ring, self._victim)
-        process = self._ring._process(self._victim)
-        self.pids.append(process.pid)
+        self.start(self._victim)
+
+    def stop(self, name: str) -> None:
+        self._stop_sampling(name)
+        self._ring.stop(name)
+
+    def start(self, name: str) -> None:
+        """Start a node, and return when it serves."""
+        bulk.launch(self._ring, name)
+        process = self._ring._process(name)
+        self.pids = [*self.pids, process.pid]
         process.await_serving()
-        self._serving[self._victim] = process.client
+        self._serving[name] = process.client
+
+    def _stop_sampling(self, name: str) -> None:
+        del self._serving[name]
+        # Another process can get the same id during a long run.
+        self.pids = [pid for pid in self.pids if pid != self._ring._process(name).pid]
 
     def _statuses(self) -> dict[str, Json]:
         return AdminTransport().status(dict(self._serving), "status", QUERY_TIMEOUT_S)

@@ -3,7 +3,8 @@
     0%   10%        25%                      50%             75%             100%
     |     | outage   | the node catches up    | third quarter | last quarter  |
 
-A small bucket is filled and cleared throughout. `checks` judges the result.
+A small bucket is filled and cleared throughout. With `maintenance`, a backup begins at 30%, and a
+rolling restart at 40% or when the backup ends. `checks` evaluates the result.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import math
 import os
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,9 +22,10 @@ from pathlib import Path
 from bench.common import machine
 from bench.faults.traffic import BackgroundLoad
 from bench.peers.servers import PeerFailed
-from bench.soak import build, checks, redis_target, ring_target
+from bench.soak import build, checks, maintenance, redis_target, ring_target
 from bench.soak.dataset import SMALL, Sessions, key_of, value_of
 from bench.soak.mix import Mix, WrongValue
+from bench.soak.ring_target import RingTarget
 from bench.soak.target import NODES, SoakClient, SoakTarget
 from dynamo import DynamoError
 from dynamo.bench.engine.loops import OPS_MAX, for_each, run_interruptible
@@ -33,6 +35,7 @@ from dynamo.bench.results.report import Report, compose
 from dynamo.bench.results.summary import Json
 
 KILL_AT, RESTART_AT = 0.10, 0.25  # shares of the run
+BACKUP_AT, ROLLING_RESTART_AT = 0.30, 0.40
 SAMPLES_MAX, SAMPLE_S_MIN = 360, 1.0
 CLEARS, QUIET_CLEARS = 32, 7  # during the load, and after it
 SMALL_KEYS, SMALL_BYTES, SMALL_TTL_S = 100, 100, 3_600
@@ -56,6 +59,7 @@ class Config:
     timeout_s: float = 1.0
     build: str = ""
     build_only: bool = False
+    maintenance: bool = False
 
 
 def run(config: Config, progress: Progress) -> Json:
@@ -84,6 +88,8 @@ def _validate(config: Config) -> None:
         raise ValueError("--build-only needs --build FOLDER")
     if config.build and config.store != "dynamo":
         raise ValueError("--build is only for dynamo: Redis is filled at the start of each run")
+    if config.maintenance and config.store != "dynamo":
+        raise ValueError("--maintenance is only for dynamo")
     if config.rate * config.seconds > 0.99 * OPS_MAX:
         raise ValueError(f"a run must have fewer than {OPS_MAX:,} calls: lower --rate or --seconds")
     if config.lifetime_s < 2 * config.seconds:
@@ -127,13 +133,14 @@ class Soak:
         self._clears: list[Json] = []
         self._quiet_clears: list[Json] = []
         self._outage: Json = {}
+        self._maintenance: list[Json] = []
 
     async def run(self, progress: Progress) -> Json:
         load, seconds = self._load, self._config.seconds
         async with load.running(self._config.rate):
             load.began = self._mix.failures.began = time.monotonic()
             before = machine.Usage.now()
-            await asyncio.gather(self._sample(progress), self._fail_node(), self._clear_often())
+            await asyncio.gather(self._sample(progress), self._disturb(), self._clear_often())
             used = machine.Usage.now().since(before)
         progress("Clearing the small bucket without other calls", 1.0)
         for _ in range(min(QUIET_CLEARS, math.ceil(seconds / 10))):
@@ -147,6 +154,10 @@ class Soak:
             "expiries_per_s": round(self._mix.expiries_per_s, 1),
             "client_cores": round(used.client / used.wall, 2),
             "outage": self._outage,
+            "maintenance": [
+                task | {"calls": load.between(task["began_s"], task["ended_s"])[0]}
+                for task in self._maintenance
+            ],
             "marks": load.marks,
             "clears": self._clears,
             "quiet_clears": self._quiet_clears,
@@ -189,6 +200,24 @@ class Soak:
                 self._outage["caught_up_s"] = self._load.mark("caught up")
             failures = ", with failed calls" if self._mix.failures.counts else ""
             progress(f"Running{failures}", at_s / self._config.seconds)
+
+    async def _disturb(self) -> None:
+        await self._fail_node()
+        if self._config.maintenance:
+            await self._maintain("backup", BACKUP_AT, maintenance.back_up)
+            await self._maintain("rolling restart", ROLLING_RESTART_AT, maintenance.restart_in_turn)
+
+    async def _maintain(self, name: str, share: float, task: Callable[[RingTarget], None]) -> None:
+        assert isinstance(self._target, RingTarget)
+        await self._until(share)
+        began_s = self._load.mark(name)
+        try:
+            await asyncio.to_thread(task, self._target)
+        except Exception as error:  # as in `Mix.call`
+            self._mix.failures.add(name, error)
+            return
+        ended_s = round(self._elapsed_s, 2)
+        self._maintenance.append({"what": name, "began_s": began_s, "ended_s": ended_s})
 
     async def _fail_node(self) -> None:
         await self._until(KILL_AT)
@@ -246,6 +275,7 @@ def _state_of(target: SoakTarget) -> Json:
     states = target.states()
     return {
         "memory_mb": max(machine.memory_mb(target.pids), default=0.0),
+        "descriptors": max(map(machine.descriptors, target.pids), default=0),
         "disk_mb": round(max(map(_bytes_in, target.folders)) / 1e6, 1),
         "rows": max((state.rows for state in states), default=0),
         "tombstones": sum(state.tombstones for state in states),

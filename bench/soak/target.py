@@ -44,7 +44,7 @@ class SoakTarget(Protocol):
 
     about: str
     folders: list[Path]  # the data directory of each node
-    pids: list[int]  # of every node process so far, including the one that was killed
+    pids: list[int]  # of the running nodes, and possibly of one that has exited
 
     def connect(self, timeout_s: float) -> AbstractAsyncContextManager[SoakClient]: ...
     def kill(self) -> None: ...
