@@ -165,7 +165,7 @@ def test_upgrade_from_the_0_4_0_manifest_stops_no_ready_pod(options: str, kubele
     await_ready(kubelet, FOUNDERS[1:])
     if options:
         (patch,) = re.findall(
-            r"^kubectl (patch .*)", (DOCS / "operating/upgrade.md").read_text(), re.M
+            r"^kubectl (patch .*)", (DOCS / "operating/restart-and-upgrade.md").read_text(), re.M
         )
         kubelet.plane.kubectl(patch)
     current = MANIFEST.replace("dynamo:local", "dynamo:new")

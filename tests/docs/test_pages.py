@@ -38,7 +38,7 @@ pytestmark = pytest.mark.thorough
 
 WITH_PROGRAMS = [page for page in PAGES[1:] if programs(page.read_text("utf-8"), slow=True)]
 RECOVERY = DOCS / "operating/disaster-recovery.md"  # its own tests cause each failure first
-UPGRADE = DOCS / "operating/upgrade.md"  # its own test starts from the previous release
+UPGRADE = DOCS / "operating/restart-and-upgrade.md"  # its own test starts from the previous release
 CHANGES = DOCS / "operating/change-the-ring.md"  # see test_change_the_ring.py
 ELSEWHERE = CHANGES, RECOVERY, UPGRADE, THREE_HOSTS  # see tests/system for the last
 WITH_COMMANDS = [x for x in PAGES[1:] if x not in ELSEWHERE and script(x.read_text("utf-8"))]
@@ -48,7 +48,7 @@ FEW_PARTITIONS = INIT, f"export DYNAMO_CLUSTER_PARTITIONS=16; {INIT}"
 SMALLER = {
     "operating/sites.md": FEW_PARTITIONS,
     "operating/backup-and-repair.md": FEW_PARTITIONS,
-    "operating/storage-engines.md": FEW_PARTITIONS,
+    "operating/disks.md": FEW_PARTITIONS,
     "internals/simulator.md": ("measure(1000)", "measure(20)"),
     "internals/testing.md": ("--seeds 0..9", "--seeds 0..1"),
 }

@@ -91,7 +91,7 @@ def test_a_backup_by_sqlite_opens_and_restoring_it_in_place_stops_the_store(tmp_
 
 
 def test_the_manuals_copy_ends_despite_writes_and_opens_as_a_store(tmp_path, monkeypatch):
-    page = (DOCS / "operating/storage-engines.md").read_text("utf-8")
+    page = (DOCS / "operating/disks.md").read_text("utf-8")
     (statement,) = re.findall(r'sqlite3 -readonly \S+ "(.*)"', page)
     data, copy = tmp_path / "data", tmp_path / "copy"
     monkeypatch.chdir(tmp_path)

@@ -45,12 +45,12 @@ FENCE = re.compile(r"( *)```(\w*)$")
 MARK = re.compile(r"<!-- (slow|output|may exit with \d|not run: \S.*) -->$")
 NEEDS_RING = "<!-- needs: local ring -->"
 NEEDS_HOSTS = "<!-- needs: three hosts -->"
-THREE_HOSTS = DOCS / "operating/three-hosts.md"
+THREE_HOSTS = DOCS / "operating/deploy.md"
 COMMANDS = ("sh", "bash", "shell", "console")
 # Only for commands that hang. Linux shares the CPU between sessions, and all of a page's nodes are
 # in one, so a page that takes one minute alone can take six beside other tests.
 COMMANDS_TIMEOUT_S = 900
-GENERATED = [DOCS / "reference" / f"{name}.md" for name in ("python", "commands", "json")]
+GENERATED = [DOCS / "appendix" / f"{name}.md" for name in ("python", "commands", "json")]
 
 
 class Block(NamedTuple):

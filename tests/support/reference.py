@@ -1,6 +1,6 @@
 """Generate the Python reference from the declarations that `public_api` reads.
 
-python -m tests.support.reference    rewrites dynamo/docs/reference/python.md
+python -m tests.support.reference    rewrites dynamo/docs/appendix/python.md
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from dynamo.client import options
 from tests.support import public_api
 from tests.support.public_api import Member
 
-PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "reference" / "python.md"
+PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "appendix" / "python.md"
 COLUMNS = 100
 TITLE = """# Python API reference
 
-This page lists the [public API](../operating/upgrade.md#public-api) with its types. For an
+This page lists the [public API](../operating/restart-and-upgrade.md#public-api) with its types. For an
 introduction, see the guide to the [client](../developing/client.md). Classes are attributes of
 `dynamo`, unless their section names another module.
 """

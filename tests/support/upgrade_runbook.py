@@ -1,4 +1,4 @@
-"""Follow the steps of `operating/upgrade.md`, with a failure and an interruption."""
+"""Follow the steps of `operating/restart-and-upgrade.md`, with a failure and an interruption."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import dynamo
 from tests.support.pages import DOCS, commands
 from tests.support.procedures import section
 
-PAGE = DOCS / "operating/upgrade.md"
+PAGE = DOCS / "operating/restart-and-upgrade.md"
 CURRENT, PREVIOUS = dynamo.__version__, "0.7.0"
 
 

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
 
 def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path) -> None:
-    page = (DOCS / "operating/three-hosts.md").read_text("utf-8").replace("10.0.0.", f"{NET}.")
+    page = (DOCS / "operating/deploy.md").read_text("utf-8").replace("10.0.0.", f"{NET}.")
     environment = shell_environment(tmp_path / "bin", None)
 
     def on_workstation(commands: str) -> str:
