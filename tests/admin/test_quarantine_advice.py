@@ -149,16 +149,15 @@ def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     assert " >> kept-n2.jsonl" in report, "an earlier export may be the only copy of purged keys"
 
     page = DOCS / "operating/backup-and-repair.md"
-    *_, export, purge, _, health = (
-        x.text.partition(">>")[0].split()[1:] for x in commands(section(page, "Restore one node"))
-    )
-    # These two blocks have no mark, because the page's own test has no quarantined keys.
-    shown = blocks(section(page, "Quarantined keys"))
-    reason, purged = (x.text for x in shown if x.language == "text" and not x.mark)
+    assert "(#quarantined-keys)" in section(page, "Restore one node")
+    text = section(page, "Quarantined keys")
+    export, purge, health = (x.text.partition(">>")[0].split()[1:] for x in commands(text))
+    # This block has no mark, because the page's own test has no quarantined keys.
+    (reason,) = (x.text for x in blocks(text) if x.language == "text" and not x.mark)
     exported = run_cli(capsys, *export)
     assert re.findall(r'"key":"(\w+)"', exported) == ["deleted"]
     assert " ".join(reason.split()[:-1]) in " ".join(exported.split())
-    assert purged.strip() in run_cli(capsys, *purge)
+    assert "n2: 1 key purged." in run_cli(capsys, *purge)
     assert "HEALTHY" in run_cli(capsys, *health)
     hand.run(500)
     assert [hand.read("n2", key, r=3) for key in ("kept", "deleted")] == [[VALUE], []]

@@ -1,17 +1,21 @@
-"""The procedures of the backup page work after ring changes and on a damaged disk.
+"""The procedures on backups and disks work in their variants, and after changes and damage.
 
-`test_pages.py` runs the whole page on an unchanged, healthy ring.
+`test_pages.py` runs the whole pages on an unchanged, healthy ring.
 """
 
 from __future__ import annotations
 
+import json
 import os
+import re
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 import dynamo
 from dynamo.cli.common import exits
+from tests.docs.test_disaster_recovery import Deployment
 from tests.support.commands import Out, run_json, run_text
 from tests.support.pages import (
     COMMANDS,
@@ -20,7 +24,6 @@ from tests.support.pages import (
     Block,
     blocks,
     check_output,
-    commands,
     script,
     three_hosts,
     type_in,
@@ -28,7 +31,22 @@ from tests.support.pages import (
 from tests.support.procedures import section
 
 PAGE = DOCS / "operating/backup-and-repair.md"
-DRILL = section(PAGE, "Create a staging ring from a backup")
+DRILL = section(PAGE, "Create a staging ring from a backup").partition("\n### ")[0]
+FEW_PARTITIONS = "export DYNAMO_CLUSTER_PARTITIONS=8\n"
+PRICES = "dynamo put tea 3 --bucket prices\ndynamo put jam 5 --bucket prices\n"
+SALVAGE_N3 = """\
+ssh root@10.0.0.3 systemctl stop dynamo@n3
+ssh root@10.0.0.3 /opt/dynamo/bin/dynamo salvage /var/lib/dynamo/n3 > left.jsonl
+ssh root@10.0.0.3 systemctl start dynamo@n3
+grep -F '"bucket":"prices","key":"tea"' left.jsonl | dynamo import -
+dynamo get tea --bucket prices
+"""
+EMPTY_N2_FOR_SQLITE = r"""
+dynamo repair
+ssh root@10.0.0.2 systemctl stop dynamo@n2
+ssh root@10.0.0.2 mv -T /var/lib/dynamo/n2 /var/lib/dynamo/n2.old
+ssh root@10.0.0.2 "sed -i '/^\[node\]/a engine = \"sqlite\"' /var/lib/dynamo/n2.toml"
+"""
 ADD_N4 = """\
 dynamo config init --join prod/n1.toml --hosts 10.0.0.4
 dynamo-hosts.sh add prod/n4.toml
@@ -58,6 +76,75 @@ def shell(text: str) -> Block:
     return Block("sh", 0, text, "")
 
 
+def check_printed(printed, *expected):
+    """Check that these texts were printed in this order. "..." stands for any text."""
+    shown = "".join(f"```sh\n```\n<!-- output -->\n```text\n{x}\n```\n" for x in expected)
+    check_output(shown, COMMANDS, printed)
+
+
+def check_drill(printed, files, nodes):
+    restored = (
+        ".../staging/n1 holds the ... that n1 had ... ago.\n"
+        "The node now belongs to a separate ring, which cannot connect to the original ring."
+    )
+    healthy = f"HEALTHY: all {nodes} nodes are up, with no pending hints."
+    check_printed(printed, f"Wrote {files}.", restored, healthy, "n1 has stopped, after ...")
+    check_output(DRILL, COMMANDS, printed)
+
+
+def test_a_node_is_restored_and_another_is_salvaged(tmp_path):
+    headings = "Take a backup", "Restore one node", "Export and import", "Manual repair"
+    backup, *rest = (script(section(PAGE, heading)) for heading in headings)
+    typed = [shell(FEW_PARTITIONS), *three_hosts(), shell(PRICES), *backup]
+    typed += [shell("dynamo verify saved\n"), *(block for part in rest for block in part)]
+    typed += [shell("dynamo repair status\n"), shell(SALVAGE_N3)]
+    in_sync = "... partitions are in sync on all replicas; ..."
+    check_printed(
+        type_in(typed, tmp_path),
+        "3 nodes backed up to this machine, and verified.",
+        "The backup is intact, and has 2 keys.",
+        ".../n2 holds the 2 keys that n2 had ... ago.",
+        "The previous data directory was moved to .../n2.before-1.",
+        in_sync,
+        "2 keys, ... in shop.jsonl.",
+        "2 lines: 0 written, 2 already present.",
+        in_sync,
+        "Every key checked so far has an intact replica.",
+        "2 keys, ...",
+        "1 line: ...",
+        "3",
+    )
+    assert not [*tmp_path.glob("hosts/*/root/n2-backup")], "the copy contains the ring's secret"
+
+
+@pytest.mark.slow
+def test_a_restored_node_ends_healthy_without_a_key_that_was_purged(tmp_path):
+    with closing(Deployment(tmp_path)) as ring:
+        ring.create()
+        ring.run("dynamo backup saved --fetch")
+        ring.write({"key4": None})
+        ring.await_purge()
+        for heading in ("Restore one node", "Quarantined keys"):
+            for block in script(section(PAGE, heading)):
+                ring.run(block.text)
+        kept = (ring.folder / "kept.jsonl").read_text().splitlines()
+        assert [json.loads(line)["key"] for line in kept] == ["key4"]
+        ring.verify("n1", "n2", "n3")
+
+
+def test_an_empty_node_is_rebuilt_with_the_other_engine(tmp_path):
+    pytest.importorskip("rocksdict")
+    text = section(DOCS / "operating/disks.md", "Change the engine")
+    typed = [shell(FEW_PARTITIONS), *three_hosts(), shell(PRICES + EMPTY_N2_FOR_SQLITE)]
+    printed = type_in([*typed, script(text)[-1]], tmp_path)
+    check_output(text, COMMANDS, printed)
+    check_printed(
+        printed.partition("systemctl start dynamo@n2")[2],
+        "HEALTHY: all 3 nodes are up, with no pending hints.",
+        "n2 started with an empty data directory, ... this is expected and needs no action: ...",
+    )
+
+
 def test_the_drill_works_after_a_node_was_replaced_and_another_added(
     tmp_path: Path, capsys: Out
 ) -> None:
@@ -67,17 +154,16 @@ def test_the_drill_works_after_a_node_was_replaced_and_another_added(
         ring.change([{"verb": "replace", "node": "n3", "by": ring.add_node("n4")}])
         ring.change([{"verb": "join", "node": ring.add_node("n10")}])
         run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
-    shown = DRILL.replace(" and staging/n3.toml", ", staging/n4.toml and staging/n10.toml")
-    shown = shown.replace("all 3 nodes", "all 4 nodes")
-    check_output(shown, COMMANDS, type_in(script(DRILL), tmp_path))
+    files = "staging/n1.toml, staging/n2.toml, staging/n4.toml and staging/n10.toml"
+    check_drill(type_in(script(DRILL), tmp_path), files, nodes=4)
 
 
 @pytest.mark.slow
 def test_the_drill_works_beside_a_ring_that_has_reused_a_name(tmp_path: Path) -> None:
-    setup = [shell("export DYNAMO_CLUSTER_PARTITIONS=8\n"), *three_hosts()]
+    setup = [shell(FEW_PARTITIONS), *three_hosts()]
     setup += [shell(REUSE_N4_TO_REPLACE_N3), shell("unset DYNAMO_CLUSTER_PARTITIONS\n")]
     printed = type_in([*setup, *script(DRILL), shell("dynamo health --wait 60s\n")], tmp_path)
-    check_output(DRILL.replace("staging/n3.toml", "staging/n4.toml"), COMMANDS, printed)
+    check_drill(printed, "staging/n1.toml, staging/n2.toml and staging/n4.toml", nodes=3)
 
 
 @pytest.mark.slow
@@ -89,9 +175,15 @@ def test_a_staging_ring_is_restored_on_several_hosts_after_a_replacement(
             kv.put("tea", "restored")
         ring.change([{"verb": "replace", "node": "n2", "by": ring.add_node("n4")}])
         run_json(capsys, "backup", str(tmp_path / "saved"), "--fetch", "--url", ring.url)
-    *typed, health = commands(section(PAGE, "A staging ring on several hosts"))
-    read = shell(health.text.replace("health --wait 60s", "get tea"))
-    printed = type_in([*typed, health, read], tmp_path)
+    changes = section(PAGE, "A staging ring on several hosts").partition("\n### ")[0]
+    hosts, restore, url, disable, _, delete = re.findall("`(.*?)`", changes)
+    init, _, _, check, _ = (block.text for block in script(DRILL))
+    check = check.replace("dynamo://127.0.0.1:8001", url)
+    typed = [re.sub("--client-port.*", hosts, init), restore, check]
+    typed += [check.splitlines()[0].replace("health --wait 10m", "get tea")]
+    for number, name in enumerate(("n1", "n3", "n4"), 11):
+        typed += [f"ssh root@10.0.0.{number} {disable.replace('NAME', name)}"]
+    printed = type_in([shell(f"{text}\n") for text in (*typed, delete)], tmp_path)
     assert printed.count("now belongs to a separate ring") == 3
     assert "\nHEALTHY" in printed
     assert "\nrestored\n" in printed
@@ -117,8 +209,13 @@ def test_lost_keys_are_recovered_from_a_backup(tmp_path: Path, capsys: Out) -> N
         assert report.startswith(start)
         assert end.removesuffix(" ...\n") in " ".join(report.split())
 
-        printed = type_in([shell(f"export DYNAMO_URL='{ring.url}'\n"), *script(text)], tmp_path)
-        shown = text.replace("2 keys, ", "500 keys, ").replace("2 lines", "500 lines")
-        check_output(shown, COMMANDS, printed)
+        typed = [shell(f"export DYNAMO_URL='{ring.url}'\n"), *script(text)]
+        check_printed(
+            type_in([*typed, shell("dynamo health --wait 60s\n")], tmp_path),
+            "500 keys, ...",
+            "500 lines: ... written, ... already present.",
+            "No responding node has permanently lost keys.",
+            "HEALTHY: ...",
+        )
         with ring.client(timeout=30) as kv:
             assert {key: kv.get(key) for key in values} == values
