@@ -186,7 +186,7 @@ def test_each_alert_has_a_severity_and_a_runbook_that_can_be_shown(capsys: Out) 
 
 
 def test_the_manual_names_only_existing_alerts() -> None:
-    pages = PAGE + (DOCS / "operating/restart-and-upgrade.md").read_text("utf-8")
+    pages = PAGE + (DOCS / "operating/upgrade-notes.md").read_text("utf-8")
     current = re.sub(r"^\| `Dynamo\w+` ", "", pages, flags=re.MULTILINE)  # without earlier names
     assert {"DynamoNodeDown", "DynamoClockSkew"} <= {*re.findall(r"Dynamo\w+", current)} <= {*ILL}
 

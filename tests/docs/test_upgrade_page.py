@@ -1,12 +1,12 @@
-"""The upgrade page is followed from the previous release and back, on real nodes.
+"""The page on restarts and upgrades is followed on real nodes, from the previous release and back.
 
 The hosts and pip are stand-ins. `tests/system/test_systemd_hosts.py` uses real ones.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
+import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,7 +18,14 @@ from tests.support.procedures import Terminal, section
 from tests.support.releases import RELEASES, code_of
 from tests.support.stand_in_hosts import on_loopback
 from tests.support.stand_in_pip import install_pip, start_with_release, write_program, write_wheel
-from tests.support.upgrade_runbook import CURRENT, PAGE, PREVIOUS, follow_the_page
+from tests.support.upgrade_runbook import (
+    CURRENT,
+    PAGE,
+    PREVIOUS,
+    follow_the_page,
+    inline_commands,
+    shown_commands,
+)
 
 pytestmark = pytest.mark.thorough
 
@@ -30,20 +37,27 @@ case "$*" in *-{release}-*) echo '{broken}' > "$HOST/installed" ;; esac
 
 
 class Workstation(Terminal):
-    """The three-host ring with the previous release, and the values that it should have."""
+    """The three-host ring with one release, and the values that it should have."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, release: str) -> None:
         environment = shell_environment(folder / "bin", None)
         previous = code_of(RELEASES[PREVIOUS])
         write_wheel(folder, PREVIOUS, previous)
         write_wheel(folder, CURRENT, ROOT)
         install_pip(folder, [f"10.0.0.{number}" for number in (1, 2, 3)])
-        start_with_release(folder, previous)
+        start_with_release(folder, previous if release == PREVIOUS else ROOT)
         super().__init__(folder, ["bash"], environment | {"DYNAMO_CLUSTER_PARTITIONS": "8"})
         self.expected: dict[str, int | None] = {}
 
     def run(self, command: str, code: int = 0) -> str:
         return super().run(on_loopback(command, self.folder), code)
+
+    def deploy(self) -> None:
+        for block in three_hosts():
+            self.run(block.text.rstrip("\n"))
+
+    def process_ids(self) -> dict[str, str]:
+        return {unit.stem: unit.read_text() for unit in self.folder.glob("hosts/*/*.unit")}
 
     def break_next_start(self, number: int) -> None:
         broken, pip = self.folder / "broken", self._pip(number)
@@ -82,25 +96,46 @@ class Workstation(Terminal):
         return dynamo.connect(f"{url}?key={self.folder / key}", timeout=30, wait=120)
 
 
-@pytest.fixture
-def workstation(tmp_path: Path) -> Iterator[Workstation]:
-    terminal = Workstation(tmp_path)
-    yield terminal
-    terminal.close()
+@pytest.mark.heavy
+@pytest.mark.net
+@pytest.mark.timeout(900)
+def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(tmp_path: Path) -> None:
+    with closing(Workstation(tmp_path, PREVIOUS)) as workstation:
+        workstation.deploy()
+        follow_the_page(workstation)
 
 
 @pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(900)
-def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(workstation: Workstation) -> None:
-    for block in three_hosts():
-        workstation.run(block.text.rstrip("\n"))
-    follow_the_page(workstation)
+def test_restarting_a_node_and_stopping_the_ring_lose_nothing(tmp_path: Path) -> None:
+    (restart,), (stop,) = shown_commands("Restart a node"), shown_commands("Stop a ring")
+    before_reboot, after_reboot = inline_commands(PAGE, "Restart a node")
+    (after_start,) = inline_commands(PAGE, "Stop a ring")
+    with closing(Workstation(tmp_path, CURRENT)) as workstation:
+        workstation.deploy()
+        workstation.write()
+        earlier = workstation.process_ids()
+        workstation.run(restart)
+        assert [name for name, _ in workstation.process_ids().items() - earlier.items()] == ["n2"]
+
+        workstation.run(before_reboot)
+        workstation.run("ssh root@10.0.0.2 systemctl stop dynamo@n2")
+        workstation.write()
+        workstation.run("ssh root@10.0.0.2 systemctl start dynamo@n2")
+        workstation.run(after_reboot)
+        workstation.verify()
+
+        workstation.run(stop)
+        workstation.run("dynamo health", code=3)
+        workstation.run(stop.replace("stop", "start"))
+        workstation.run(after_start)
+        workstation.verify()
 
 
-def test_installation_and_upgrade_use_the_same_wheel() -> None:
+def test_the_installation_names_the_wheel_with_the_metrics_extra(tmp_path: Path) -> None:
     (install,) = commands(section(THREE_HOSTS, "1. Install"))
-    (wheel,) = {
-        *re.findall(r"dynamo_ring-\S+\.whl", install.text + section(PAGE, "Rolling upgrade"))
-    }
-    assert wheel == f"dynamo_ring-{CURRENT}-py3-none-any.whl"
+    (argument,) = (x.partition("pip install")[2] for x in install.text.splitlines() if "pip" in x)
+    wheel = write_wheel(tmp_path, CURRENT, ROOT)
+    expanded = subprocess.check_output(["sh", "-c", f"echo {argument}"], cwd=tmp_path, text=True)
+    assert expanded == f"./{wheel}[metrics]\n"

@@ -83,7 +83,7 @@ def test_the_hosts_memory_applies_without_a_lower_limit(tmp_path: Path, limit: o
 
 def test_the_default_settings_need_what_the_manual_says(tmp_path: Path) -> None:
     assert GIB - 2 * MIB < needed_bytes(settings_with(tmp_path)) <= GIB
-    assert "Allow 1 GiB per node" in (ROOT / "dynamo/docs/operating/production.md").read_text()
+    assert "Allow 1 GiB per node" in (ROOT / "dynamo/docs/operating/deploy.md").read_text()
 
 
 def test_an_in_memory_node_needs_no_cache(tmp_path: Path) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
 from typing import Protocol
 
 import dynamo
@@ -9,16 +11,28 @@ from tests.support.pages import DOCS, commands
 from tests.support.procedures import section
 
 PAGE = DOCS / "operating/restart-and-upgrade.md"
-CURRENT, PREVIOUS = dynamo.__version__, "0.7.0"
+NOTES = DOCS / "operating/upgrade-notes.md"
+CURRENT, PREVIOUS = dynamo.__version__, "0.8.0"
+# Puts the wheels of the working directory where the page tells the reader to put them.
+PLACE_WHEELS = (
+    f"mkdir -p new-wheel old-wheel; cp dynamo_ring-{CURRENT}-*.whl new-wheel; "
+    f"cp dynamo_ring-{PREVIOUS}-*.whl old-wheel"
+)
 
 
 def shown_commands(heading: str) -> list[str]:
     """Return the commands of a section."""
-    return [block.text.strip() for block in commands(section(PAGE, heading))]
+    return [line for block in commands(section(PAGE, heading)) for line in block.text.splitlines()]
+
+
+def inline_commands(page: Path, heading: str) -> list[str]:
+    """Return the commands in the sentences and tables of a section, without its subsections."""
+    text = section(page, heading).partition("\n### ")[0]
+    return re.findall(r"`(dynamo(?:-hosts\.sh)? [^`\n]+)`", text)
 
 
 INSTALL, UPGRADE, DOCTOR = shown_commands("Rolling upgrade")
-(DOWNGRADE,) = shown_commands("Downgrade the nodes")
+(DOWNGRADE,) = shown_commands("Downgrading")
 
 
 class Operator(Protocol):
@@ -49,6 +63,7 @@ def check_release(operator: Operator, release: str) -> None:
 def follow_the_page(operator: Operator) -> None:
     """Fail at the first host and roll it back. Then upgrade the ring, and downgrade it."""
     operator.write()
+    operator.run(PLACE_WHEELS)
     operator.run(INSTALL)
     operator.break_next_start(1)
     failure = operator.run(UPGRADE, code=1)

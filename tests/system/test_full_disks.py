@@ -22,6 +22,7 @@ from tests.support.engines import ENGINES
 from tests.support.gateway import until
 from tests.support.releases import RELEASES, code_of, environment
 from tests.support.small_disks import fill, small_disk
+from tests.support.upgrade_runbook import NOTES, inline_commands
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 
@@ -124,9 +125,10 @@ def test_node_serves_reads_restarts_and_resumes_when_another_program_fills_its_d
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ENGINES)
 def test_ring_that_0_6_0_has_filled_with_expired_values_is_upgraded_as_documented(
-    engine, stack, tmp_path
+    engine, stack, tmp_path, monkeypatch
 ):
-    """Follows "Upgrading a ring with full disks" in upgrade.md."""
+    export, wait = inline_commands(NOTES, "Upgrading a ring with full disks")
+    monkeypatch.chdir(tmp_path)
     ring, old = Nodes(stack, tmp_path, 3, engine), code_of(RELEASES["0.6.0"])
     (ring.disks["n3"] / "other.log").write_bytes(bytes(8 << 20))  # n3 fills first, and needs hints
     for name in ring.names:
@@ -143,12 +145,13 @@ def test_ring_that_0_6_0_has_filled_with_expired_values_is_upgraded_as_documente
 
     for disk in ring.disks.values():
         assert shutil.disk_usage(disk).free >= 0.02 * shutil.disk_usage(disk).total
+    assert ring.run(*export.split()[1:]) == 0
     admin = stack.enter_context(dynamo.admin.connect(ring.url))
     for name in ring.names:
         ring.stop(name)
         ring.start(name)
         until(lambda: {node.state for node in admin.status().nodes} == {"up"})
-    assert ring.run("health", "--wait", "2m") == 0
+    assert ring.run(*wait.replace("10m", "2m").split()[1:]) == 0
 
     kv.put("new", bytes(100_000), pw="all")
     assert kv["lasting"] == 1

@@ -13,13 +13,17 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from tests.support.pages import DOCS, shell_environment
-from tests.support.procedures import Terminal, steps
+from tests.support.pages import THREE_HOSTS, shell_environment, three_hosts
+from tests.support.procedures import Terminal, section
 from tests.support.stand_in_hosts import STATE, on_loopback
+from tests.support.upgrade_runbook import inline_commands
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(900)]
 
-PAGE = DOCS / "operating/large-servers.md"
+HEADING = "Several nodes on each host"
+OPTION = "--nodes-per-host 4"
+START, *SCATTER = inline_commands(THREE_HOSTS, HEADING)
+INIT, _, CONNECT = (block.text.strip() for block in three_hosts())
 VALUES = {f"key{number}": number for number in range(600)}
 
 
@@ -68,26 +72,29 @@ def workstation(tmp_path: Path) -> Iterator[Workstation]:
 
 
 def test_a_ring_restarts_one_host_and_loses_another_without_losing_keys(workstation) -> None:
-    workstation.follow(steps(PAGE, "Create the ring"))
+    assert f"Add `{OPTION}`" in section(THREE_HOSTS, HEADING)
+    for command in (f"{INIT} {OPTION}", START, CONNECT, *SCATTER):
+        workstation.run(command)
     assert workstation.replication_findings() == []
-    workstation.follow(steps(PAGE, "Restart a host"))
+    workstation.run("dynamo-hosts.sh restart n5 n6 n7 n8")
     workstation.check_loss_of_host("10.0.0.1")
 
 
 def test_the_steps_of_doctor_separate_the_replicas_of_an_existing_ring(workstation) -> None:
-    init, start, connect, wait, *_ = (x.command for x in steps(PAGE, "Create the ring"))
-    workstation.run(init.replace("host 4", "host 2"))
+    *_, restart = inline_commands(THREE_HOSTS, "Separate replicas that share a host")
+    workstation.run(f"{INIT} --nodes-per-host 2")
     workstation.run("sed -i /^zone/d prod/*.toml")
-    workstation.run(start)
-    workstation.run(f"{connect}; {wait}")
+    workstation.run(START)
+    workstation.run(CONNECT)
     with workstation.client() as kv:
         kv.bucket("earlier").put_many(VALUES).check()
     (finding,) = workstation.replication_findings()
-    assert "large-servers" in finding["fix"]
+    assert "#separate-replicas-that-share-a-host" in finding["fix"]
     for number in range(1, 7):
         name, zone = f"n{number}", f"10.0.0.{(number + 1) // 2}"
         workstation.run(f"dynamo config init --join prod/n1.toml --members {name} --zone {zone}")
-        workstation.run(f"dynamo-hosts.sh start prod/{name}.toml; dynamo-hosts.sh restart {name}")
+        workstation.run(f"dynamo-hosts.sh start prod/{name}.toml")
+        workstation.run(restart.replace("n1", name))
     assert "share a host" not in workstation.run("dynamo cluster plan")
     workstation.run("dynamo cluster commit --yes --wait")
     workstation.check_loss_of_host("10.0.0.1")

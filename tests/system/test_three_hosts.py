@@ -5,6 +5,7 @@ The steps that need SSH and systemd are replaced by copying the same files and s
 
 from __future__ import annotations
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -12,13 +13,22 @@ import pytest
 
 from tests.support.machines import NET, Machines
 from tests.support.machines import machines as machines
-from tests.support.pages import COMMANDS, DOCS, blocks, check_output, script, shell_environment
+from tests.support.pages import THREE_HOSTS, blocks, script, shell_environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
+OUTPUT = (
+    "Wrote prod/n1.toml, prod/n2.toml and prod/n3.toml.",
+    "prod/admin.key grants full access to the ring: keep it private.",
+    "HEALTHY: all 3 nodes are up, with no pending hints.",
+    "tea",
+    "dynamo_keys 1.0",
+    "The backup is intact, and has 1 key.",
+)
 
-def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path) -> None:
-    page = (DOCS / "operating/deploy.md").read_text("utf-8").replace("10.0.0.", f"{NET}.")
+
+def test_the_walkthrough_and_its_checklist_succeed(machines: Machines, tmp_path: Path) -> None:
+    page = THREE_HOSTS.read_text("utf-8").replace("10.0.0.", f"{NET}.")
     environment = shell_environment(tmp_path / "bin", None)
 
     def on_workstation(commands: str) -> str:
@@ -37,4 +47,4 @@ def test_the_walkthrough_prints_what_it_shows(machines: Machines, tmp_path: Path
         machines.start(number, files="prod")
     printed += on_workstation("".join(later))
     print(printed)
-    check_output(page, COMMANDS, printed)
+    assert re.search(".*".join(f"^{re.escape(line)}$" for line in OUTPUT), printed, re.S | re.M)
