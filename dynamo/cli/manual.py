@@ -2,12 +2,15 @@
 
 A topic is a page's file name, such as `client`, optionally with its part (`internals/client`) and
 a section (`client#batches`). A topic is only compared with the known pages, never opened as a path.
+The pages and sections of earlier releases lead to their successors through `redirects.toml`.
 """
 
 from __future__ import annotations
 
 import math
 import re
+import tomllib
+from collections.abc import Collection
 from difflib import get_close_matches
 from functools import cache
 from itertools import takewhile
@@ -18,7 +21,7 @@ DOCS = Path(__file__).resolve().parents[1] / "docs"
 # A link to a page, a section or an image of the manual.
 LINK = re.compile(r"(!?)\[((?:[^][]|\[[^][]*\])*)\]\((?=[^)])([\w./-]+\.\w+)?(?:#([\w-]+))?\)")
 # In search results, the guides rank above these parts and pages.
-SECONDARY = {"internals", "index", "python", "commands", "json"}
+SECONDARY = {"internals", "appendix", "index"}
 
 
 class Section(NamedTuple):
@@ -45,7 +48,7 @@ def topics() -> dict[Path, str]:
     names: dict[Path, str] = {}
     for page in sorted(DOCS.rglob("*.md"), key=lambda page: (page.parent.name in SECONDARY, page)):
         is_taken = page.stem in names.values()
-        names[page] = f"{page.parent.name}/{page.stem}" if is_taken else page.stem
+        names[page] = full_name(page) if is_taken else page.stem
     return names
 
 
@@ -73,15 +76,41 @@ def sections(page: Path) -> list[Section]:
 
 def find_page(name: str) -> Path | None:
     """Return the page with this name, or the only guide with a word that starts with it."""
-    for page, topic in topics().items():
-        if name in (topic, f"{page.parent.name}/{page.stem}"):
+    return _select(name, topics())
+
+
+def _select(name: str, pages: Collection[Path]) -> Path | None:
+    for page in pages:
+        if name in (page.stem, full_name(page)):
             return page
     partial = [
-        page
-        for page in topics()
-        if f"-{name}" in f"-{page.stem}" and page.parent.name != "internals"
+        page for page in pages if f"-{name}" in f"-{page.stem}" and page.parent.name != "internals"
     ]
     return partial[0] if len(partial) == 1 else None
+
+
+def full_name(page: Path) -> str:
+    return f"{page.parent.name}/{page.stem}"
+
+
+def redirects() -> dict[str, str]:
+    """Map each former `part/page` and `part/page#section` to the one that has replaced it."""
+    return tomllib.loads((DOCS / "redirects.toml").read_text("utf-8"))
+
+
+def locate(name: str, section: str) -> tuple[Path | None, str]:
+    """Return the page and the section that a topic leads to. The section may not exist."""
+    targets = redirects()
+    former_pages = [Path(old) for old in targets if "#" not in old]
+    page = find_page(name) or _select(name, former_pages)
+    if page is None:
+        return None, section
+    if target := targets.get(f"{full_name(page)}#{slug(section)}"):
+        name, _, section = target.partition("#")
+    elif target := targets.get(full_name(page)):
+        name, _, default_section = target.partition("#")
+        section = section or default_section
+    return find_page(name), section
 
 
 def read(topic: str) -> tuple[Path, str]:
@@ -90,7 +119,7 @@ def read(topic: str) -> tuple[Path, str]:
     name = re.sub(r"[\s_]+", "-", name.strip().lower()).removesuffix(".md").rstrip("/")
     if name in {page.parent.name for page in topics() if page.parent != DOCS}:
         name, wanted = "", name  # a part of the manual is a section of the index
-    page = find_page(name or "index")
+    page, wanted = locate(name or "index", wanted)
     if page is None:
         similar = get_close_matches(name.rpartition("/")[2], topics().values(), 2, 0.7)
         matches = [match.topic for match in search(topic.replace("-", " "))[:3]]

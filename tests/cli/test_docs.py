@@ -17,6 +17,8 @@ from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text
+from tests.support.links import anchors
+from tests.support.releases import RELEASES, code_of
 
 pytestmark = pytest.mark.thorough
 
@@ -49,6 +51,12 @@ See [how to\nrestore](backup-and-repair.md#restore), [batches](#batches), [below
 The second section of this name → é.
 """,
     "guides/backup-and-repair.md": "# Backups\n\n## Restore\n\nText.\n\n## Tombstones\n\nKept.\n",
+    "redirects.toml": """\
+"guides/client#bulk-calls" = "guides/client#batches"
+"guides/cold-snapshots" = "guides/backup-and-repair#restore"
+"guides/cold-snapshots#in-bulk" = "guides/client#batches"
+"reference/client" = "guides/backup-and-repair"
+""",
     "internals/client.md": "# Client internals\n\n## Tombstones\n\nA tombstone is a row.\n",
 }
 
@@ -83,6 +91,12 @@ def sample(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
         ("client#Batches", "## Batches"),
         ("client#limits", "### Limits"),
         ("client#limits-1", "## Limits"),
+        ("client#Bulk calls", "## Batches"),
+        ("cold-snapshots", "## Restore"),
+        ("snapshots", "## Restore"),
+        ("guides/cold-snapshots#in-bulk", "## Batches"),
+        ("cold-snapshots#tombstones", "## Tombstones"),
+        ("reference/client", "# Backups"),
     ],
 )
 def test_a_topic_selects_its_page_or_section(
@@ -115,6 +129,7 @@ def test_links_become_commands_and_comments_are_hidden(sample: Path, capsys: Out
         ("restore", "backup-and-repair#restore"),
         ("client#batch", "client#batches"),
         ("client#zzz", "client#batches"),
+        ("cold-snapshots#zzz", "backup-and-repair#restore"),
     ],
 )
 def test_an_unknown_topic_gets_a_suggestion(
@@ -177,14 +192,52 @@ def test_a_terminal_gets_a_pager_with_whole_commands_and_table_cells(
     assert run_text(capsys, "docs", "backup#restore")[0].split() == ["Restore", "Text."]
 
 
-def test_every_command_that_a_page_or_the_source_suggests_shows_a_page() -> None:
+def test_every_command_that_a_page_suggests_shows_a_page() -> None:
     texts = [manual.read(topic)[1] for topic in manual.topics().values()]
     assert [link for text in texts for link in re.findall(r"\]\([^)]*\.md\b[^)]*\)", text)] == []
-    texts += [path.read_text("utf-8") for path in (ROOT / "dynamo").rglob("*.py")]
     topics = {name for text in texts for name in re.findall(r"dynamo docs ([a-z][\w/#-]*)", text)}
     assert len(topics) > len(manual.topics())
     for topic in topics:
         assert manual.read(topic)[1].startswith("#")
+
+
+def suggested_topics(package: Path) -> set[str]:
+    """Return the topics that the messages, alerts and scripts of a package name."""
+    files = [x for end in ("py", "sh", "yaml", "json") for x in package.rglob(f"*.{end}")]
+    texts = [file.read_text("utf-8") for file in files]
+    return {name for text in texts for name in re.findall(r"dynamo docs ([a-z][\w/#-]*)", text)}
+
+
+def test_no_message_or_alert_depends_on_a_redirect(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(manual, "redirects", dict)
+    topics = suggested_topics(ROOT / "dynamo")
+    assert "monitoring#a-node-is-down" in topics
+    for topic in topics:
+        assert manual.read(topic)[1].startswith("#")
+
+
+def test_each_redirect_leads_from_a_former_topic_to_a_current_one() -> None:
+    pages = {manual.full_name(page): page for page in manual.topics()}
+    current = {f"{name}#{x.anchor}" for name, page in pages.items() for x in manual.sections(page)}
+    current |= pages.keys()
+    assert current & manual.redirects().keys() == set()
+    assert {*manual.redirects().values()} - current == set()
+
+
+def test_every_topic_of_the_previous_release_still_resolves() -> None:
+    package = code_of(RELEASES["0.8.0"]) / "dynamo"
+    topics = suggested_topics(package)
+    for page in (package / "docs").rglob("*.md"):
+        name = manual.full_name(page)
+        topics |= {page.stem, name, *(f"{name}#{x.anchor}" for x in manual.sections(page))}
+    assert "operating/operate#stop-a-ring" in topics
+    unknown = []
+    for topic in sorted(topics):
+        name, _, section = topic.partition("#")
+        page, section = manual.locate(name, section)
+        if page is None or (section and section not in anchors(page)):
+            unknown.append(topic)
+    assert unknown == []
 
 
 def test_an_ascii_locale_and_a_closed_pipe_cause_no_error() -> None:
