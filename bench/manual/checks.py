@@ -42,7 +42,7 @@ def soak(result: Json) -> str:
         return "the replicas were not found equal after the run"
     if result["calls"]["failed"] or result["errors"]:
         return f"calls failed: {result['errors'] or result['calls']['failed']}"
-    return ""
+    return "" if result["good"] else "a resource did not level off, or the ring did not recover"
 
 
 def _errors(failed: int, wrong: int) -> str:

@@ -119,17 +119,21 @@ PARTS = {
         tables.growth,
     ),
     "soak": Part(
-        18.0,
+        100.0,
         [
             Run(
                 "bench soak",
-                f"--keys {keys} --seconds {seconds}",
+                f"--keys {keys} {options}",
                 f"--keys {keys // 500} --seconds 8 --rate 50 --partitions 16 --timeout 10",
                 checks.soak,
             )
-            for keys, seconds in ((500_000, 240), (5_000_000, 600))
+            for keys, options in (
+                (5_000_000, "--seconds 5400 --maintenance"),
+                (500_000, "--seconds 240"),
+            )
         ],
         tables.soak,
+        plots=("soak",),
     ),
     "failures": Part(
         1.2,

@@ -59,8 +59,8 @@ def _p50_and_p99(p50_ms: float, p99_ms: float) -> str:
 
 def conditions(measured: Json) -> Blocks:
     machine = (
-        "Unless noted, results are for dynamo {dynamo} on Python {python}. One machine ran every "
-        "server and client: {cpu}, with {cores} cores and {memory_gib:.0f} GiB of memory."
+        "Unless noted, results are for Python {python}. One machine ran every server and client: "
+        "{cpu}, with {cores} cores and {memory_gib:.0f} GiB of memory."
     )
     software = "The results were measured with pyzmq {pyzmq}, msgspec {msgspec} and rocksdict "
     software += "{rocksdict}."
@@ -100,11 +100,10 @@ def throughput(peers: Json) -> Blocks:
         re.findall(r"\d+\.\d+\.\d+", peers["peer_versions"][program])[0]
         for program in ("etcd", "nats-server", "redis-server")
     )
-    versions = "This run used dynamo {dynamo} on Python {python}, ".format(**peers["versions"])
     return {
         "throughput": table(["operations/s", *STORES.values()], rates),
         "ratios": table(["workload", "in flight", "over etcd", "over NATS"], ratios),
-        "versions": paragraph(f"{versions}etcd {etcd}, NATS {nats} and Redis {redis}."),
+        "versions": paragraph(f"This run used etcd {etcd}, NATS {nats} and Redis {redis}."),
     }
 
 
@@ -193,6 +192,7 @@ def _soak_column(result: Json) -> dict[str, str]:
     if "caught_up_s" in outage:
         caught_up = f"{rounded(outage['caught_up_s'] - outage['restarted_s'])} s"
     return {
+        "length of the run": f"{result['config']['seconds'] / 60:,.3g} min",
         "CPU per call, all nodes": f"{rounded(costs['last_quarter_call_us'] / 1000)} ms",
         "CPU to clear 100 keys": f"{rounded(costs['quiet_clear_ms'])} ms",
         "memory per node": f"{memory_mb:,.0f} MB",

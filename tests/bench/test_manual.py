@@ -170,8 +170,13 @@ def test_a_mark_without_a_result_is_an_error(tmp_path):
         ),
         (
             checks.soak,
-            {"converged": True, "calls": {"failed": 0}, "errors": {}},
+            {"converged": True, "calls": {"failed": 0}, "errors": {}, "good": True},
             {"errors": {"WrongValue": 1}},
+        ),
+        (
+            checks.soak,
+            {"converged": True, "calls": {"failed": 0}, "errors": {}, "good": True},
+            {"good": False},
         ),
     ],
 )

@@ -14,7 +14,7 @@ import pytest
 
 import dynamo
 from bench import __main__ as command
-from bench.soak import checks, ring_target
+from bench.soak import checks, maintenance, ring_target
 from bench.soak.dataset import Sessions
 from bench.soak.mix import Mix
 
@@ -26,7 +26,11 @@ Json = dict[str, Any]
 def result_of(keys: int = 1_000, **curves: Callable[[int], float]) -> Json:
     """Return the result of a faultless half hour. `curves` give sampled values by time."""
     level = {"cores": 0.3, "memory_mb": 150, "disk_mb": 1_000, "rows": keys, "tombstones": 500}
-    level |= {"hints": 0, "current": 3, "length_s": 5}
+    level |= {"hints": 0, "current": 3, "length_s": 5, "descriptors": 80, "p99_ms": 20}
+    samples = [
+        level | {"at_s": at_s} | {name: curve(at_s) for name, curve in curves.items()}
+        for at_s in range(5, 1_801, 5)
+    ]
     return {
         "bench": "soak",
         "format": 2,
@@ -39,10 +43,8 @@ def result_of(keys: int = 1_000, **curves: Callable[[int], float]) -> Json:
         "outage": {"restarted_s": 450, "start_s": 1, "caught_up_s": 500},
         "clears": [{"at_s": 1_700, "cpu_ms": 100}],
         "quiet_clears": [{"at_s": 1_810, "cpu_ms": 100}],
-        "samples": [
-            level | {"at_s": at_s} | {name: curve(at_s) for name, curve in curves.items()}
-            for at_s in range(5, 1_801, 5)
-        ],
+        "samples": samples,
+        "series": [{"p99_ms": sample["p99_ms"]} for sample in samples],
     }
 
 
@@ -53,6 +55,10 @@ def result_of(keys: int = 1_000, **curves: Callable[[int], float]) -> Json:
         ("disk_mb", lambda at_s: 1_500 if at_s == 1_700 else 1_000, True),
         ("disk_mb", lambda at_s: 1_000 + at_s % 400 + at_s / 4, False),
         ("memory_mb", lambda at_s: 150 + at_s / 20, False),
+        ("descriptors", lambda at_s: 80 + at_s // 5 % 20, True),
+        ("descriptors", lambda at_s: 80 + at_s // 30, False),
+        ("p99_ms", lambda at_s: 900 if at_s == 1_700 else 20, True),
+        ("p99_ms", lambda at_s: 5 + at_s / 40, False),
         ("rows", lambda at_s: 1_000 + 60 * at_s, False),
         ("tombstones", lambda at_s: 20_000 if at_s < 600 else 500, True),
         ("hints", lambda at_s: 20_000, False),
@@ -64,6 +70,25 @@ def test_growth_fails_a_soak_but_a_sawtooth_does_not(
 ) -> None:
     verdicts = checks.verdicts(result_of(1_000, **{name: curve}))
     assert [good for good, _ in verdicts if not good] == ([] if is_good else [False])
+
+
+@pytest.mark.parametrize(("ended_s", "failures"), [(900, []), (1_400, [False])])
+def test_maintenance_must_end_before_the_last_quarter(ended_s, failures):
+    task = {"what": "rolling restart", "began_s": 720, "ended_s": ended_s, "calls": {"p99_ms": 30}}
+    verdicts = checks.verdicts(result_of() | {"maintenance": [task]})
+    assert [good for good, _ in verdicts if not good] == failures
+
+
+def test_a_result_without_descriptors_is_still_evaluated():
+    result = result_of()
+    for sample in result["samples"]:
+        del sample["descriptors"]
+    assert all(good for good, _ in checks.verdicts(result))
+
+
+def test_a_failed_maintenance_command_is_an_error():
+    with pytest.raises(maintenance.CommandFailed, match="dynamo backup exited with 2"):
+        maintenance.back_up(SimpleNamespace(url="dynamo://127.0.0.1:port"))
 
 
 @pytest.mark.parametrize(("cores", "code"), [(0.44, 0), (0.46, 1)])
@@ -174,3 +199,17 @@ def test_a_ring_serves_a_kept_build_through_an_outage(
     assert result["samples"][0]["rows"] >= 500
     assert "start_s" in result["outage"]
     assert (tmp_path / "soak.png").exists()
+
+
+@pytest.mark.heavy
+@pytest.mark.net
+@pytest.mark.timeout(300)
+def test_a_ring_serves_through_a_backup_and_a_rolling_restart(capsys):
+    load = "--keys 500 --partitions 4 --seconds 10 --rate 20 --timeout 10 --maintenance --json"
+    code = command.main(["soak", *load.split()])
+    result = json.loads(capsys.readouterr().out)
+    assert (code, result["examples"], result["converged"]) == (0, [], True)
+    assert [task["what"] for task in result["maintenance"]] == ["backup", "rolling restart"]
+    assert result["samples"][0]["descriptors"] > 0
+    for name in ("n1", "n2", "n3"):
+        assert result["diagnostics"][name]["status"]["ready"]
