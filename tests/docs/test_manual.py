@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 import yaml
 
-import dynamo
 from dynamo.cli import manual
 from tests.support.links import anchors, broken_links, links, tokens
 from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, Block, blocks
@@ -23,8 +22,8 @@ pytestmark = pytest.mark.thorough
 INDEX = DOCS / "index.md"
 FOR_USERS = [page for page in PAGES if page.parent.name != "internals"]
 COMMIT = re.compile(r"(?<![\w./-])(?=[0-9a-f]*[0-9])(?=[0-9a-f]*[a-f])[0-9a-f]{7,40}(?![\w-])")
-OLD_RELEASE = re.compile(
-    rf"(?<![\w.])(?!{re.escape(dynamo.__version__)})v?0\.\d\.\d(?!\.?\d)"
+RELEASE = re.compile(
+    r"(?<![\w.])v?0\.\d\.\d(?!\.?\d)"
     r"|\b(?:before|since|until|releases?|versions?|dynamo)\s+0\.\d\b(?!\.\d|\s*(?:ms|s|%)(?!\w))",
     re.IGNORECASE,
 )
@@ -48,7 +47,8 @@ def matches(pattern: re.Pattern[str], pages: list[Path]) -> list[str]:
 
 def test_the_index_lists_every_page_under_its_part() -> None:
     parts = {section.anchor: "\n".join(section.lines) for section in manual.sections(INDEX)}
-    assert [*parts][3:] == ["getting-started", "developing", "operating", "reference", "internals"]
+    guides = ["getting-started", "developing", "operating"]
+    assert [*parts][3:] == [*guides, "reference", "appendix", "internals"]
     pages = [page.relative_to(DOCS) for page in PAGES if page not in (README, INDEX)]
     assert [str(page) for page in pages if f"]({page})" not in parts[page.parent.name]] == []
 
@@ -79,11 +79,13 @@ def test_commit_hashes_appear_only_in_the_internals() -> None:
     assert matches(COMMIT, FOR_USERS) == []
 
 
-def test_old_releases_appear_only_on_the_upgrade_pages_and_in_the_internals() -> None:
+def test_releases_appear_only_in_the_notes_and_the_format_table() -> None:
     sample = "In 0.4.0. Nodes before 0.3 use 10.0.0.1, 127.0.0.1 and 0.2 s, or wait until 0.5 s."
-    assert OLD_RELEASE.findall(sample) == ["0.4.0", "before 0.3"]
-    pages = [page for page in FOR_USERS if page.name not in ("upgrade.md", "release-notes.md")]
-    assert matches(OLD_RELEASE, pages) == []
+    assert RELEASE.findall(sample) == ["0.4.0", "before 0.3"]
+    allowed = "release-notes.md", "upgrade-notes.md", "formats.md"
+    assert matches(RELEASE, [page for page in PAGES if page.name not in allowed]) == []
+    formats = (DOCS / "internals/formats.md").read_text("utf-8")
+    assert RELEASE.findall(formats.partition("\n## History\n")[0]) == []
 
 
 def test_prose_lines_fit_100_columns() -> None:

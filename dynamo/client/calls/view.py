@@ -46,10 +46,26 @@ class View(Generic[T]):
     def metrics(self) -> dict[str, Any]:
         """Return this client's metrics since its creation, for all buckets. Sends no request.
 
-        The result is plain data, with times in seconds: `requests` by kind and outcome ("ok" or an
-        error name), `latency` by kind, counters such as retries, and the client's view of the
-        `nodes`. `dynamo docs client` lists every name. `dynamo.Collector` exports them to
-        Prometheus.
+        The result is plain data, with times in seconds. `dynamo.Collector` exports it to
+        Prometheus. One call can count as several requests: `modify` is a get and a put. Deletes
+        and CRDT updates are puts.
+
+        * `requests`: counts by kind (`get`, `put`, `scan`, `range`) and outcome (`ok`, an error
+          name, or `conflict` for a put that found an unseen version).
+        * `latency`: by kind, at 1 ms resolution: `count`, `sum`, `p50`, `p99`, `max`, and
+          `buckets`, each of which is `[upper bound, cumulative count]`.
+        * `maybe_applied`: failed writes that may have been applied.
+        * `degraded`: calls that succeeded without a quorum.
+        * `conflicts`, `merges`: conflicts that were raised, and that were merged.
+        * `retries`: requests that were retried on another node.
+        * `hedges`: slow reads that were sent to a second node.
+        * `retries_spared`: retries that were skipped or delayed during overload.
+        * `lost`, `late`, `malformed`: requests whose connection broke, late responses, and invalid
+          frames.
+        * `in_flight`, `queued_bytes`: the number and size of pending requests.
+        * `cache_hits`, `cache_misses`, `cache_bytes`: the read cache, whose hits `requests` omits.
+        * `nodes`: each node's `in_flight`, its moving average `latency`, and whether it is
+          `avoided`, which means that the client tries other nodes first.
         """
         metrics: dict[str, Any] = self._driver.metrics.snapshot(self._driver.engine)
         return metrics
