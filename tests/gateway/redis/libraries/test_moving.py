@@ -20,8 +20,8 @@ from tests.support.redis_server import redis_server
 pytest.importorskip("redis", reason="needs the redis extra")
 pytestmark = [pytest.mark.slow, pytest.mark.net, pytest.mark.timeout(600)]
 
-PAGE = (DOCS / "operating/moving-from-redis.md").read_text("utf-8")
-STEPS = PAGE.partition("\n## Switching over\n")[2].partition("\n## ")[0]
+PAGE = (DOCS / "operating/import.md").read_text("utf-8")
+STEPS = PAGE.partition("\n## Moving from Redis\n")[2].partition("\n### ")[0]
 
 
 def examples(language, ports):
