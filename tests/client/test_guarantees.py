@@ -1,6 +1,6 @@
 """The promises of the guarantees page, on simulated rings.
 
-`internals/guarantee-tests.md` lists the tests of each promise, including those in other files.
+`tests/docs/guarantee_statements.toml` lists the tests of each promise, also those in other files.
 """
 
 import pytest

@@ -1,4 +1,4 @@
-"""The list of the guarantees' tests quotes the guarantees page, and names tests that exist."""
+"""The lists of statements quote the guarantees and operating guides, and name tests that exist."""
 
 from __future__ import annotations
 
@@ -26,21 +26,22 @@ def unwrapped(markdown: str) -> str:
 
 
 GUARANTEES = sections("reference/guarantees.md")
+PROMISES = tomllib.loads((ROOT / "tests/docs/guarantee_statements.toml").read_text("utf-8"))
 ROWS = [
-    (heading, promise, tests.split(", "))
-    for heading, text in sections("internals/guarantee-tests.md").items()
-    for promise, tests in re.findall(r"^\| (.*) \| (.*) \|$(?!\n\|-)", text, re.MULTILINE)
+    (heading, promise, tests)
+    for heading, promises in PROMISES.items()
+    for promise, tests in promises.items()
 ]
 
 
 def exists(cited: str) -> bool:
-    path, _, name = cited.strip("`").partition("::")
+    path, _, name = cited.partition("::")
     return (ROOT / path).is_file() and f"\ndef {name}(" in (ROOT / path).read_text("utf-8")
 
 
 def runs_in_ci(cited: str) -> bool:
     """Whether neither the test nor its file is marked as heavy or slow."""
-    path, _, name = cited.strip("`").partition("::")
+    path, _, name = cited.partition("::")
     source = (ROOT / path).read_text("utf-8")
     (test,) = (node for node in ast.parse(source).body if getattr(node, "name", "") == name)
     decorators = {ast.unparse(decorator) for decorator in test.decorator_list}
@@ -62,7 +63,7 @@ def test_each_promise_is_quoted_from_its_section() -> None:
 
 
 def test_each_named_test_exists() -> None:
-    assert not exists("`tests/docs/test_guarantee_tests.py::test_each_named_test`")
+    assert not exists("tests/docs/test_guarantee_tests.py::test_each_named_test")
     assert [cited for _, _, tests in ROWS for cited in tests if not exists(cited)] == []
 
 
