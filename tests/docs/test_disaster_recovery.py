@@ -19,23 +19,19 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
-from tests.support.pages import DOCS, THREE_HOSTS, script, shell_environment
-from tests.support.procedures import Step, Terminal, section, steps
-from tests.support.recovery_steps import Reader, is_shown, procedures
+from tests.support.pages import DOCS, THREE_HOSTS, shell_environment
+from tests.support.procedures import Step, Terminal, steps
+from tests.support.recovery_steps import Reader, is_shown, procedures, quoted
 from tests.support.stand_in_hosts import on_loopback
 
-NODE, REPLACE = "A node is lost", "Replace it with a new node"
-REMOVE, QUORUM = "Remove a dead node", "A quorum is lost"
-WITHOUT_KEYS = "Restore without the access keys"
-REBUILD_SITE, REMOVE_SITE, PROTECT = "Rebuild a site", "Remove a site", "Protect the founding site"
-MACHINES, SECRET, ADMIN_KEY = "Every machine is lost", "The secret is lost", "The admin key is lost"
-MOVE, RESET, RETURN = (
-    "Move the data to a new ring",
-    "Reset a ring",
-    "A removed node or site returns",
-)
-REVOKED, SALVAGE = "If its access key was revoked", "Salvage a removed node"
-BACKUPS, RESTORE = DOCS / "operating/backup-and-repair.md", "Restore one node"
+BEFORE, NODE, REPLACE = "Before you start", "A node is lost", "Replace or remove a dead node"
+QUORUM, SITE, PROTECT = "A quorum is lost", "A site is lost", "Protect the founding site"
+MACHINES, WITHOUT_KEYS = "Every machine is lost", "Restore without the access keys"
+SECRET, ADMIN_KEY = "The secret is lost", "The admin key is lost"
+RETURN, REVOKED = "A removed node or site returns", "If its access key was revoked"
+SALVAGE, MOVE, RESET = "Salvage a data directory", "Move the data to a new ring", "Reset a ring"
+BACKUPS, QUARANTINE = DOCS / "operating/backup-and-repair.md", "Quarantined keys"
+STAGE, NO_REPLACEMENT = "dynamo cluster replace n3 n4", ["If you have a replacement"]
 FIRST, US = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 CHANGED = ("n2", "n3", "n4")  # the members after `replace_first_node`
 FIRST_URL = "dynamo://10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001"
@@ -85,8 +81,7 @@ class Deployment(Terminal):
 
     def start_configured(self) -> None:
         self.follow(steps(THREE_HOSTS, START))
-        self.run("export DYNAMO_KEY=prod/admin.key")
-        self.use(FIRST_URL)
+        Reader(self).follow(BEFORE)
         self.await_health()
 
     def add(self, *names: str, options: str = "") -> None:
@@ -202,6 +197,9 @@ class Deployment(Terminal):
 
     def verify(self, *names: str) -> None:
         """Check every key in each node's own store, before reads can repair it, and by reading."""
+        hints = ", with no pending hints." if len(names) <= 3 else ""
+        healthy = f"HEALTHY: all {len(names)} nodes are up{hints}"
+        assert is_shown(healthy, self.run("dynamo health --wait 60s"))
         with self.client() as kv:
             kv.wait_converged(timeout=WAIT_S)
         self.run("rm -rf check")
@@ -217,9 +215,9 @@ class Deployment(Terminal):
         self.check_reads(r="all")
         self.write({"key59": f"written after recovery {self.expected['key59']}"}, w="all")
 
-    def await_return(self) -> None:
-        """Wait until the removed node that the shell's NODE names has compared its keys."""
-        name, connection = self.run("echo $NODE").strip(), AdminConnection(self.url(), 10)
+    def await_return(self, name: str) -> None:
+        """Wait until a removed node has compared its keys."""
+        connection = AdminConnection(self.url(), 10)
 
         def has_compared() -> bool:
             node = collect_survey(connection).returned.get(name)
@@ -227,8 +225,23 @@ class Deployment(Terminal):
 
         assert wait_until(has_compared, WAIT_S, 0.5)
 
-    def follow_return(self, heading: str = RETURN, **options: Any) -> None:
-        Reader(self, before={"dynamo status": self.await_return}, **options).follow(heading)
+    def follow_return(self, name: str = "n3", first: int = 1, has_keys: bool = True) -> None:
+        """Restore the one key that a removed node offers, with the steps of both pages."""
+
+        def review_and_restore() -> None:
+            self.await_return(name)
+            changes = {"--node n2 --purge": f"--node {name} --restore"}
+            reader = Reader(self, changes=changes, page=BACKUPS)
+            if not has_keys:
+                reader.follow(QUARANTINE, last=1)
+                return
+            offered = f"DEGRADED: {name} has quarantined 1 key that may have been deleted: it was "
+            offered += "removed, and the ring lacks its last writes to them;"
+            assert is_shown(offered, self.run("dynamo status"))
+            assert is_shown(f"{name}: 1 key restored.", reader.follow(QUARANTINE))
+
+        before = {"review and restore": review_and_restore}
+        Reader(self, shift=int(name[1:]) - 3, before=before).follow(RETURN, first)
 
 
 @pytest.fixture
@@ -240,8 +253,8 @@ def ring(tmp_path: Path) -> Iterator[Deployment]:
 
 def test_the_page_has_no_procedure_without_a_test() -> None:
     assert [*procedures()] == [
-        *(NODE, REPLACE, REMOVE, QUORUM, REBUILD_SITE, REMOVE_SITE, PROTECT),
-        *(MACHINES, WITHOUT_KEYS, SECRET, ADMIN_KEY, MOVE, RESET, RETURN, REVOKED, SALVAGE),
+        *(BEFORE, NODE, REPLACE, QUORUM, SITE, PROTECT, MACHINES, WITHOUT_KEYS),
+        *(SECRET, ADMIN_KEY, RETURN, REVOKED, SALVAGE, MOVE, RESET),
     ]
 
 
@@ -285,7 +298,8 @@ def test_a_lost_node_is_replaced(ring: Deployment) -> None:
     ring.run("rm prod/n3.key")
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down("n3")
-    Reader(ring).follow(REPLACE)
+    printed = Reader(ring).follow(REPLACE)
+    assert is_shown("Staged replace n3 by n4 ... n3 DOWN, replaced ... n4 up, joins", printed)
     ring.verify("n1", "n2", "n4")
 
 
@@ -302,7 +316,8 @@ def test_nodes_of_a_changed_ring_are_rebuilt_and_replaced(ring: Deployment) -> N
     ring.destroy_hosts("n4")
     ring.run("rm prod/n1.*")
     ring.await_down("n4")
-    Reader(ring, shift=1).follow(REPLACE)
+    printed = Reader(ring, shift=1).follow(REPLACE)
+    assert is_shown("Staged replace n4 by n5 ... n4 DOWN, replaced ... n5 up, joins", printed)
     ring.verify("n2", "n3", "n5")
 
 
@@ -311,7 +326,10 @@ def test_a_lost_node_is_removed_without_a_replacement(ring: Deployment) -> None:
     ring.create()
     ring.destroy("n3")
     ring.await_down("n3")
-    Reader(ring).follow(REMOVE)
+    changes, answers = {STAGE: quoted("dynamo cluster remove n3")}, {"dynamo cluster remove": "n3"}
+    printed = Reader(ring, skip=NO_REPLACEMENT, changes=changes, answers=answers).follow(REPLACE)
+    assert is_shown("n3 10.0.0.3:7001 DOWN ... Staged remove n3 ... DONE: n3 is removed.", printed)
+    assert "The key of n3 has been revoked." in ring.run(quoted("dynamo keys revoke n3"))
     ring.verify("n1", "n2")
 
 
@@ -329,14 +347,28 @@ def test_a_lost_quorum_is_replaced_and_a_returning_node_restores_its_writes(
     ring.await_down("n2", "n3")
     ring.check_reads(r=1)
     ring.write({"key5": "during the outage"}, r=1, w=1)
-    Reader(ring).follow(QUORUM)
+    skipped = "Skipped n2 and n3: data stored only on these nodes is missing."
+    assert is_shown(skipped, Reader(ring).follow(QUORUM))
+    printed = Reader(ring).follow(REPLACE, last=2)
+    Reader(ring, changes={"10.0.0.4": "10.0.0.5", "prod/n4": "prod/n5"}).follow(REPLACE, 2, 2)
+    staging = [quoted("dynamo cluster replace n2"), quoted("dynamo cluster replace n3")]
+    answers = {staging[0]: "n2", staging[1]: "n3", "dynamo cluster commit": "n2 n3"}
+    printed += Reader(ring, changes={STAGE: "\n".join(staging)}, answers=answers).follow(REPLACE, 3)
+    assert is_shown(
+        """CRITICAL: n2 and n3 are down ...
+        Staged replace n2 by n4, abandoning its replicas replace n3 by n5, abandoning its replicas
+        ... LOSS ... partitions have too few replicas left: writes there that only n2, n3 had
+        acknowledged are lost ...
+        DONE: n4 takes over from n2, which is removed (its replicas abandoned); n5 takes over""",
+        printed,
+    )
     exported = (ring.folder / "rest.jsonl").read_text().splitlines()
     assert len(exported) == sum(map(bool, ring.expected.values())) + 1  # and the counter
     ring.verify("n1", "n4", "n5")
 
     ring.write({"key4": None})
     ring.follow_return()
-    assert "only on n2 and n3" in (ring.folder / "kept-n3.jsonl").read_text()
+    assert "only on n2 and n3" in (ring.folder / "kept.jsonl").read_text()
     ring.expected["only on n2 and n3"] = [1]
     ring.verify("n1", "n4", "n5")
 
@@ -358,26 +390,40 @@ def test_a_node_with_a_revoked_key_returns_its_write_but_no_deleted_key(ring: De
     assert "dynamo keys new n3 --allow node" in ring.run("dynamo quarantine", 4)
     ring.run("dynamo health")
 
-    Reader(ring).follow(SALVAGE)
-    salvaged = map(json.loads, (ring.folder / "left.jsonl").read_text().splitlines())
+    assert "1 line: 1 written, 0 already present." in Reader(ring).follow(SALVAGE)
+    assert ring.run("dynamo get order-17") == "paid\n"
+    salvaged = map(json.loads, (ring.folder / "salvaged.jsonl").read_text().splitlines())
     assert {"only on n3", "key4"} <= {line.get("key") for line in salvaged}
 
-    ring.follow_return(REVOKED)
-    ring.follow_return()
+    Reader(ring).follow(REVOKED)
+    ring.follow_return(first=2)
     ring.expected["order-17"] = ["paid", "paid"]  # it was both imported and restored
     ring.verify("n1", "n2", "n4")
 
 
-@pytest.mark.slow
-def test_a_restored_node_ends_healthy_without_a_key_that_was_purged(ring: Deployment) -> None:
+@pytest.mark.heavy
+def test_a_deleted_key_is_salvaged_from_each_source(ring: Deployment) -> None:
+    def check_import(printed: str) -> None:
+        assert "1 line: 1 written, 0 already present." in printed
+        assert ring.run("dynamo get order-17") == "paid\n"
+        ring.write({"order-17": None})
+        ring.run("rm salvaged.jsonl")
+
     ring.create()
+    with ring.client(w="all") as kv:
+        kv.put("order-17", "paid")
+        kv.bucket("other").put("order-17", "in another bucket")
     ring.run("dynamo backup saved --fetch")
-    ring.write({"key4": None})
-    ring.await_purge()
-    for block in script(section(BACKUPS, RESTORE)):
-        ring.run(block.text)
-    kept = (ring.folder / "kept-n2.jsonl").read_text().splitlines()
-    assert [json.loads(line)["key"] for line in kept] == ["key4"]
+    Reader(ring).follow(SALVAGE, last=1)
+    ring.write({"order-17": None})
+    check_import(Reader(ring).follow(SALVAGE, first=2))
+
+    on_host = quoted("ssh root@10.0.0.3 /opt/dynamo/bin/dynamo salvage")
+    ring.run(on_host)
+    assert '"key":"order-17"' in (ring.folder / "salvaged.jsonl").read_text()
+    ring.start("n3")
+    Reader(ring, changes={"old/n3": "saved"}).follow(SALVAGE, 2, 2)
+    assert '"key":"order-17"' in (ring.folder / "salvaged.jsonl").read_text()
     ring.verify(*FIRST)
 
 
@@ -403,13 +449,14 @@ def test_lost_sites_are_rebuilt(ring: Deployment) -> None:
     ring.destroy_hosts(*FIRST)
     ring.write({"key6": None, "key7": "during the outage"})
     ring.await_down(*FIRST)
+    Reader(ring).follow(SITE)
     before = {
-        "Start the nodes": lambda: ring.kill(
-            *US
-        ),  # so that the founders could create an empty ring
-        "Check the ring": lambda: check_that_the_founders_wait_for_the_other_site(ring),
+        "start it": lambda: ring.kill(*US),  # so that the founders could create an empty ring
+        "Wait for `HEALTHY`": lambda: check_that_the_founders_wait_for_the_other_site(ring),
     }
-    Reader(ring, before=before).follow(REBUILD_SITE)
+    changes = {"--join prod/n1.toml --members n3 --hosts 10.0.0.4": quoted("--join prod/n4.toml")}
+    changes["start prod/n3.toml"] = "start prod/n1.toml prod/n2.toml prod/n3.toml"
+    Reader(ring, before=before, changes=changes).follow(NODE)
     ring.use(FIRST_URL)
     ring.verify(*FIRST, *US)
 
@@ -419,6 +466,7 @@ def test_a_protected_founding_site_creates_no_ring_after_losing_its_disks(ring: 
     ring.create()
     ring.add_site()
     Reader(ring).follow(PROTECT)
+    assert "can create a ring" not in " ".join(ring.run("dynamo doctor || test $? = 5").split())
     ring.destroy(*FIRST)
     ring.kill(*US)
     ring.run("rm -f hosts/*/var/lib/dynamo/*.seeds")
@@ -437,7 +485,20 @@ def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: De
     ring.use(US_URL)
     ring.write({"key4": None, "key5": "during the outage"})
     ring.await_down(*FIRST)
-    Reader(ring).follow(REMOVE_SITE)
+    Reader(ring).follow(SITE)
+    changes = {STAGE: quoted("dynamo cluster remove --site")}
+    answers = {"dynamo cluster remove": "default", "dynamo cluster commit": "n1 n2 n3"}
+    printed = Reader(ring, skip=NO_REPLACEMENT, changes=changes, answers=answers).follow(REPLACE)
+    assert is_shown(
+        """default n1 10.0.0.1:7001 DOWN ... n2 10.0.0.2:7001 DOWN ... n3 10.0.0.3:7001 DOWN ...
+        Writes that have not reached another site are abandoned.
+        us has every write from default older than 17 s; ...
+        Staged remove n1, abandoning its replicas remove n2, abandoning its replicas
+        remove n3, abandoning its replicas replicas default=0 ...
+        LOSS writes that n1, n2, n3 had acknowledged but not sent to another site are lost ...
+        DONE: n1 is removed (its replicas abandoned); ... the site default is retired.""",
+        printed,
+    )
     ring.verify(*US)
 
     ring.kill(*US)  # the removed site returns while cut off, and accepts a write
@@ -449,8 +510,9 @@ def test_a_lost_site_is_removed_and_restores_its_writes_when_it_returns(ring: De
     ring.start(*US)
     ring.use(US_URL)
     ring.await_health()
-    ring.follow_return(shift=-2)
-    ring.follow_return(shift=-1, others=1, skip=["--restore"], checks_output=False)  # no more keys
+    ring.follow_return("n1")
+    ring.follow_return("n2", has_keys=False)
+    ring.follow_return("n3", has_keys=False)
     ring.verify(*US)
 
 
@@ -497,8 +559,8 @@ def test_a_reset_deletes_nothing_if_the_node_name_is_wrong(ring: Deployment, nam
     for file in files:
         file.touch()
     (deletion,) = (step for step in procedures()[RESET] if "rm -rf" in step.text)
-    ring.run(f"NODE={name} HOST=10.0.0.1")
-    assert "No such file or directory" in ring.run(deletion.blocks[0].text.strip(), code=2)
+    commands = deletion.blocks[0].text.strip().replace("NODE=n1", f"NODE={name}")
+    assert "No such file or directory" in ring.run(commands, code=2)
     assert all(file.exists() for file in files)
 
 
@@ -531,13 +593,26 @@ def test_a_lost_secret_is_copied_from_another_node(ring: Deployment) -> None:
 def test_a_lost_admin_key_is_replaced_with_a_spare_or_by_a_new_ring(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo keys new second --allow admin && mv prod/admin.key lost.key")
-    Reader(ring).follow(ADMIN_KEY)
+    assert "The key of admin has been revoked." in Reader(ring).follow(ADMIN_KEY)
+    listed = "admin revoked ... ops valid admin, write, delete second valid admin"
+    assert is_shown(listed, ring.run("dynamo keys list"))
     ring.verify(*FIRST)
 
     ring.run("rm second.key ops.key")
     old_secret = (ring.home("n1") / "cluster.secret").read_text()
-    reset = {"Create the new ring": lambda: Reader(ring, others=2).follow(RESET)}
-    Reader(ring, others=2, before=reset).follow(MOVE)
+
+    def salvage_every_member() -> None:
+        Reader(ring).follow(SALVAGE, last=1)
+        for shift in (-1, -2):
+            Reader(ring, shift=shift, changes={"mkdir old": ""}).follow(SALVAGE, last=1)
+        Reader(ring, changes={"old/n3": "old"}).follow(SALVAGE, 2, 2)
+
+    def reset() -> None:
+        Reader(ring, others=2, before={"[Deploy the ring]": ring.deploy}).follow(RESET)
+
+    before = {"save all keys": salvage_every_member, "reset this one": reset}
+    printed = Reader(ring, before=before).follow(MOVE)
+    assert "60 lines: 60 written, 0 already present." in printed
     assert (ring.home("n1") / "cluster.secret").read_text() != old_secret
     ring.verify(*FIRST)
 
@@ -549,7 +624,9 @@ def test_a_backup_alone_restores_the_data_and_bucket_properties(ring: Deployment
     lose_every_machine(ring, *FIRST)
     ring.run("rm -r prod")
     Reader(ring).follow(WITHOUT_KEYS)
+    Reader(ring, changes={"saved prod": "saved new"}).follow(MACHINES, first=2)
     ring.verify(*FIRST)
+    ring.run("dynamo keys new shop --allow write:carts --out new/shop.key")
     ring.run("DYNAMO_KEY=new/shop.key dynamo put 7 tea --bucket carts")
     with ring.client() as kv:
         assert kv.bucket("prices").properties().w == 3

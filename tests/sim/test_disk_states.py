@@ -172,7 +172,7 @@ def test_every_transition_has_a_scenario():
 
 
 def test_the_manual_lists_exactly_the_transitions_of_the_code():
-    page = (DOCS / "operating/disk-states.md").read_text("utf-8")
+    page = (DOCS / "internals/disk-trust.md").read_text("utf-8")
     rows = re.findall(r"^\| \*\*(.*?)\.\*\* .+ \| (\w+): (.*) → (.*) \| .+ \| .+ \|$", page, re.M)
     listed = [
         (event.lower(), kind, {*sources.split(", ")}, target)

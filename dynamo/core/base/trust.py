@@ -8,7 +8,7 @@ Detectors report events, and other components ask what they may do. There are fo
     Partition   whether a partition counts in reads      `sync_status`, `marks`, `lost_rows`
 
 An event changes nothing in a state that is not one of its sources. The manual has a row for each
-transition (operating/disk-states.md). Membership is not here, because the ring decides it and not
+transition (internals/disk-trust.md). Membership is not here, because the ring decides it and not
 the node (see `cluster_state` and `lineage`).
 
 Sources: TigerBeetle's `Status`, h11's `_state`.
