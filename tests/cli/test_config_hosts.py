@@ -32,7 +32,8 @@ def next_steps(capsys, *arguments):
 
 def test_the_printed_steps_are_those_of_the_runbook(capsys):
     procedure = commands(section(DOCS / "operating/change-the-ring.md", "Add a node"))
-    init, *shown = (x.text.strip() for x in procedure if not x.text.startswith("dynamo health"))
+    lines = [line for block in procedure for line in block.text.splitlines()]
+    init, *shown = (line for line in lines if not line.startswith("dynamo health"))
     printed = next_steps(capsys, *shlex.split(init)[3:])
     printed.remove("dynamo cluster plan")  # the commit shows it too
     assert printed == [command.removesuffix(" --wait") for command in shown]
