@@ -164,9 +164,8 @@ def test_upgrade_from_the_0_4_0_manifest_stops_no_ready_pod(options: str, kubele
     kubelet.failing.add("dynamo-0")
     await_ready(kubelet, FOUNDERS[1:])
     if options:
-        (patch,) = re.findall(
-            r"^kubectl (patch .*)", (DOCS / "operating/restart-and-upgrade.md").read_text(), re.M
-        )
+        notes = (DOCS / "operating/upgrade-notes.md").read_text()
+        (patch,) = re.findall(r"^kubectl (patch .*)", notes, re.M)
         kubelet.plane.kubectl(patch)
     current = MANIFEST.replace("dynamo:local", "dynamo:new")
     kubelet.plane.kubectl(f"apply {options} --filename -", current)

@@ -151,29 +151,29 @@ def kubernetes(host: Host, cluster: None) -> Iterator[Kubernetes]:
 
 def test_compose_ring_keeps_every_key_through_all_procedures(compose: Compose) -> None:
     ring = compose
-    ring.follow("Start a ring with Compose", 0, 1)
+    ring.follow("Start a ring", 0)
     assert ("-compiled" in ring.admin("dynamo version")) == COMPILES
     ring.write("started")
     ring.start_load()
-    ring.follow("Add a node with Compose")
+    ring.follow("Add a node", 0, nodes=4)
     ring.write("four-nodes")
-    ring.follow("Remove a node with Compose", 0, 1)
-    ring.follow("Run a gateway with Compose")
+    ring.follow("Remove a node", 0, 1)
+    ring.follow("The gateway", 0)
 
     first_secret = ring.admin("cat /etc/dynamo/cluster.secret")
-    ring.follow("Rotate the secret with Compose", 0, 1)
+    ring.follow("Rotate the secret", 0, 1)
     assert secret_in(first_secret) != secret_in(ring.admin("cat /etc/dynamo/cluster.secret"))
     ring.await_load()
     ring.check_gateway()
     ring.write("rotated")
 
-    ring.follow("Replace a volume with Compose")
+    ring.follow("One volume is lost", 0)
     ring.await_load()
     ring.verify_load()
     ring.verify()
-    nightly_job = block("Back up with Compose", 1).replace("/srv/dynamo", str(ring.host.clone))
+    nightly_job = block("Backups", 1).replace("/srv/dynamo", str(ring.host.clone))
     assert "3 nodes backed up" in ring.run(nightly_job)
-    ring.follow("Back up with Compose")
+    ring.follow("Backups", 0)
 
     ring.ledger("write after-the-backup")
     ring.run("docker compose --profile '*' down --volumes")
@@ -207,9 +207,9 @@ def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> No
     ring.write("old")
     ring.start_load()
     ring.host.check_out()
-    ring.follow("Upgrade with Compose", 0)
-    ring.follow("Back up with Compose")
-    ring.follow("Upgrade with Compose", 1)
+    ring.follow("Upgrades", 0)
+    ring.follow("Backups", 0)
+    ring.follow("Upgrades", 1)
     new_build = ring.build_ids()
     assert (len(new_build), new_build & old_build) == (1, set())
     ring.await_load()
@@ -221,7 +221,7 @@ def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> No
 def test_compose_nodes_store_more_than_their_memory_limit(compose: Compose) -> None:
     ring = compose
     ring.run("export NODE_MEMORY_LIMIT=1g")
-    ring.follow("Start a ring with Compose")
+    ring.follow("Start a ring", 0)
     ring.write("started")
     ring.ledger("fill 1200")
     ring.verify()
@@ -236,15 +236,15 @@ def test_compose_nodes_store_more_than_their_memory_limit(compose: Compose) -> N
 
 def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kubernetes) -> None:
     ring = kubernetes
-    ring.follow("Start a ring on Kubernetes", 0, 1)
+    ring.follow("Start a ring", 1)
     too_much = "env DYNAMO_NODE_CACHE_BYTES=4000000000 dynamo config check"
     assert "2,048 MiB" in ring.run(f"kubectl exec dynamo-0 -- {too_much}")
     ring.write("started")
     ring.start_load()
-    ring.follow("Add a node on Kubernetes")
+    ring.follow("Add a node", 1, nodes=4)
     ring.write("four-nodes")
-    ring.follow("Remove a node on Kubernetes", 0, 1)
-    ring.follow("Run gateways on Kubernetes", 0, 1)
+    ring.follow("Remove a node", 2, 3)
+    ring.follow("The gateway", 1)
     redis = f"REDISCLI_AUTH=$TOKEN redis-cli -h {ring.gateway}"
     ring.run(f"until {redis} set greeting hello; do sleep 1; done")
 
@@ -253,18 +253,18 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kube
     ring.run("dynamo keys init other-secrets")
     ring.run("sh dynamo/deploy/rotate.sh install other-secrets/cluster.secret", code=2)
     ring.run("sh dynamo/deploy/rotate.sh install secrets/cluster.secret")  # and is repeated
-    ring.follow("Rotate the secret on Kubernetes", 0, 1)
+    ring.follow("Rotate the secret", 2, 3)
     assert secret_in(first_secret) != secret_in(ring.run("cat secrets/cluster.secret"))
     ring.await_load()
     ring.check_gateway()
     ring.run("kubectl rollout restart statefulset/dynamo; sh dynamo/deploy/rollout.sh")
     ring.write("rotated")
 
-    ring.follow("Replace a volume on Kubernetes")
+    ring.follow("One volume is lost", 1)
     ring.await_load()
     ring.verify_load()
     ring.verify()
-    ring.follow("Back up on Kubernetes", 0, 1)
+    ring.follow("Backups", 2)
     run_cron_job(ring)
     assert ring.restart_counts() == {"0"}
 
@@ -320,7 +320,7 @@ def test_kubernetes_ring_of_0_7_is_upgraded_while_it_serves(kubernetes: Kubernet
     ring.run("kubectl create service clusterip dynamo-node --tcp 7001")
     ring.run("sed -i /enableServiceLinks/d manifests/statefulset.yaml")
     ring.host.check_out()
-    ring.follow("Upgrade on Kubernetes", 0, 1)
+    ring.follow("Upgrades", 2, 3)
     assert "DYNAMO_NODE_PORT_7001_TCP=" in ring.run("kubectl exec dynamo-0 -- env")
     new_build = ring.build_ids()
     assert (len(new_build), new_build & old_build) == (1, set())

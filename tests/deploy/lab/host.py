@@ -26,6 +26,22 @@ RELEASE_0_7 = RELEASES["0.7.0"]
 COMMAND_TIMEOUT_S = 3_600  # compiling the image takes longest
 COMPILES = os.environ.get("CONTAINER_TESTS_COMPILE") == "1"
 VOLUMES = 24  # each claim uses one up, because they are not emptied
+# Part of a command on the page, and what that command must print.
+OUTPUTS = {
+    "dynamo health": "HEALTHY: all {nodes} nodes are up",
+    "dynamo cluster commit": "DONE",
+    "dynamo backup": "3 nodes backed up to this machine, and verified",
+    "kubectl logs $JOB": "3 nodes backed up to this machine, and verified",
+    "dynamo verify": "The backup is intact",
+    "dynamo restore": "/var/lib/dynamo/data holds the",
+    "dynamo secret install": "The new secret is installed",
+    "dynamo secret use": "The new secret is in use",
+    "dynamo secret retire": "The old secret is retired",
+    "kubectl rollout status": "successfully rolled out",
+    "redis-cli set": "OK",
+    "sh dynamo/deploy/": "done",
+    "tar -tf secrets.tar": "dynamo/cluster.secret",
+}
 
 
 def block(heading: str, number: int = 0) -> str:
@@ -46,15 +62,19 @@ class Host:
         self.clone.mkdir()
         self.run(f"cd {self.clone}; set -o pipefail")
 
-    def follow(self, heading: str, *numbers: int, **replacements: str) -> None:
-        """Run blocks of the page. A keyword replaces the value that they assign to a variable."""
+    def follow(self, heading: str, *numbers: int, nodes: int = 3, **replacements: str) -> None:
+        """Run blocks of the page, after which the ring has this many `nodes`.
+
+        Any other keyword replaces the value that the blocks assign to a variable.
+        """
         for number in numbers or [0]:
             text = block(heading, number)
-            assert not STEP.sub("", text), "some lines are neither commands nor their output"
-            for command, output in STEP.findall(text):
+            assert not STEP.sub("", text), "some lines are not commands"
+            for command, _ in STEP.findall(text):
+                output = next((shown for part, shown in OUTPUTS.items() if part in command), "")
                 name = command.partition("=")[0]
                 given = f"{name}={replacements[name]}" if name in replacements else command
-                self.terminal.follow([Step(given, output)])
+                self.terminal.follow([Step(given, output.format(nodes=nodes))])
 
     def wait(self, condition: Callable[[], object], timeout_s: float = 600) -> None:
         deadline = time.monotonic() + timeout_s
