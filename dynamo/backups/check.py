@@ -24,7 +24,7 @@ from dynamo.core.base import reports, spaces
 from dynamo.core.values.records import intact
 from dynamo.server.backups.checksums import describe_file
 from dynamo.server.backups.manifest import DATA, CannotCheck, checksums_of, read_manifest
-from dynamo.server.backups.writing import CORRUPT_EXIT_CODE
+from dynamo.server.backups.writing import CORRUPT_EXIT_CODE, NICENESS
 from dynamo.storage.contract import StoreError, StoreUnusable, is_machine_fault
 from dynamo.storage.offline import is_store
 
@@ -169,7 +169,8 @@ def check_rows(store: SalvageReader, at_ms: int, advance: Advance) -> tuple[int,
 
 def main(folder: str) -> int:
     """Print the problems of a node's backup, and return the exit code."""
-    os.nice(10)
+    if sys.platform != "linux":  # there, it inherits the priority of the backup's thread
+        os.nice(NICENESS)
     check = check_node(Path(folder), lambda _: None)
     print("; ".join(check.problems))
     print("; ".join(check.unchecked), file=sys.stderr)

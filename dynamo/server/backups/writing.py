@@ -70,6 +70,7 @@ log = logging.getLogger("dynamo.server")
 STAGING_DIR = "backup.part"  # in the node's data directory while a backup is being written
 DRAFT_RECORD = "backup.draft"  # in the data directory meanwhile: the path of the draft
 CORRUPT_EXIT_CODE = 5  # of the process that checks a backup
+NICENESS = 10  # of the thread that writes a backup, and of the process that checks it
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
@@ -403,6 +404,7 @@ class BackupRunner:
         finish = self._begin(order)
 
         def work() -> object:
+            _lower_thread_priority()
             manifest = finish()
             log.info("backup written", extra={"data": {"into": order.into}})
             return then(manifest)
@@ -431,6 +433,17 @@ class BackupRunner:
         else:
             body = outcome if isinstance(outcome, bytes) else msgspec.json.encode(outcome)
             self.responses.append((client, m.StatusIs(req, body)))
+
+
+def _lower_thread_priority() -> None:
+    """Let requests go before the checksums of a first backup, which read the whole store.
+
+    All nodes compute them at once, so clients cannot avoid the busy ones. Only Linux has a priority
+    for each thread.
+    """
+    if sys.platform == "linux":
+        with suppress(OSError):  # a service manager may forbid it
+            os.nice(NICENESS)
 
 
 def _read_settings(file: Path) -> tuple[bytes, bytes]:
