@@ -289,7 +289,7 @@ def _soak_commands(command: Callable[..., Command]) -> None:
     add("--lifetime", number(60.0, 1e9), "TTL of a web session, in seconds")
     add("--cache-ttl", SECONDS, "TTL of a cache entry, in seconds")
     add("--cache-size", COMMON["--size"][0], "size of a cache entry in bytes")
-    add("--maintenance", bool, "also take a backup, and then restart each node in turn")
+    add("--maintenance", bool, "also restart each node in turn, and then take a backup")
     add("--build", str, "folder that keeps the built store for later runs", metavar="FOLDER")
     add("--build-only", bool, "build the store in the --build folder, and run no load")
 

@@ -135,10 +135,10 @@ def _level_p99(result: Json) -> Verdict:
 
 
 def _maintained(result: Json, task: Json) -> Verdict:
-    """A backup or a restart in the last quarter would hide growth, or look like it."""
+    """A backup or a restart in the second half would hide growth, or look like it."""
     took = f"The {task['what']} took {task['ended_s'] - task['began_s']:,.0f} s"
-    if task["ended_s"] > 0.75 * result["config"]["seconds"]:
-        return False, f"{took}, and had NOT ended before the last quarter."
+    if task["ended_s"] > result["config"]["seconds"] / 2:
+        return False, f"{took}, and had NOT ended in the first half of the run."
     return True, f"{took}, with a p99 of {digits(task['calls']['p99_ms'])} ms."
 
 

@@ -24,21 +24,21 @@ def back_up(target: RingTarget) -> None:
 
 
 def restart_in_turn(target: RingTarget) -> None:
-    """Drain and restart each node, once the ring is healthy."""
-    _await_health(target)
+    """Drain and restart each node."""
     for name in target.nodes:
         _run(target, "node", "drain", name)
         target.stop(name)
         target.start(name)
-        _await_health(target)
+        await_health(target)
 
 
-def _await_health(target: RingTarget) -> None:
+def await_health(target: RingTarget) -> None:
     _run(target, "health", "--wait", f"{COMMAND_S // 2}s")
 
 
 def _run(target: RingTarget, *arguments: str) -> None:
-    command = [sys.executable, "-m", "dynamo", *arguments, "--url", target.url]
+    """Run a command at a low priority, because an operator would run it on another machine."""
+    command = ["nice", sys.executable, "-m", "dynamo", *arguments, "--url", target.url]
     done = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S
     )

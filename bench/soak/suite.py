@@ -3,8 +3,10 @@
     0%   10%        25%                      50%             75%             100%
     |     | outage   | the node catches up    | third quarter | last quarter  |
 
-A small bucket is filled and cleared throughout. With `maintenance`, a backup begins at 30%, and a
-rolling restart at 40% or when the backup ends. `checks` evaluates the result.
+A small bucket is filled and cleared throughout. `checks` evaluates the result.
+
+With `maintenance`, the outage is earlier and shorter. As soon as the ring is healthy again, a
+rolling restart and a backup follow, so that the second half of the run is undisturbed.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ from dynamo.bench.results.report import Report, compose
 from dynamo.bench.results.summary import Json
 
 KILL_AT, RESTART_AT = 0.10, 0.25  # shares of the run
-BACKUP_AT, ROLLING_RESTART_AT = 0.30, 0.40
+MAINTENANCE_SCALE = 1 / 3  # of those two, to leave time for the maintenance
 SAMPLES_MAX, SAMPLE_S_MIN = 360, 1.0
 CLEARS, QUIET_CLEARS = 32, 7  # during the load, and after it
 SMALL_KEYS, SMALL_BYTES, SMALL_TTL_S = 100, 100, 3_600
@@ -202,16 +204,20 @@ class Soak:
             progress(f"Running{failures}", at_s / self._config.seconds)
 
     async def _disturb(self) -> None:
-        await self._fail_node()
-        if self._config.maintenance:
-            await self._maintain("backup", BACKUP_AT, maintenance.back_up)
-            await self._maintain("rolling restart", ROLLING_RESTART_AT, maintenance.restart_in_turn)
+        if not self._config.maintenance:
+            await self._fail_node(KILL_AT, RESTART_AT)
+            return
+        await self._fail_node(KILL_AT * MAINTENANCE_SCALE, RESTART_AT * MAINTENANCE_SCALE)
+        while "caught_up_s" not in self._outage and self._elapsed_s < self._config.seconds:
+            await asyncio.sleep(SAMPLE_S_MIN)
+        await self._maintain("rolling restart", maintenance.restart_in_turn)
+        await self._maintain("backup", maintenance.back_up)
 
-    async def _maintain(self, name: str, share: float, task: Callable[[RingTarget], None]) -> None:
+    async def _maintain(self, name: str, task: Callable[[RingTarget], None]) -> None:
         assert isinstance(self._target, RingTarget)
-        await self._until(share)
-        began_s = self._load.mark(name)
         try:
+            await asyncio.to_thread(maintenance.await_health, self._target)
+            began_s = self._load.mark(name)
             await asyncio.to_thread(task, self._target)
         except Exception as error:  # as in `Mix.call`
             self._mix.failures.add(name, error)
@@ -219,12 +225,12 @@ class Soak:
         ended_s = round(self._elapsed_s, 2)
         self._maintenance.append({"what": name, "began_s": began_s, "ended_s": ended_s})
 
-    async def _fail_node(self) -> None:
-        await self._until(KILL_AT)
+    async def _fail_node(self, kill_at: float, restart_at: float) -> None:
+        await self._until(kill_at)
         self._totals()
         self._outage["killed_s"] = self._load.mark("killed")
         await asyncio.to_thread(self._target.kill)
-        await self._until(RESTART_AT)
+        await self._until(restart_at)
         self._outage["restarted_s"] = restarted_s = self._load.mark("restarted")
         try:
             await asyncio.to_thread(self._target.restart)
@@ -285,12 +291,14 @@ def _state_of(target: SoakTarget) -> Json:
 
 
 def _bytes_in(folder: Path) -> int:
-    total = 0
+    """Count each file once, because a backup's snapshot consists of hard links."""
+    sizes = {}
     for parent, _, names in os.walk(folder):
         for name in names:
             with suppress(FileNotFoundError):  # a compaction has deleted it
-                total += Path(parent, name).stat().st_size
-    return total
+                status = Path(parent, name).stat()
+                sizes[status.st_ino] = status.st_size
+    return sum(sizes.values())
 
 
 def report(result: Json) -> Report:
