@@ -73,7 +73,7 @@ def _check_engine(backup: Path, wanted: str) -> None:
         raise BackupError(
             f'{backup} is a {TITLES[saved]} backup, but node.engine is "{wanted}": set node.engine '
             f'to "{saved}", and repeat the command. To convert the node afterwards: '
-            "dynamo docs storage-engines#change-the-engine"
+            "dynamo docs disks#change-the-engine"
         )
     try:
         choose_engine(backup / DATA, wanted)

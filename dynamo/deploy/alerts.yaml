@@ -194,7 +194,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} will reject writes within two days, because its disk is filling up"
           action: "run dynamo health to see the cause and the time that is left"
-          runbook: "dynamo docs disk-space#reclaiming-space"
+          runbook: "dynamo docs disks#reclaiming-space"
       # On a small disk, the reserve and the space for compactions can exceed 10 %.
       - alert: DynamoDiskFull
         expr: >
@@ -205,14 +205,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has little free disk space, and rejects writes once only its reserve is left"
           action: "free some space, or add a node"
-          runbook: "dynamo docs disk-space#reclaiming-space"
+          runbook: "dynamo docs disks#reclaiming-space"
       - alert: DynamoFrequentRestarts
         expr: changes(process_start_time_seconds{job="dynamo"}[1h]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} restarted three times within an hour"
           action: "check its log (under systemd: journalctl -u dynamo@NAME) for the cause, such as a failing disk or lack of memory"
-          runbook: "dynamo docs operate#startup-failures-and-exit-codes"
+          runbook: "dynamo docs restart-and-upgrade#startup-failures-and-exit-codes"
       # The second condition finds bursts between scrapes. The third is for nodes before 0.8.0.
       - alert: DynamoFileDescriptorsLow
         expr: >

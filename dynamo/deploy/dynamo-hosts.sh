@@ -18,7 +18,7 @@
 # The script stops at the first failure. Run it again to continue. It needs GNU coreutils.
 set -eu
 
-# The paths on a host, as in `dynamo docs three-hosts`.
+# The paths on a host, as in `dynamo docs deploy`.
 state=/var/lib/dynamo
 venv=/opt/dynamo
 units=/etc/systemd/system
@@ -95,7 +95,7 @@ END
 # Checks that $host is prepared, and does not belong to another ring.
 check_host() {
     remote "test -x $venv/bin/dynamo && test -f $units/dynamo@.service" ||
-        fail "$host is unreachable, or lacks dynamo or its unit: see dynamo docs three-hosts"
+        fail "$host is unreachable, or lacks dynamo or its unit: see dynamo docs deploy"
     print_id='s/.*"id": *"\([^"]*\)".*/\1/p'
     ring=$(remote "sed -n '$print_id' $state/${secret##*/} 2> /dev/null || true")
     [ -z "$ring" ] || [ "$ring" = "$(sed -n "$print_id" "$secret")" ] ||
@@ -292,7 +292,7 @@ examine_host() {
     installed=$(remote "ls -d $records 2> /dev/null || true" | sed 's/.*-\(.*\)\.dist-info/\1/')
     newest=$(printf '%s\n' "$installed" "$release" | sort -V | tail -n 1)
     [ "$newest" = "$release" ] || [ "$action" = downgrade ] ||
-        fail "$host has the newer release $newest: see dynamo docs upgrade#downgrading"
+        fail "$host has the newer release $newest: see dynamo docs restart-and-upgrade#downgrading"
     # pip records the checksum of the wheel, which also tells a compiled one from a plain one.
     has_wheel=$(remote "grep -ls $checksum $records/direct_url.json || true")
     for name in $nodes; do

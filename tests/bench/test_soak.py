@@ -14,7 +14,7 @@ import pytest
 
 import dynamo
 from bench import __main__ as command
-from bench.soak import checks, maintenance, ring_target
+from bench.soak import checks, maintenance, ring_target, suite
 from bench.soak.dataset import Sessions
 from bench.soak.mix import Mix
 
@@ -72,8 +72,8 @@ def test_growth_fails_a_soak_but_a_sawtooth_does_not(
     assert [good for good, _ in verdicts if not good] == ([] if is_good else [False])
 
 
-@pytest.mark.parametrize(("ended_s", "failures"), [(900, []), (1_400, [False])])
-def test_maintenance_must_end_before_the_last_quarter(ended_s, failures):
+@pytest.mark.parametrize(("ended_s", "failures"), [(890, []), (910, [False])])
+def test_maintenance_must_end_in_the_first_half(ended_s, failures):
     task = {"what": "rolling restart", "began_s": 720, "ended_s": ended_s, "calls": {"p99_ms": 30}}
     verdicts = checks.verdicts(result_of() | {"maintenance": [task]})
     assert [good for good, _ in verdicts if not good] == failures
@@ -84,6 +84,12 @@ def test_a_result_without_descriptors_is_still_evaluated():
     for sample in result["samples"]:
         del sample["descriptors"]
     assert all(good for good, _ in checks.verdicts(result))
+
+
+def test_the_hard_links_of_a_snapshot_use_no_space(tmp_path):
+    (tmp_path / "table").write_bytes(bytes(1_000))
+    (tmp_path / "link").hardlink_to(tmp_path / "table")
+    assert suite._bytes_in(tmp_path) == 1_000
 
 
 def test_a_failed_maintenance_command_is_an_error():
@@ -204,12 +210,12 @@ def test_a_ring_serves_a_kept_build_through_an_outage(
 @pytest.mark.heavy
 @pytest.mark.net
 @pytest.mark.timeout(300)
-def test_a_ring_serves_through_a_backup_and_a_rolling_restart(capsys):
+def test_a_ring_serves_through_a_rolling_restart_and_a_backup(capsys):
     load = "--keys 500 --partitions 4 --seconds 10 --rate 20 --timeout 10 --maintenance --json"
     code = command.main(["soak", *load.split()])
     result = json.loads(capsys.readouterr().out)
     assert (code, result["examples"], result["converged"]) == (0, [], True)
-    assert [task["what"] for task in result["maintenance"]] == ["backup", "rolling restart"]
+    assert [task["what"] for task in result["maintenance"]] == ["rolling restart", "backup"]
     assert result["samples"][0]["descriptors"] > 0
     for name in ("n1", "n2", "n3"):
         assert result["diagnostics"][name]["status"]["ready"]

@@ -133,6 +133,6 @@ def test_search_pictures_and_highlighting_work_without_other_hosts(url: str) -> 
         page.get_by_role("combobox", include_hidden=True).wait_for(state="attached")
         page.get_by_role("button", name="Search").first.click()
         page.get_by_role("combobox").fill("rolling upgrade")
-        result = page.locator("a[href*='operating/upgrade.html']", has=page.locator("mark"))
+        result = page.locator("a[href*='restart-and-upgrade.html']", has=page.locator("mark"))
         expect(result.first).to_be_visible()
     assert [address for address in requested if not address.startswith(url)] == []

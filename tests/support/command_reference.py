@@ -25,8 +25,8 @@ COMMANDS_HEAD = f"""\
 {GENERATED}
 
 This page lists every command with its arguments and options. `dynamo COMMAND --help` also shows
-examples. See the [conventions](../reference/cli.md) for how commands find a ring, and [JSON output](json.md)
-for the fields that `--json` prints.
+examples. See the [conventions](../reference/cli.md) for how commands find a ring, and
+[JSON output](json.md) for the fields that `--json` prints.
 
 A *duration* is a number of seconds, or has a unit, as in `500ms`, `2s` or `1m`. A *level* is a
 number of replicas, `one`, `quorum` or `all`. A *key* is text, or `b64:` followed by its bytes in
@@ -228,8 +228,9 @@ def commands_page() -> str:
     parts += [*_parameters(shared._COMMON), "## Exit codes\n"]
     parts.append(
         _paragraph(
-            "The [conventions](../reference/cli.md#exit-codes) explain these codes, and each command below "
-            "states its special cases. A write that may have been applied always exits with 7."
+            "The [conventions](../reference/cli.md#exit-codes) explain these codes, and each "
+            "command below states its special cases. A write that may have been applied always "
+            "exits with 7."
         )
     )
     parts.append(_exit_codes())

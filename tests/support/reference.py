@@ -21,7 +21,7 @@ PAGE = Path(__file__).parents[2] / "dynamo" / "docs" / "appendix" / "python.md"
 COLUMNS = 100
 TITLE = """# Python API reference
 
-This page lists the [public API](../operating/restart-and-upgrade.md#public-api) with its types. For an
+This page lists the [public API](../operating/upgrade-notes.md#public-api) with its types. For an
 introduction, see the guide to the [client](../developing/client.md). Classes are attributes of
 `dynamo`, unless their section names another module.
 """

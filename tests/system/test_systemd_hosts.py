@@ -21,12 +21,13 @@ import pytest
 from tests.support import ROOT, pages, upgrade_runbook
 from tests.support.debian_hosts import DebianHosts
 from tests.support.debian_hosts import debian_hosts as debian_hosts
-from tests.support.pages import COMMANDS, DOCS, THREE_HOSTS, blocks, check_output
+from tests.support.pages import DOCS, THREE_HOSTS, blocks
 from tests.support.procedures import Terminal, section
 from tests.support.recovery_steps import Reader
 from tests.support.releases import RELEASES
 from tests.support.stand_in_hosts import SCRIPT
 from tests.support.upgrade_runbook import CURRENT, PREVIOUS
+from tests.system.test_three_hosts import OUTPUT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
 
@@ -34,9 +35,12 @@ WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
 WITHOUT_KEYS = "Restore without the access keys"
 NEW_ADDRESSES = "10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001"
-SECURITY, CHANGES, BACKUPS, OPERATE, RECOVERY = (
+SECURITY, CHANGES, BACKUPS, RESTARTS, RECOVERY = (
     DOCS / f"operating/{name}.md"
-    for name in ("security", "change-the-ring", "backup-and-repair", "operate", "disaster-recovery")
+    for name in (
+        *("security", "change-the-ring", "backup-and-repair"),
+        *("restart-and-upgrade", "disaster-recovery"),
+    )
 )
 # The application applies the changes in a file, or else prints all of its keys.
 APPLICATION = """
@@ -215,6 +219,7 @@ def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND
 
 def upgrade(operator: Operator) -> None:
     operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
+    operator.run(upgrade_runbook.PLACE_WHEELS)
     operator.run(upgrade_runbook.INSTALL)
     with operator.writing():
         operator.run(upgrade_runbook.UPGRADE)
@@ -226,7 +231,7 @@ def rotate_the_secret(operator: Operator) -> None:
     for block in pages.commands(section(SECURITY, "Rotate the ring's secret")):
         operator.type_in(block.text.replace(" shop.key", " shop.key backup.key"))
     operator.run("cmp prod/cluster.secret retired.secret", code=1)
-    operator.type_in(text_of(OPERATE, "Restart a node").replace(" n2", ""))
+    operator.type_in(text_of(RESTARTS, "Restart a node").replace(" n2", ""))
     Reader(operator).follow("The admin key is lost")  # the spare missed the rotation
 
 
@@ -352,7 +357,7 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
     if release == CURRENT:
         printed += operator.type_in(text_of(THREE_HOSTS, "5. Monitor"))
         printed += operator.type_in(text_of(THREE_HOSTS, "6. Back up"))
-        check_output(THREE_HOSTS.read_text("utf-8"), COMMANDS, printed)
+        assert [line for line in OUTPUT if line not in printed.splitlines()] == []
     operator.write()
 
     if release == PREVIOUS:
@@ -366,8 +371,10 @@ def test_the_runbooks_work_from_installation_to_recovery(operator: Operator, rel
     rotate_the_secret(operator)
     revert_a_secret_file(operator)
     start_a_node_by_hand(operator)
-    for block in pages.script(section(BACKUPS, "Backup and restore")):
-        operator.type_in(block.text)
+    operator.type_in(text_of(BACKUPS, "Take a backup"))
+    for heading in ("Restore one node", "Quarantined keys"):
+        for block in pages.script(section(BACKUPS, heading)):
+            operator.type_in(block.text)
     operator.hosts.cut_power(1)
     operator.hosts.boot(1)
     operator.verify()

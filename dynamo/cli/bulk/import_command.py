@@ -139,7 +139,7 @@ def import_(
 
     If FILE is a URL of the form redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS, copies the
     strings of that Redis database with their TTLs. The password is read from REDISCLI_AUTH or the
-    URL. Requires dynamo-ring[redis]; see `dynamo docs moving-from-redis`.
+    URL. Requires dynamo-ring[redis]; see `dynamo docs import#moving-from-redis`.
     """
     tls = TlsFiles(redis_ca, redis_cert, redis_key)
     if is_redis_url(file):

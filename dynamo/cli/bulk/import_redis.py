@@ -134,5 +134,5 @@ def _report(
     else:
         shell.notify(
             "An import never deletes keys, and one after the switch to the gateway would undo "
-            "logouts. See `dynamo docs moving-from-redis`."
+            "logouts. See `dynamo docs import#moving-from-redis`."
         )

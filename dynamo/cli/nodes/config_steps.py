@@ -157,7 +157,7 @@ def _print_steps(
         shell.print(escaped(note))
     if _has_remote_host(files):
         shell.print(
-            "\nFirst install dynamo and its systemd unit on each host: dynamo docs three-hosts\n"
+            "\nFirst install dynamo and its systemd unit on each host: dynamo docs deploy\n"
             "To run the nodes in containers instead: dynamo docs containers"
         )
     shell.print(f"\n{heading}")

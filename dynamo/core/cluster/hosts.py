@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 ZONE_CHARS_MAX = 64  # as in `items`, which is slow to import
 SEEDS_SHOWN = 3
-SEPARATION_DOCS = "`dynamo docs large-servers#separate-replicas-that-share-a-host`"
+SEPARATION_DOCS = "`dynamo docs deploy#separate-replicas-that-share-a-host`"
 
 
 class SharedHosts(NamedTuple):

@@ -70,7 +70,7 @@ class RestoreDrill:
                 world.wipe(name)
             else:
                 world.take_back(name, backups[name], told=self._rng.random() < 0.5)
-                if (disk := world.hosts[name].disk).size_bytes:  # the free space in `disk-space.md`
+                if (disk := world.hosts[name].disk).size_bytes:  # the free space in `disks.md`
                     disk.size_bytes = max(disk.size_bytes, disk.used_bytes + 2 * disk.object_bytes)
         world.mark("nodes restored after a purge")
         self._recover(pairs, lost, wiped)
