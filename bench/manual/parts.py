@@ -119,20 +119,29 @@ PARTS = {
         tables.growth,
     ),
     "soak": Part(
-        100.0,
+        18.0,
         [
             Run(
                 "bench soak",
-                f"--keys {keys} {options}",
+                f"--keys {keys} --seconds {seconds}",
                 f"--keys {keys // 500} --seconds 8 --rate 50 --partitions 16 --timeout 10",
                 checks.soak,
             )
-            for keys, options in (
-                (5_000_000, "--seconds 5400 --maintenance"),
-                (500_000, "--seconds 240"),
-            )
+            for keys, seconds in ((500_000, 240), (5_000_000, 600))
         ],
         tables.soak,
+    ),
+    "long-soak": Part(
+        95.0,
+        [
+            Run(
+                "bench soak --maintenance",
+                "--keys 5000000 --seconds 5400",
+                "--keys 1000 --seconds 8 --rate 50 --partitions 16 --timeout 10",
+                checks.soak,
+            )
+        ],
+        tables.long_soak,
         plots=("soak",),
     ),
     "failures": Part(

@@ -13,7 +13,7 @@ from statistics import median
 from bench.compare.stats import ratio_and_range
 from bench.gateway.suite import IN_FLIGHT, NAMES
 from bench.peers.suite import RATIOS, SHARED, SHARED_PROCESSES
-from bench.soak.checks import last_quarter
+from bench.soak.checks import last_quarter, second_half
 from dynamo.bench.results.report import digits, latency, rate_and_latencies
 from dynamo.bench.results.summary import Json, failed_of
 
@@ -192,13 +192,42 @@ def _soak_column(result: Json) -> dict[str, str]:
     if "caught_up_s" in outage:
         caught_up = f"{rounded(outage['caught_up_s'] - outage['restarted_s'])} s"
     return {
-        "length of the run": f"{result['config']['seconds'] / 60:,.3g} min",
         "CPU per call, all nodes": f"{rounded(costs['last_quarter_call_us'] / 1000)} ms",
         "CPU to clear 100 keys": f"{rounded(costs['quiet_clear_ms'])} ms",
         "memory per node": f"{memory_mb:,.0f} MB",
         "disk per node, peak": f"{disk_mb / 1000:.1f} GB",
         "serving after SIGKILL": f"{rounded(outage['start_s'])} s",
         "caught up": caught_up,
+    }
+
+
+def long_soak(result: Json) -> Blocks:
+    def spread(values: list[float], unit: str = "") -> str:
+        return f"{median(values):,.0f}{unit} ({min(values):,.0f}-{max(values):,.0f})"
+
+    halves = second_half(result["samples"])
+    resources = {
+        "memory, largest node": ("memory_mb", " MB"),
+        "descriptors, largest node": ("descriptors", ""),
+        "disk use, largest node": ("disk_mb", " MB"),
+        "tombstones, all nodes": ("tombstones", ""),
+    }
+    rows = [
+        [label, *(spread([sample[name] for sample in half], unit) for half in halves)]
+        for label, (name, unit) in resources.items()
+    ]
+    latencies = [[each["p99_ms"] for each in half] for half in second_half(result["series"])]
+    rows.append(["p99", *(spread(values, " ms") for values in latencies)])
+    tasks = [
+        f"The {task['what']} took {task['ended_s'] - task['began_s']:,.0f} s, with a p99 of "
+        f"{rounded(task['calls']['p99_ms'])} ms."
+        for task in result["maintenance"]
+    ]
+    calls = result["calls"]
+    failed = f"Of {calls['ok'] + calls['failed']:,} calls, {calls['failed']:,} failed."
+    return {
+        "long-soak": table(["measurement", "third quarter", "last quarter"], rows),
+        "maintenance": paragraph(" ".join([*tasks, failed])),
     }
 
 

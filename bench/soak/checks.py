@@ -39,6 +39,12 @@ def last_quarter(result: Json) -> list[Json]:
     return _quarter(result, "samples", 4) or result["samples"][-1:]
 
 
+def second_half(intervals: list[Json]) -> tuple[list[Json], list[Json]]:
+    """Return the third and the last quarter of a list. Neither is empty."""
+    middle, start = len(intervals) // 2, len(intervals) * 3 // 4
+    return intervals[middle:start] or intervals[start:], intervals[start:]
+
+
 def growth(result: Json, name: str) -> float:
     """Return how far both the peak and the trough rose from the third quarter to the last.
 
@@ -124,10 +130,7 @@ def _level(result: Json, name: str) -> Verdict:
 
 def _level_p99(result: Json) -> Verdict:
     """Compare the median p99 of the intervals in the last two quarters, which ignores a spike."""
-    values = [interval["p99_ms"] for interval in result["series"]]
-    middle, start = len(values) // 2, len(values) * 3 // 4
-    last = median(values[start:])
-    third = median(values[middle:start] or [last])
+    third, last = (median(x["p99_ms"] for x in part) for part in second_half(result["series"]))
     limit = max(P99_MS, P99_SHARE * third)
     is_level = last - third <= limit
     change = f"{last - third:+,.1f} ms in the last quarter (limit {limit:,.1f})"
