@@ -136,7 +136,7 @@ PARTS = {
         [
             Run(
                 "bench soak --maintenance",
-                "--keys 5000000 --seconds 5400",
+                "--keys 5000000 --seconds 5400 --rate 150",
                 "--keys 1000 --seconds 8 --rate 50 --partitions 16 --timeout 10",
                 checks.soak,
             )

@@ -1,15 +1,17 @@
-"""Follows procedures of `security.md` whose commands are in its text."""
+"""Follows the procedures of `security.md` whose commands are in its text."""
 
 from __future__ import annotations
 
 import json
 import os
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
 from dynamo.admin.progress import wait_until
+from tests.support.operator_ring import ring as operator_ring  # noqa: F401
 from tests.support.operator_ring import run, succeed
 from tests.support.pages import DOCS, commands
 from tests.support.secure_ring import ring  # noqa: F401
@@ -73,3 +75,39 @@ def test_a_stolen_machine_that_keeps_running_gets_no_new_secret(nodes):
     assert Path("n2/cluster.secret").read_text() == stolen != Path("n1/cluster.secret").read_text()
     nodes.await_health()
     await_access("shop.key")
+
+
+def test_a_stolen_container_loses_both_shared_keys(operator_ring):  # noqa: F811
+    nodes = operator_ring.create(shares_key=True)
+    rotate, revoke_old = inline_commands("Rotate an access key")
+    shutil.copy2("ring/admin.key", "stolen.key")
+    succeed(rotate.replace("shop", "admin"))
+    nodes.assert_serves("admin.new.key")
+    shutil.copy2("admin.new.key", "ring/admin.key")
+    succeed(revoke_old.replace("shop", "admin"), rotate.replace("shop", "nodes"))
+    nodes.shared_key = "nodes.new.key"
+    for name in ("n1", "n3"):
+        nodes.restart(name)
+        succeed("health --wait 60s")
+    succeed(revoke_old.replace("shop", "nodes"))
+    assert wait_until(lambda: re.search("n2 .*DOWN", run("status").out), 60, 0.2)
+    succeed("cluster remove n2 --yes", "cluster commit --yes --wait")
+    nodes.assert_serves()
+    assert not nodes.serves("stolen.key")
+
+
+def test_renewing_the_secret_locks_out_the_key_files_that_were_not_named(nodes):
+    renew, check = inline_commands("Renew the secret of a stopped ring")
+    shutil.copy2("shop.key", "second.key")
+    nodes.kill(*NODES)
+    succeed(renew)
+    for name in NODES:
+        shutil.copy2("ring/cluster.secret", name)
+    nodes.start(*NODES)
+    succeed(check)
+    await_access("shop.key")
+    assert not works("second.key")
+
+    (update,) = [x for x in inline_commands("Problems during a rotation") if "keys update" in x]
+    succeed(update)
+    await_access("second.key")

@@ -230,6 +230,7 @@ def rotate_the_secret(operator: Operator) -> None:
     operator.run("dynamo keys new second --allow admin && cp prod/cluster.secret retired.secret")
     for block in pages.commands(section(SECURITY, "Rotate the ring's secret")):
         operator.type_in(block.text.replace(" shop.key", " shop.key backup.key"))
+    operator.run("dynamo secret status prod/cluster.secret && dynamo health --wait 60s")
     operator.run("cmp prod/cluster.secret retired.secret", code=1)
     operator.type_in(text_of(RESTARTS, "Restart a node").replace(" n2", ""))
     Reader(operator).follow("The admin key is lost")  # the spare missed the rotation
