@@ -93,6 +93,18 @@ def test_a_checkpoint_without_hard_links_begins_only_if_its_copy_fits(
     job.run("backup", job.saved / "3", *options)
 
 
+def test_the_space_for_a_copy_is_measured_before_the_flush(job, disk, monkeypatch):
+    """A listing during the flush can miss both the old log and the new table."""
+    stores = [job.ring.machines[name]._store for name in NAMES]
+    disk.room = sum(store.disk_bytes() for store in stores) // 2
+    flushing, engine = [], type(stores[0])
+    begin_flush, disk_bytes = engine.begin_flush, engine.disk_bytes
+    monkeypatch.setattr(engine, "begin_flush", lambda x: flushing.append(x) or begin_flush(x))
+    monkeypatch.setattr(engine, "disk_bytes", lambda x: 0 if x in flushing else disk_bytes(x))
+    assert [*job.run("backup", job.saved / "1", code=5).json["missing"]] == NAMES
+    assert disk.peak == 0
+
+
 def test_a_copy_stops_when_the_disk_fills_meanwhile(
     job: NightlyJob, disk: SharedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

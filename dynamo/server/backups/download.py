@@ -131,11 +131,11 @@ class BackupDownload:
         if not request.file:
             self._check_not_fetched(now_ms)
         self._run, self._turn.backup_until_ms = request.id, now_ms + PREPARED_MS
+        data_dir, workspace_bytes = self._settings.data_dir, workspace_of(self._store)
+        # During the flush, a listing could miss both the old log and the new table.
+        store_bytes = self._store.disk_bytes() if isinstance(self._store, DiskStore) else 0
         # All nodes take their snapshots at once, so a long checkpoint would stall the whole ring.
         is_flushed = self._store.begin_flush() if isinstance(self._store, Flushes) else lambda: True
-
-        data_dir, workspace_bytes = self._settings.data_dir, workspace_of(self._store)
-        store_bytes = self._store.disk_bytes() if isinstance(self._store, DiskStore) else 0
 
         def wait() -> reports.PreparedBackup:
             if request.file:  # not in the event loop, because that disk may be unresponsive
