@@ -337,5 +337,7 @@ def soak(result: Json) -> Plot:
             axis.axvspan(began_s / 60, ended_s / 60, color="#eeeeee", zorder=0)
     axes[0].set_title(f"Soak of {result['config']['store']}, {result['config']['keys']:,} keys")
     marks = [mark | {"at_s": mark["at_s"] / 60} for mark in result["marks"]]
+    if result.get("maintenance"):  # the labels have room for three marks this close together
+        marks = [mark for mark in marks if mark["what"] not in ("restarted", "caught up")]
     draw_marks(axes, {"repeats": [{"marks": marks}]})
     return Plot("soak", f"{result['about']}. One node is down in the first shaded period.", figure)
