@@ -66,7 +66,7 @@ class DuplicateProcess(NamedTuple):
         if self.unreplicated_keys is None:
             return f"{stop}, and check its data directory before you delete it"
         if not self.unreplicated_keys:
-            return f"{stop}; it has no unreplicated writes"
+            return f"{stop}; it has no record of unreplicated writes"
         writes = plural(self.unreplicated_keys, "key has a write", "keys have writes")
         fetch = (
             f"{suggest.command('quarantine', url=f'dynamo://{self.address}')} > taken.jsonl, "

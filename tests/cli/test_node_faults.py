@@ -112,7 +112,7 @@ def test_version_is_printed_when_the_ring_denies_access(
              f"dynamo quarantine --url dynamo://{DUPLICATE} > "
              f"taken.jsonl, dynamo import taken.jsonl; then stop the one at {DUPLICATE}"),
         (1, "1 key has a write stored only on the duplicate"),
-        (0, f"stop the one at {DUPLICATE}; it has no unreplicated writes"),
+        (0, f"stop the one at {DUPLICATE}; it has no record of unreplicated writes"),
         (None, f"stop the one at {DUPLICATE}, and check its data directory before you delete it"),
     ],
 )  # fmt: skip

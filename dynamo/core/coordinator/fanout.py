@@ -436,9 +436,14 @@ class Fanout:
                 op.retry_at_ms[replica] = self._timeout_ms(op, op.replication.stored_ms, busy_ms)
 
     def on_deadline(self, op: PutOperation) -> None:
-        """Store hints for other sites and for large objects, which may outlast the timeout."""
+        """Store hints for other sites and for large objects, which may outlast the timeout.
+
+        An acknowledged write that only this node has needs them too. Otherwise a duplicate process
+        could not list it (see `quarantined_keys`).
+        """
         state = op.replication
-        for hint_target in list(state.outstanding) if state.respond_by_ms else op.local.remote:
+        needs_all = state.respond_by_ms or (op.done and op.acked == [self._me])
+        for hint_target in list(state.outstanding) if needs_all else op.local.remote:
             self._store_own_hint(op, hint_target)
         if state.carried:
             self._fail(op, op.timeout_response())

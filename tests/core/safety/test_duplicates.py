@@ -168,6 +168,25 @@ def test_original_wins_after_both_served_during_a_network_partition():
     assert "v1" in ring.values("n3", "new")
 
 
+@pytest.mark.parametrize(("timeout_ms", "pause_ms"), [(400, 1_000), (10, 0)])
+def test_duplicate_lists_a_write_whose_deadline_preceded_its_replica_timeout(timeout_ms, pause_ms):
+    ring = DuplicatesRing()
+    ring.clone("n3", "copy")
+    ring.isolate("n3")
+    assert isinstance(ring.put("n3", "alone", w=1, timeout_ms=timeout_ms, ms=2), m.PutOk)
+    ring.now += pause_ms
+    ring.run(20)
+    ring.kill("n3")
+    ring.heal()
+    ring.start("copy")
+    ring.run(200)
+    original = ring.start("n3")
+    ring.run(100)
+    assert original.trust.is_duplicate
+    assert ring.read("n1") == []
+    assert original.components.inspection.status()["taken_alone"] == 1
+
+
 def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
     ring = DuplicatesRing()
     ring.put("n1", "v0", key="old")
