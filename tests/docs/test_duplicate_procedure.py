@@ -1,5 +1,7 @@
 """The monitoring page's steps for a duplicate node name, followed on stand-in hosts."""
 
+import re
+
 import pytest
 
 from tests.support.pages import COMMANDS_TIMEOUT_S, DOCS, Block, commands, three_hosts, type_in
@@ -27,26 +29,36 @@ for i in $(seq 60); do
     sleep 1
 done
 """
+PROCEDURE = section(DOCS / "operating/monitoring.md", "Duplicate node names")
+FIND, EXPORT, STOP, IMPORT = (block.text for block in commands(PROCEDURE))
 
 
-def test_the_duplicate_is_stopped_and_its_write_is_kept(tmp_path):
-    page = DOCS / "operating/monitoring.md"
-    find, export, stop, import_keys = commands(section(page, "Duplicate node names"))
+def follow(folder, *last_steps):
     steps = [
         "export DYNAMO_CLUSTER_PARTITIONS=16\n",
         *(block.text for block in three_hosts()),
         START_DUPLICATE,
-        f"{find.text.strip()} &> health.txt || test $? = 5\n",
-        export.text,
-        stop.text,
-        "dynamo get lone --r 3 > before.txt || test $? = 4\n",
-        import_keys.text,
+        f"{FIND.strip()} &> health.txt || test $? = 5\n",
+        EXPORT,
+        *last_steps,
         "dynamo get lone --r 3 > after.txt\n",
     ]
-    type_in([Block("sh", 0, text, "") for text in steps], tmp_path)
+    type_in([Block("sh", 0, text, "") for text in steps], folder)
+
+
+def test_the_duplicate_is_stopped_and_its_write_is_kept(tmp_path):
+    follow(tmp_path, STOP, "dynamo get lone --r 3 > before.txt || test $? = 4\n", IMPORT)
     health = " ".join((tmp_path / "health.txt").read_text().split())
     assert "n3 is running twice" in health
     assert ".9:7001 is not serving" in health
     assert "1 key has a write stored only on the duplicate" in health
     assert (tmp_path / "before.txt").read_text() == ""
+    assert (tmp_path / "after.txt").read_text().strip() == "tea"
+
+
+@pytest.mark.slow
+def test_the_duplicate_is_kept_and_replicates_its_write(tmp_path):
+    stop_active, wait = STOP.replace("10.0.0.9", "10.0.0.3").splitlines(keepends=True)
+    (restart,) = re.findall("`(systemctl restart .*)`", PROCEDURE)
+    follow(tmp_path, stop_active, f"ssh root@10.0.0.9 {restart}\n", wait)
     assert (tmp_path / "after.txt").read_text().strip() == "tea"
