@@ -8,6 +8,7 @@ a compiled image, which takes several minutes longer.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterator
@@ -21,6 +22,7 @@ from tests.support import ROOT
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(5_400)]
 
 LOAD = ROOT / "tests/support/checked_load.py"
+REJOIN = "Rejoin the original ring"
 NEWEST_BACKUP = "sh -c 'ls -d /backups/2* | tail -n 1'"
 
 
@@ -65,6 +67,46 @@ class Ring:
     def verify_load(self) -> None:
         self.run("kill $LOAD; wait $LOAD")
         assert "verified" in self._load_log.read_text()
+
+    def dynamo(self, arguments: str, code: int = 0) -> str:
+        return self.run(f"{self.exec.format(0)} dynamo {arguments}", code)
+
+    def check_key_rotation(self, number: int) -> None:
+        """Follow a block that rotates the shared keys, after which neither old key is valid."""
+
+        def public_keys() -> dict[str, list[str]]:
+            keys = json.loads(self.dynamo("keys list --json"))["keys"]
+            return {key["name"]: key["publics"] for key in keys}
+
+        old = public_keys()
+        self.follow("Rotate the shared access keys", number)
+        new = public_keys()
+        for name in ("admin", "nodes"):
+            assert len(new[name]) == 1
+            assert new[name] != old[name]
+        self.dynamo("health --wait 120s")
+        self.verify()
+
+    def create_second_ring(self, lose_founders: str) -> None:
+        """Give dynamo-3 every key, and disconnect it while the founders create another ring."""
+        self.dynamo("cluster replicas 4")
+        self.dynamo("cluster commit --yes --wait")
+        process = "grep -lsz ^HOSTNAME=dynamo-3$ /proc/[0-9]*/environ || true"
+        pid = self.run(process).split("/")[2]
+        firewall = f"nsenter --target {pid} --net iptables"
+        for chain in ("INPUT", "OUTPUT"):
+            self.run(f"{firewall} --append {chain} --protocol tcp --dport 7001:7101 --jump DROP")
+        self.run(lose_founders)
+        health = f"{self.exec.format(0)} dynamo health --url dynamo://dynamo-0 || true"
+        self.host.wait(lambda: "all 3 nodes are up" in self.run(health))
+        self.dynamo("put tea green --url dynamo://dynamo-0")
+        self.run(f"{firewall} --flush")
+        self.host.wait(lambda: "dynamo-3" in self.run(health))
+
+    def verify_rejoined(self) -> None:
+        assert "all 4 nodes are up" in self.dynamo("health --wait 120s")
+        assert self.dynamo("get tea --r all") == "green\n"
+        self.verify()
 
 
 class Compose(Ring):
@@ -145,7 +187,7 @@ def kubernetes(host: Host, cluster: None) -> Iterator[Kubernetes]:
     host.run(
         "kubectl get pods,pvc; kubectl logs --selector app.kubernetes.io/name --prefix || true"
     )
-    host.run("kill $(jobs -p) || true; rm -rf manifests secrets *-secrets")
+    host.run("kill $(jobs -p) || true; rm -rf manifests secrets *-secrets new-keys")
     ring.delete_everything()
 
 
@@ -216,6 +258,19 @@ def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> No
     ring.verify_load()
     ring.write("new")
     ring.verify()
+
+
+def test_compose_ring_rotates_its_keys_and_is_rejoined(compose: Compose) -> None:
+    ring = compose
+    ring.follow("Start a ring", 0)
+    ring.write("started")
+    ring.check_key_rotation(0)
+    ring.follow("Add a node", 0, nodes=4)
+    ring.create_second_ring(block(REJOIN, 2))
+    for number in (0, 2, 3):
+        commands = block(REJOIN, number)
+        ring.run(re.sub("kubectl exec .* --(?= )", "docker compose exec -T dynamo-0", commands))
+    ring.verify_rejoined()
 
 
 def test_compose_nodes_store_more_than_their_memory_limit(compose: Compose) -> None:
@@ -298,6 +353,17 @@ def run_cron_job(ring: Kubernetes) -> None:
     ring.host.wait(lambda: "job.batch" in ring.run("kubectl get jobs --output name"))
     ring.run("kubectl apply --filename manifests/backup.yaml")
     ring.run("kubectl wait jobs --all --for condition=Complete --timeout 10m")
+
+
+def test_kubernetes_ring_rotates_its_keys_and_is_rejoined(kubernetes: Kubernetes) -> None:
+    ring = kubernetes
+    ring.follow("Start a ring", 1)
+    ring.write("started")
+    ring.check_key_rotation(1)
+    ring.follow("Add a node", 1, nodes=4)
+    ring.create_second_ring(block(REJOIN, 1))
+    ring.follow(REJOIN, 0, 1, 3, nodes=4)
+    ring.verify_rejoined()
 
 
 def test_kubernetes_ring_of_0_7_is_upgraded_while_it_serves(kubernetes: Kubernetes) -> None:
