@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from tests.docs.test_disaster_recovery import (
+    AT_SAME_ADDRESSES,
     FIRST,
     MACHINES,
     NODE,
     Deployment,
+    address,
     in_place,
     lose_every_machine,
 )
@@ -20,28 +22,28 @@ pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.slow]
 RESTORE = "dynamo-hosts.sh restore saved prod"
 
 
-def clear_new_hosts(ring: Deployment) -> None:
-    """Stop the nodes on 10.0.0.4 to 10.0.0.6, and move their files elsewhere."""
-    for number, name in enumerate(FIRST, 4):
-        move = "mv /var/lib/dynamo/* $(mktemp -d -p .) || true"
-        ring.run(f"ssh root@10.0.0.{number} 'systemctl stop dynamo@{name}; {move}'")
-
-
-def test_a_running_node_and_the_files_of_another_ring(ring: Deployment) -> None:
+def test_a_node_that_is_still_running(ring: Deployment) -> None:
     ring.create()
     ring.run("dynamo backup saved --fetch")
     Reader(ring).follow(MACHINES, last=1)
     assert "is running at 10.0.0.1:7001" in ring.run(RESTORE, code=1)
-    ring.destroy_hosts(*FIRST)
+    ring.kill(*FIRST)
+    Reader(ring).follow(MACHINES, first=2)
+    ring.verify(*FIRST)
 
+
+def test_a_restore_with_the_secret_of_another_ring(ring: Deployment) -> None:
+    ring.create()
+    lose_every_machine(ring, *FIRST)
     ring.run("dynamo keys init other && cp other/cluster.secret prod")
-    assert "10.0.0.4 has the files of another ring" in ring.run(RESTORE, code=1)
-    clear_new_hosts(ring)
     assert "now belongs to a separate ring" in ring.run(RESTORE)
 
     ring.run("cp saved/n1/cluster.secret prod")
-    clear_new_hosts(ring)
-    Reader(ring).follow(MACHINES, first=2)
+    assert "10.0.0.1 has the files of another ring" in ring.run(RESTORE, code=1)
+    for name in FIRST:
+        clear = f"systemctl stop dynamo@{name}; mkdir old; mv /var/lib/dynamo/* old"
+        ring.run(f"ssh root@{address(name)} '{clear}'")
+    Reader(ring, changes=AT_SAME_ADDRESSES).follow(MACHINES, first=2)
     ring.verify(*FIRST)
 
 

@@ -4,7 +4,7 @@
 # Needs root, Debian 12 with current package lists, and micromamba.
 #
 #     tools/      Docker, containerd, runc, iptables and the CNI plugins, from Debian
-#     conda/      Kubernetes, etcd, CoreDNS and Compose, from conda-forge
+#     conda/      Kubernetes, etcd, CoreDNS, Compose and redis-cli, from conda-forge
 #     base.tar    a substitute for python:3.14-slim: a minimal Debian with conda-forge's Python
 #     index/      the Debian packages and wheels that the Dockerfile installs
 set -eu
@@ -21,7 +21,7 @@ tools() {
     for package in downloads/*.deb; do dpkg -x "$package" tools; done
     # Later versions of Compose build with Buildx, and reject conda-forge's, which has no version.
     micromamba create -q -y -p "$cache/conda" -c conda-forge kubernetes-server kubernetes-node \
-        kubernetes-client etcd coredns 'docker-compose>=2.20,<2.37'
+        kubernetes-client etcd coredns redis-server 'docker-compose>=2.20,<2.37'
 }
 
 base_image() {
