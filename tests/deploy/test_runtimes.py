@@ -213,6 +213,8 @@ def test_compose_ring_keeps_every_key_through_all_procedures(compose: Compose) -
     ring.await_load()
     ring.verify_load()
     ring.verify()
+    ring.check_key_rotation(0)
+    ring.run(block("Start a ring").splitlines()[-1])  # saves the secrets
     nightly_job = block("Backups", 1).replace("/srv/dynamo", str(ring.host.clone))
     assert "3 nodes backed up" in ring.run(nightly_job)
     ring.follow("Backups", 0)
@@ -260,11 +262,10 @@ def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> No
     ring.verify()
 
 
-def test_compose_ring_rotates_its_keys_and_is_rejoined(compose: Compose) -> None:
+def test_compose_founders_rejoin_their_original_ring(compose: Compose) -> None:
     ring = compose
     ring.follow("Start a ring", 0)
     ring.write("started")
-    ring.check_key_rotation(0)
     ring.follow("Add a node", 0, nodes=4)
     ring.create_second_ring(block(REJOIN, 2))
     for number in (0, 2, 3):
@@ -330,6 +331,9 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kube
     ring.host.wait(lambda: "created a new one" in ring.run(logs))
     ring.follow("Restore a ring on Kubernetes", 1, 2, 3, 4, BACKUP="$BACKUP")
     ring.verify()
+    ring.check_key_rotation(1)
+    ring.run("mv new-keys/* secrets")
+    ring.follow("Backups", 2)
 
     ring.delete_everything()
     ring.follow("Restore a ring on Kubernetes", 0, 1, 2, 3, 4, BACKUP="/backups/copy")
@@ -355,11 +359,10 @@ def run_cron_job(ring: Kubernetes) -> None:
     ring.run("kubectl wait jobs --all --for condition=Complete --timeout 10m")
 
 
-def test_kubernetes_ring_rotates_its_keys_and_is_rejoined(kubernetes: Kubernetes) -> None:
+def test_kubernetes_founders_rejoin_their_original_ring(kubernetes: Kubernetes) -> None:
     ring = kubernetes
     ring.follow("Start a ring", 1)
     ring.write("started")
-    ring.check_key_rotation(1)
     ring.follow("Add a node", 1, nodes=4)
     ring.create_second_ring(block(REJOIN, 1))
     ring.follow(REJOIN, 0, 1, 3, nodes=4)

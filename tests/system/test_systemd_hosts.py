@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]
 
 WORKSTATION, WITH_SECOND_DISK = 9, 3
 MEMBERS = (1, 2, 3, 4)
-WITHOUT_KEYS = "Restore without the access keys"
+MACHINES, WITHOUT_KEYS = "Every machine is lost", "Restore without the access keys"
 NEW_ADDRESSES = "10.0.0.4:7001,10.0.0.5:7001,10.0.0.6:7001"
 SECURITY, CHANGES, BACKUPS, RESTARTS, RECOVERY = (
     DOCS / f"operating/{name}.md"
@@ -279,7 +279,7 @@ def restore_every_machine(operator: Operator, backup: str) -> None:
     for number in MEMBERS:
         operator.new_host(number, CURRENT)
     changes = {"restore saved": f"restore {backup}", NEW_ADDRESSES: "10.0.0.1:7001,10.0.0.2:7001"}
-    Reader(operator, skip=["have new addresses"], changes=changes).follow("Every machine is lost")
+    Reader(operator, skip=["have new addresses"], changes=changes).follow(MACHINES)
 
 
 def follow_with_interruption(operator: Operator, page: Path, heading: str, **after: str) -> int:
@@ -332,15 +332,21 @@ def test_a_node_and_then_all_machines_are_lost_despite_interruptions(operator) -
         assert follow_with_interruption(operator, RECOVERY, "A node is lost", **interruptions) == 4
     operator.verify()
 
-    restores = {"Every machine is lost": "the backup of n2", WITHOUT_KEYS: "n1 has started"}
-    for heading, after in restores.items():
-        operator.run("rm -rf saved; dynamo backup saved --fetch")
-        move_to_new_hosts(operator, {1: 4, 2: 5, 3: 6})
-        if heading == WITHOUT_KEYS:
-            operator.run("rm -r prod shop.key; SHOP=new/shop.key")
-        assert follow_with_interruption(operator, RECOVERY, heading, restore=after) == 5
-        operator.verify()
-        operator.write()
+    operator.run("dynamo backup saved --fetch")
+    move_to_new_hosts(operator, {1: 4, 2: 5, 3: 6})
+    assert follow_with_interruption(operator, RECOVERY, MACHINES, restore="the backup of n2") == 5
+    operator.verify()
+    operator.write()
+
+    operator.run("rm -r saved; dynamo backup saved --fetch")
+    move_to_new_hosts(operator, {1: 4, 2: 5, 3: 6})
+    operator.run("rm -r prod shop.key")
+    Reader(operator).follow(WITHOUT_KEYS)
+    operator.interrupt("dynamo-hosts.sh restore saved new", after="n1 has started")
+    Reader(operator, changes={"saved prod": "saved new"}).follow(MACHINES, first=2)
+    operator.run("dynamo keys new shop --allow write:carts")
+    operator.verify()
+    operator.write()
 
 
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
