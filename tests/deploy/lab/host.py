@@ -25,7 +25,7 @@ PAGE = DOCS / "operating/containers.md"
 RELEASE_0_7 = RELEASES["0.7.0"]
 COMMAND_TIMEOUT_S = 3_600  # compiling the image takes longest
 COMPILES = os.environ.get("CONTAINER_TESTS_COMPILE") == "1"
-VOLUMES = 24  # each claim uses one up, because they are not emptied
+VOLUMES = 48  # each claim uses one up, because they are not emptied
 # Part of a command on the page, and what that command must print.
 OUTPUTS = {
     "dynamo health": "HEALTHY: all {nodes} nodes are up",
