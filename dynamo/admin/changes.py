@@ -129,6 +129,35 @@ def await_discovery(
     return contact
 
 
+def is_key_rejected(name: str, view: reports.Members) -> bool:
+    """Whether a node's own view says that the ring rejects its access key."""
+    # The text is that of `handshake_monitor`, also on nodes of earlier releases.
+    return f"the key of {name}" in (view.get("closed") or "")
+
+
+def await_lockouts(connection: AdminConnection, contact: ContactNode) -> ContactNode:
+    """Wait until the contact no longer considers a member up whose access key the ring rejects.
+
+    `status` shows such a member as down before the contact's probes of it have failed. Until then,
+    the contact would refuse to remove it, and expect it to hand over its data to a replacement.
+    """
+
+    def considered_up() -> set[str]:
+        return {name for name, member in contact.members.items() if member["state"] == "up"}
+
+    def is_detected() -> bool:
+        nonlocal contact
+        contact = choose_contact(connection)
+        return considered_up().isdisjoint(rejected)
+
+    up = considered_up()
+    nodes = {name: address for name, address in connection.nodes().items() if name in up}
+    views = connection.transport.status(nodes, reports.MEMBERS, connection.first_timeout)
+    if rejected := [name for name, view in views.items() if is_key_rejected(name, view)]:
+        wait_until(is_detected, CHANGE_S, DISCOVERY_POLL_S)
+    return contact
+
+
 def send_change(
     connection: AdminConnection,
     contact: ContactNode,

@@ -9,6 +9,7 @@ from collections.abc import Set
 from functools import cached_property
 from typing import Any
 
+from dynamo.admin.changes import is_key_rejected
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.survey import Survey
 from dynamo.admin.tasks import task_nodes
@@ -169,9 +170,7 @@ class Membership:
 
     def rejected_keys(self) -> tuple[str, ...]:
         """Return the nodes that refuse requests because the ring rejects their access keys."""
-        # The text is that of `handshake_monitor`, also on nodes of earlier releases.
-        views = self.views.items()
-        return tuple(name for name, x in views if f"the key of {name}" in (x.get("closed") or ""))
+        return tuple(name for name, view in self.views.items() if is_key_rejected(name, view))
 
     def refusals(self) -> dict[str, str]:
         """Describe the responding members that refuse client requests, by name."""

@@ -214,6 +214,8 @@ class RingOperations:
                 contact = changes.await_discovery(connection, contact, [new_node])
                 if refusal := missing_admission(connection, contact, [new_node]):
                     raise refusal
+            if change["verb"] in ("remove", "replace"):
+                contact = changes.await_lockouts(connection, contact)
             changes.stage_change(connection, contact, change, if_needed)
 
     def clear(self, name: str | None = None) -> None:

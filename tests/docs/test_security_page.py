@@ -12,7 +12,7 @@ import pytest
 
 from dynamo.admin.progress import wait_until
 from tests.support.operator_ring import ring as operator_ring  # noqa: F401
-from tests.support.operator_ring import run, succeed
+from tests.support.operator_ring import remove_from_url, run, succeed
 from tests.support.pages import DOCS, commands
 from tests.support.secure_ring import ring  # noqa: F401
 
@@ -65,6 +65,7 @@ def test_a_client_key_is_rotated_and_then_revoked(nodes):
 def test_a_stolen_machine_that_keeps_running_gets_no_new_secret(nodes):
     stolen = Path("n2/cluster.secret").read_text()
     (revoke,) = inline_commands("Lock out a stolen machine")
+    remove_from_url("n2")
     succeed(revoke)
     assert wait_until(lambda: re.search("n2 .*DOWN", run("status").out), 60, 0.2)
     succeed("cluster remove n2 --yes", "cluster commit --yes --wait")
@@ -81,6 +82,7 @@ def test_a_stolen_container_loses_both_shared_keys(operator_ring):  # noqa: F811
     nodes = operator_ring.create(shares_key=True)
     rotate, revoke_old = inline_commands("Rotate an access key")
     shutil.copy2("ring/admin.key", "stolen.key")
+    remove_from_url("n2")
     succeed(rotate.replace("shop", "admin"))
     nodes.assert_serves("admin.new.key")
     shutil.copy2("admin.new.key", "ring/admin.key")

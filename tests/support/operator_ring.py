@@ -55,6 +55,13 @@ def succeed(*lines: str) -> Outcome:
     return outcome
 
 
+def remove_from_url(name: str) -> None:
+    """Remove a node from DYNAMO_URL, which lists the nodes in order and is set by a fixture."""
+    seeds = os.environ["DYNAMO_URL"].removeprefix("dynamo://").split("?")[0].split(",")
+    del seeds[MEMBERS.index(name)]
+    os.environ["DYNAMO_URL"] = f"dynamo://{','.join(seeds)}"
+
+
 class OperatorRing:
     """Its files are in `ring`, below the working directory."""
 

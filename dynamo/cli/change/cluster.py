@@ -18,6 +18,7 @@ from dynamo.admin.changes import (
     ContactNode,
     abandoned_nodes,
     await_discovery,
+    await_lockouts,
     check_change,
     check_known,
     check_plan,
@@ -212,7 +213,7 @@ def remove(
     """
     if bool(node) == bool(site):
         raise click.UsageError("specify either NODE or --site")
-    contact = choose_contact(shell.connection)
+    contact = await_lockouts(shell.connection, choose_contact(shell.connection))
     if not site:
         _preview(shell, contact, node, force, discard, yes or dry_run)
     elif not if_needed or site in site_names(shell.connection, contact):
@@ -260,7 +261,7 @@ def replace(
             "specify exactly one replacement: "
             f"{suggest.command('cluster replace', node, 'NEWCOMER')}"
         )
-    contact = _contact_for_join(shell, [newcomer or by], dry_run)
+    contact = await_lockouts(shell.connection, _contact_for_join(shell, [newcomer or by], dry_run))
     if force or discard:
         _preview(shell, contact, node, force, discard, yes or dry_run)
     change = membership_change("replace", node, by=newcomer or by, force=force, discard=discard)
