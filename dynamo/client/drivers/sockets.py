@@ -35,6 +35,8 @@ ZeroMQ behaviour that shapes this module:
     at growing intervals while connected.
   * After a node rejects the access key, the socket never reconnects. A monitor reports this, the
     socket is closed after a pause, and the next request opens a new one.
+  * An event for a monitor that has lost its reader blocks the I/O thread permanently, and with it
+    every client of the process. Monitoring is therefore disabled before the reader is closed.
   * A handshake with a recreated ring fails without a reason, because the ring's public key differs.
     The same holds for a node that has switched to a new secret. The access key file is therefore
     reread while a node is disconnected, and during a rotation.
@@ -482,6 +484,9 @@ class Sockets:
 
     def drop(self) -> None:
         """Close all sockets without notifying the driver. Safe after an interrupted update."""
+        for address, socket in self._sockets.items():
+            if address in self._monitors and not socket.closed:
+                socket.disable_monitor()
         for socket in (*self._monitors.values(), *self._sockets.values()):
             socket.close(0)
 
