@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from difflib import get_close_matches
 
 from dynamo.admin import suggest
-from dynamo.admin.changes import ContactNode, choose_contact, send_change
+from dynamo.admin.changes import DISCOVERY_S, ContactNode, choose_contact, send_change
 from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unhealthy
+from dynamo.admin.progress import wait_until
 from dynamo.client.drivers.sockets import key_path, read_key
 from dynamo.client.errors import AccessDenied
 from dynamo.client.formatting import join_words
 from dynamo.core.base import reports
+from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
+
+KEY_POLL_S = 0.05
 
 
 def require_key(connection: AdminConnection) -> ClientKey:
@@ -92,8 +97,9 @@ def register_key(
     rotation = {"do": "replace new" if keeps_old else "rotate"}
     action = rotation if grants is None else {"do": "new", "allow": grants}
     body = {"name": name, "public": public, **action}
+    nodes = contact.up_among(connection.nodes())
     try:
-        return send_change(connection, contact, reports.CHANGE_KEY, body)
+        access_key = send_change(connection, contact, reports.CHANGE_KEY, body)
     except Refused as refusal:
         if "'replace new'" not in str(refusal):
             raise
@@ -101,12 +107,30 @@ def register_key(
             f"{contact.name} would revoke the older key of {name}: first upgrade it to 0.9.0",
             code="old_version",
         ) from None
+    _await_key(connection, nodes, public)
+    return access_key
+
+
+def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public: str) -> None:
+    """Wait until those of the nodes that respond accept a public key, for up to DISCOVERY_S.
+
+    A node that restarts with a key that only it knows is rejected, and cannot gossip that key.
+    """
+
+    def is_accepted() -> bool:
+        replies = connection.transport.status(nodes, reports.ACCESS_KEYS, connection.first_timeout)
+        lists = [reply.get("keys", []) for reply in replies.values()]
+        return all(any(public in key["publics"] for key in keys) for keys in lists)
+
+    with suppress(AccessDenied):  # a second rotation can revoke the connection's own key
+        wait_until(is_accepted, DISCOVERY_S, KEY_POLL_S)
 
 
 def revoke_key(connection: AdminConnection, name: str, only_old: bool) -> reports.AccessKey:
     """Revoke a name's keys, or only the one that a rotation has replaced."""
     body = {"name": name, "do": "revoke old" if only_old else "revoke"}
-    return send_change(connection, choose_contact(connection), reports.CHANGE_KEY, body)
+    contact = choose_contact(connection, avoid=name)  # a stolen node could discard the request
+    return send_change(connection, contact, reports.CHANGE_KEY, body)
 
 
 def grants_text(allow: Iterable[Sequence[str]]) -> str:

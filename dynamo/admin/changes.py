@@ -59,6 +59,11 @@ class ContactNode(NamedTuple):
             for member in self.members.values()
         )
 
+    def up_among(self, nodes: Mapping[str, Address]) -> dict[str, Address]:
+        """Select the nodes that this one considers up."""
+        up = {name for name, member in self.members.items() if member["state"] == "up"}
+        return {name: address for name, address in nodes.items() if name in up}
+
     @property
     def staged(self) -> list[reports.StagedChange]:
         return list(self.view["staged"]) if self.view else []
@@ -75,10 +80,11 @@ def serving_nodes(
     ]
 
 
-def choose_contact(connection: AdminConnection) -> ContactNode:
+def choose_contact(connection: AdminConnection, avoid: str = "") -> ContactNode:
     """Choose the first serving member that reaches a majority, or else any serving member.
 
     Tries twice, the second time with a longer timeout and including nodes that are reported down.
+    The member `avoid` is considered last.
     """
     nodes, longest = connection.nodes(), connection.query_timeout
     views: dict[str, reports.Members] = {}
@@ -86,7 +92,7 @@ def choose_contact(connection: AdminConnection) -> ContactNode:
     up = {name: address for name, address in nodes.items() if name not in down}
     for asked, timeout in ((up, connection.first_timeout), (nodes, longest)):
         views = connection.transport.status(asked, reports.MEMBERS, timeout)
-        serving = serving_nodes(nodes, views)
+        serving = sorted(serving_nodes(nodes, views), key=lambda node: node.name == avoid)
         for contact in serving:
             if contact.members_up >= levels.quorum(len(nodes)):
                 return contact
@@ -142,18 +148,14 @@ def await_lockouts(connection: AdminConnection, contact: ContactNode) -> Contact
     the contact would refuse to remove it, and expect it to hand over its data to a replacement.
     """
 
-    def considered_up() -> set[str]:
-        return {name for name, member in contact.members.items() if member["state"] == "up"}
-
     def is_detected() -> bool:
         nonlocal contact
         contact = choose_contact(connection)
-        return considered_up().isdisjoint(rejected)
+        return not contact.up_among(rejected)
 
-    up = considered_up()
-    nodes = {name: address for name, address in connection.nodes().items() if name in up}
+    nodes = contact.up_among(connection.nodes())
     views = connection.transport.status(nodes, reports.MEMBERS, connection.first_timeout)
-    if rejected := [name for name, view in views.items() if is_key_rejected(name, view)]:
+    if rejected := {name: nodes[name] for name in views if is_key_rejected(name, views[name])}:
         wait_until(is_detected, CHANGE_S, DISCOVERY_POLL_S)
     return contact
 

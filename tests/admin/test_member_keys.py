@@ -1,7 +1,8 @@
-"""A member that `status` shows as down because its key was revoked is treated as a dead node."""
+"""Commands that directly follow a change of a member's access key."""
 
 import json
 import re
+from pathlib import Path
 
 import pytest
 
@@ -27,7 +28,7 @@ def remove_with_client(name):
     ],
     ids=["remove", "replace", "admin client"],
 )
-def test_it_can_be_removed_before_the_probes_of_it_fail(ring, monkeypatch, stolen, stage):
+def test_a_revoked_member_can_be_removed_before_its_probes_fail(ring, monkeypatch, stolen, stage):
     monkeypatch.setenv("DYNAMO_TUNING_PROBE_TIMEOUT_MS", "4000")
     ring.start("n1", "n2", "n3")
     ring.await_health()
@@ -42,3 +43,21 @@ def test_it_can_be_removed_before_the_probes_of_it_fail(ring, monkeypatch, stole
     succeed("cluster commit --yes --wait --timeout 60s")
     nodes = json.loads(succeed("status --json").out)["nodes"]
     assert stolen not in [node["name"] for node in nodes]
+
+
+def test_a_revocation_is_not_sent_to_the_member_that_it_locks_out(ring):
+    ring.start("n1", "n2", "n3")
+    ring.await_health()
+    succeed("keys revoke n1")
+    assert wait_until(lambda: "verb=key" in Path("n2/log").read_text(), 20, 0.1)
+    assert "verb=key" not in Path("n1/log").read_text()
+
+
+def test_the_other_members_accept_a_new_key_as_soon_as_the_rotation_returns(ring):
+    ring.start("n1", "n2", "n3")
+    ring.await_health()
+    # A node delays the gossip of a change that closely follows another.
+    succeed("keys new shop --allow read", "keys rotate n1")
+    ring.kill("n1")
+    keys = {key["name"]: key for key in json.loads(succeed("keys list --json").out)["keys"]}
+    assert json.loads(Path("n1.new.key").read_text())["public"] in keys["n1"]["publics"]
