@@ -76,11 +76,16 @@ def test_the_report_states_the_quorums_durability_and_builds(capsys: Out, tmp_pa
         words = "bench", workload, "-y", "--url", url, *SHORT, "--rate=50", "--processes=1"
         return " ".join(run_text(capsys, *words)[0].split())
 
+    def build(is_compiled: bool) -> str:
+        return f"{dynamo.__version__} ({'compiled' if is_compiled else 'not compiled'})"
+
     with dynamo.local(nodes=3, durability="memory", auth=True, r=3) as ring:
         text = report(f"{ring.url}&w=1")
         assert "Ring: N=3, R=3, W=1, durability memory." in text
-        build = f"{dynamo.__version__} ({'compiled' if sources.compiled() else 'not compiled'})"
-        assert f"Build: nodes {build}; client {build}." in text
+        # In `.ci/compiled`, new processes such as nodes are compiled, but pytest is not.
+        version = subprocess.check_output([sys.executable, "-m", "dynamo", "version"], text=True)
+        nodes, client = build("-compiled" in version), build(sources.compiled())
+        assert f"Build: nodes {nodes}; client {client}." in text
         key = tmp_path / "load.key"
         run_text(capsys, "keys", "new", "load", "--allow=write,delete", f"--out={key}",
                  f"--url={ring.url}")  # fmt: skip
