@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from difflib import get_close_matches
 
 from dynamo.admin import suggest
 from dynamo.admin.changes import DISCOVERY_S, ContactNode, choose_contact, send_change
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused, Unhealthy
 from dynamo.admin.progress import wait_until
 from dynamo.client.drivers.sockets import key_path, read_key
@@ -88,6 +89,7 @@ def register_key(
     name: str,
     public: str,
     grants: list[list[str]] | None,
+    warn: Callable[[Risk], None],
     keeps_old: bool = False,
 ) -> reports.AccessKey:
     """Register a public key. Without `grants`, it becomes the second key of an existing name.
@@ -107,23 +109,31 @@ def register_key(
             f"{contact.name} would revoke the older key of {name}: first upgrade it to 0.9.0",
             code="old_version",
         ) from None
-    _await_key(connection, nodes, public)
+    if missing := _await_key(connection, nodes, public):
+        effect = f"the new key of {name} has not reached {join_words(missing)}"
+        warn(Risk(effect, f"Do not use it until this succeeds: {suggest.command('health')}"))
     return access_key
 
 
-def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public: str) -> None:
-    """Wait until those of the nodes that respond accept a public key, for up to DISCOVERY_S.
+def _await_key(connection: AdminConnection, nodes: Mapping[str, Address], public: str) -> list[str]:
+    """Wait up to DISCOVERY_S for the responding nodes to accept a key. Return those that do not.
 
     A node that restarts with a key that only it knows is rejected, and cannot gossip that key.
     """
+    missing: list[str] = []
 
     def is_accepted() -> bool:
         replies = connection.transport.status(nodes, reports.ACCESS_KEYS, connection.first_timeout)
-        lists = [reply.get("keys", []) for reply in replies.values()]
-        return all(any(public in key["publics"] for key in keys) for keys in lists)
+        missing[:] = sorted(
+            name
+            for name, reply in replies.items()
+            if not any(public in key["publics"] for key in reply.get("keys", []))
+        )
+        return not missing
 
     with suppress(AccessDenied):  # a second rotation can revoke the connection's own key
         wait_until(is_accepted, DISCOVERY_S, KEY_POLL_S)
+    return missing
 
 
 def revoke_key(connection: AdminConnection, name: str, only_old: bool) -> reports.AccessKey:

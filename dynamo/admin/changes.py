@@ -142,7 +142,7 @@ def is_key_rejected(name: str, view: reports.Members) -> bool:
 
 
 def await_lockouts(connection: AdminConnection, contact: ContactNode) -> ContactNode:
-    """Wait until the contact no longer considers a member up whose access key the ring rejects.
+    """Wait until the contact has detected the failure of each member whose key is rejected.
 
     `status` shows such a member as down before the contact's probes of it have failed. Until then,
     the contact would refuse to remove it, and expect it to hand over its data to a replacement.

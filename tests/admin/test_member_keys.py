@@ -8,6 +8,8 @@ import pytest
 
 from dynamo import admin
 from dynamo.admin.progress import wait_until
+from dynamo.admin.transport import AdminTransport
+from dynamo.core.base import reports
 from tests.support.operator_ring import remove_from_url, run, succeed
 from tests.support.secure_ring import ring as ring
 
@@ -57,7 +59,23 @@ def test_the_other_members_accept_a_new_key_as_soon_as_the_rotation_returns(ring
     ring.start("n1", "n2", "n3")
     ring.await_health()
     # A node delays the gossip of a change that closely follows another.
-    succeed("keys new shop --allow read", "keys rotate n1")
+    assert not succeed("keys new shop --allow read", "keys rotate n1").err
     ring.kill("n1")
     keys = {key["name"]: key for key in json.loads(succeed("keys list --json").out)["keys"]}
     assert json.loads(Path("n1.new.key").read_text())["public"] in keys["n1"]["publics"]
+
+
+@pytest.mark.parametrize("option", ["", "--json"])
+def test_a_rotation_names_a_member_that_the_key_has_not_reached(ring, monkeypatch, option):
+    ring.start("n1", "n2", "n3")
+    ring.await_health()
+    outdated, status = json.loads(succeed("keys list --json").out), AdminTransport.status
+
+    def status_with_outdated_n3(transport, nodes, what, *arguments):
+        replies = status(transport, nodes, what, *arguments)
+        is_outdated = what == reports.ACCESS_KEYS and "n3" in replies
+        return replies | {"n3": outdated} if is_outdated else replies
+
+    monkeypatch.setattr(AdminTransport, "status", status_with_outdated_n3)
+    assert "the new key of n1 has not reached n3" in succeed(f"keys rotate n1 {option}").err
+    assert Path("n1.new.key").exists()

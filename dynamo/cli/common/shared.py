@@ -156,15 +156,19 @@ class Shell:
         print(question, end="", file=sys.stderr, flush=True)
         return sys.stdin.readline().strip() == word
 
+    def warn(self, risk: Risk) -> None:
+        """Print a warning to stderr, also if --json was given."""
+        if self.json:
+            warning = {"warning": risk.effect, "try": risk.way_back}
+            print(show.json_line(warning, sys.stderr), file=sys.stderr, flush=True)
+        self.notify(f"Warning: {escaped(str(risk))}")
+
     def accept_risk(self, risk: Risk) -> None:
         """Warn of a risk. At a terminal, raise Refused unless the user confirms it."""
         from dynamo.cli.common.progress import hidden_bars
 
-        if self.json:
-            warning = {"warning": risk.effect, "try": risk.way_back}
-            print(show.json_line(warning, sys.stderr), file=sys.stderr, flush=True)
         with hidden_bars():
-            self.notify(f"Warning: {escaped(str(risk))}")
+            self.warn(risk)
             if self.can_ask and not self.is_confirmed and not self.ask("yes"):
                 raise Refused("the command was cancelled", code="needs_confirmation")
 

@@ -134,7 +134,9 @@ def _create_key(
     server, other = servers if len(servers) == 2 else (own.server, own.other_server)
     write_key(path, name, pair, server, other, own.ring)
     try:
-        access_key = register_key(shell.connection, contact, name, pair.public, grants, keep_old)
+        access_key = register_key(
+            shell.connection, contact, name, pair.public, grants, shell.warn, keep_old
+        )
     except Refused:
         path.unlink()
         raise
@@ -186,7 +188,7 @@ def admit(shell: Shell, file: Path, others: tuple[Path, ...], if_needed: bool, y
     for name, public in dict(nodes).items():
         access_keys.append(
             admitted.get(name)
-            or register_key(shell.connection, contact, name, public, [["node", "", ""]])
+            or register_key(shell.connection, contact, name, public, [["node", "", ""]], shell.warn)
         )
         if not shell.json:
             when = "already" if name in admitted else "now"
