@@ -100,7 +100,8 @@ def test_node_serves_reads_restarts_and_resumes_when_another_program_fills_its_d
 
     def check_read_only() -> None:
         assert kv.get_many(list(lasting)).found == lasting
-        until(lambda: not succeeds(kv.delete, "missing"))
+        # A store can free some space when it opens, so the other program keeps filling the disk.
+        until(lambda: fill(ring.disks["n1"]) and not succeeds(kv.delete, "missing"))
         assert ring.processes["n1"].poll() is None
 
     other = fill(ring.disks["n1"])
