@@ -84,6 +84,8 @@ class Options:
     # How many sites must meet the consistency level: a count, ALL, or DEFAULT for the local one. It
     # can be set per view.
     sites: int = DEFAULT
+    # Whether a put or delete ignores its caller's earlier reads. It can be set per view.
+    plain_writes: bool = False
 
 
 # --- single values ----------------------------------------------------------------------------
@@ -237,6 +239,7 @@ _OPTIONS: dict[str, tuple[str, _Reader, Callable[[str, str], Any] | None]] = {
     "timeout": ("timeout_ms", seconds_ms, _duration_text),
     "tries": ("tries", _count, _count_text),
     "write_back": ("write_back", _maybe_flag, _flag_text),
+    "plain_writes": ("plain_writes", _flag, _flag_text),
     "bucket": ("bucket", bucket_name, None),
     "codec": ("codec", _text, _text),
     "site": ("site", _site, _site),
@@ -261,6 +264,7 @@ PER_VIEW = (
     "timeout",
     "tries",
     "write_back",
+    "plain_writes",
     "on_context_lost",
 )
 

@@ -109,6 +109,7 @@ class CachingDriver:
             values=values,
             acked=[entry.node],
             identical=entry.identical,
+            fixed_expiry=entry.fixed_expiry,
         )
         op.started_ms = op.ended_ms = at_ms
         op.done = True

@@ -41,6 +41,7 @@ class CachedResponse(msgspec.Struct, frozen=True, gc=False):
     context: bytes
     values: tuple[tuple[Any, ...], ...]
     identical: int
+    fixed_expiry: int
     node: str
     size: int
 
@@ -131,6 +132,7 @@ class ReadCache:
             response.context,
             values,
             response.identical,
+            response.fixed_expiry,
             op.coordinator,
             size,
         )

@@ -28,7 +28,8 @@ from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plai
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
-from dynamo.core.values.expiry import as_expiry_change, with_expiry
+from dynamo.core.values.expiry import has_fixed_expiry, with_expiry
+from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
 from dynamo.core.values.visible import visible_values
 
 NAMES = ("n1", "n2", "n3")
@@ -115,6 +116,7 @@ class FakeStore:
             dots=dvv.dots_of(clock, shown) if request.flags & m.WITH_DOTS else None,
             written_ms=dvv.written_ms(shown[0]) if shown else 0,
             last_write_wins=self._keeps_newest(key),
+            fixed_expiry=self._fixed_expiry(key, shown, wall_ms),
         )
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
@@ -155,14 +157,15 @@ class FakeStore:
             builder = self._maker(request, given, wall_ms)
             kind = dvv.CRDT if flags & m.UPDATE else check_plain(payload, flags)
             value = (put_id, kind, wall_ms, expires_ms, payload)
-            value = with_expiry(value, flags, clock, given, visible, default_ms)
+            is_fixed = request.expires_ms > 0
+            value = with_expiry(value, flags, clock, given, visible, default_ms, 0, is_fixed)
             if request.stamp_ms > 0 and not flags & (m.DELETE | m.UPDATE):
-                value = as_expiry_change(value, clock, request.stamp_ms)
+                value = as_rewrite(value, clock, request.stamp_ms)
             refuse_plain(value, visible)
-            if builder is None:
-                context = self._covered(mode, flags, clock, given, wall_ms)
-            elif flags & m.IF_SAME and not dvv.is_covered(clock, given):
+            if flags & m.IF_SAME and not self._meets_condition(request, clock, given, visible):
                 context = None
+            elif builder is None:
+                context = self._covered(mode, flags, clock, given, wall_ms)
             else:
                 context = builder.prepare(clock)
                 if flags & m.UPDATE:  # with one replica, nothing can renew an expired state
@@ -177,6 +180,7 @@ class FakeStore:
                 context=seal(_SECRET, key, clock),
                 values=response_values(visible),
                 identical=identical,
+                fixed_expiry=self._fixed_expiry(key, visible, wall_ms),
             )
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)
@@ -186,6 +190,21 @@ class FakeStore:
         self.written.append(key)
         response = self._stored(key, clock, w, context, put_id, wall_ms)
         return replace(response, values=response_values([value])) if flags & m.EDIT else response
+
+    def _meets_condition(
+        self, request: m.Put, clock: dvv.Clock, given: dvv.Context, visible: list[dvv.Value]
+    ) -> bool:
+        """Whether a put with IF_SAME may be stored."""
+        has_siblings = request.mode == m.CAUSAL and not self._keeps_newest(request.key)
+        if has_siblings and may_add_sibling(request, clock, given):
+            return True
+        if request.stamp_ms and revives_expired_value(request, clock, given, visible):
+            return False
+        return dvv.is_covered(clock, given)
+
+    def _fixed_expiry(self, key: bytes, visible: list[dvv.Value], wall_ms: int) -> int:
+        default_ms = buckets.properties_of(self._properties, key).ttl_ms
+        return int(has_fixed_expiry(visible, default_ms, wall_ms))
 
     def _stored(
         self,
@@ -208,6 +227,8 @@ class FakeStore:
             stand_ins=[],
             own=b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
             stamp_ms=live[0][dvv.STAMP_MS] if live and alone else 0,
+            put_ids=None if alone else [value[dvv.PUT_ID] for value in live],
+            fixed_expiry=0 if alone else self._fixed_expiry(key, live, wall_ms),
         )
 
     def _next_id(self) -> bytes:

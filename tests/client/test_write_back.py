@@ -132,7 +132,8 @@ def test_a_write_back_is_repeated_only_if_many_of_its_siblings_remain(remaining)
     conflict = m.Conflict(1, b"newer", stored(*values[:remaining], *range(100, 120)))
     repeated = [put_ok(b"merged")] if remaining == MANY_SIBLINGS else []
     assert client.get(get_ok(b"read", *values), conflict, *repeated) == 19
-    assert client.last == (m.CAUSAL if repeated else m.AUTO, b"read", 19)
+    # The repeated put merges only the siblings that remain.
+    assert client.last == ((m.CAUSAL, b"read", 7) if repeated else (m.AUTO, b"read", 19))
 
 
 def test_a_write_back_is_repeated_for_a_node_that_ignores_its_context():

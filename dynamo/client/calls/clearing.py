@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, Key, Progress, batch
 from dynamo.client.calls.call_context import CallContext
-from dynamo.client.calls.conditional import Target, overtaken, own_context, put_if_same
+from dynamo.client.calls.conditional import Target, covers_values, overtaken, put_if_same
 from dynamo.client.calls.overwrite import next_round, overwrite
-from dynamo.client.calls.responses import response_of
+from dynamo.client.calls.responses import own_context, response_of
 from dynamo.client.calls.scan import ScannedKey, with_pr
 from dynamo.client.errors import ConfigurationError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
@@ -108,7 +108,8 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
         # A retried put may have a second copy, with another timestamp, that hides the scanned one.
         if not any(value[m.VALUE_PAYLOAD] in payloads for value in latest.values):
             return maybe_applied and not latest.values
-        if all(old):
+        # On a busy key, a later put of the same bytes can also have the same timestamp.
+        if all(old) and (latest.dots is None or covers_values(scanned.response.context, latest)):
             op = yield from put_if_same(calls, target, b"", latest.context, None)
         else:  # there is another value, which the scan's context does not cover
             op = calls.put_op(full, target.until, params, scanned.response.context)
@@ -120,7 +121,7 @@ def delete_scanned(calls: CallContext, scanned: ScannedKey) -> Flow[bool]:
             payloads, maybe_applied = [], True  # the next read shows whether it was such a copy
         maybe_applied |= op.maybe_applied
         if op.error is None:
-            op = with_pr(calls.get_op(full, calls.deadline_ms()), scanned.pr)
+            op = with_pr(calls.get_op(full, calls.deadline_ms(), flags=m.WITH_DOTS), scanned.pr)
             yield op
             latest = op.response or latest
         if op.error is not None and not getattr(op.error, "retryable", False):

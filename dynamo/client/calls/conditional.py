@@ -23,7 +23,7 @@ from dynamo.client.calls import deleting, writing
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.overwrite import is_last_round, next_round
-from dynamo.client.calls.responses import left_ms, response_of
+from dynamo.client.calls.responses import left_ms, own_context, response_of
 from dynamo.client.calls.results import Entry, Written, etag_of, etag_of_payload, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.errors import (
@@ -71,7 +71,10 @@ def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bo
         # It has replaced no value, so the next write may replace it even if it has siblings.
         seen = contexts.get(op.key, op.ended_ms)
         is_read = seen is not None and seen.is_read
+        own_puts = contexts.own_puts(op.key) if is_read else None
         writing.record_write(calls, key, op.key, op, response_of(op), contexts, is_read)
+        if own_puts is not None:
+            contexts.record_own_put(op.key, own_puts, b"", own_context(op))
     return op is not None
 
 
@@ -135,7 +138,7 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
 
     def is_own() -> bool:
         seen = contexts.get(full, calls.clock.now_ms())
-        return seen is not None and _covers_values(seen.context, reads[-1])
+        return seen is not None and covers_values(seen.context, reads[-1])
 
     def current(read: m.GetOk) -> PutParams | None:
         reads[:] = [read]
@@ -145,7 +148,7 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
         payload = values[0][m.VALUE_PAYLOAD]
         if len(values) > 1:
             merge = calls.merge_function()
-            merged = writing.single_value(calls, key, values, read.context, merge, None, False)
+            merged = writing.single_value(calls, key, read, merge, None, False)
             payload = bytes(calls.coder.encode(key, merged))
         return as_expiry_change(structs.replace(params, payload=payload), read)
 
@@ -161,18 +164,18 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
             writing.record_resent(calls, op, op.response, contexts)
     else:  # the read has missed a version that the caller's context must still cover
         contexts.wrote(full, own)
-        calls.callers.shared.record_unknown_outcome(full, contexts, op.params.payload)
+        calls.callers.shared.record_unknown_outcome(full, contexts, op.params.payload, op.put_id)
     if not params.ttl_ms:
         yield from _check_no_expiry(calls, key, target, own)
     return True
 
 
 def as_expiry_change(params: PutParams, read: m.GetOk) -> PutParams:
-    """Return a put that is no newer than the value that was read (see `core.values.expiry`)."""
+    """Return a put that is no newer than the value that was read (see `core.values.rewrites`)."""
     return structs.replace(params, stamp_ms=read.written_ms or read.values[0][m.VALUE_STAMP_MS])
 
 
-def _covers_values(context: bytes, read: m.GetOk) -> bool:
+def covers_values(context: bytes, read: m.GetOk) -> bool:
     """Whether a write with this context would replace every value that a read has returned.
 
     The read's own context also covers hidden versions: tombstones, expired values, and the second
@@ -210,13 +213,9 @@ def time_left(calls: CallContext, key: Key, options: ReadArgs) -> Flow[float | N
     if expires_at is None:
         return None
     # The local clock may be wrong, so stay within the time to live that the value was given.
-    return max(0, min(round(expires_at * 1000) - calls.clock.wall_ms(), left_ms(values))) / 1000
-
-
-def own_context(op: Op) -> bytes:
-    """Return a context that covers an acknowledged write, but none of its siblings."""
-    response: m.PutOk = op.response
-    return (response.own or op.context) if response.values else response.context
+    remaining_ms = max(0, round(expires_at * 1000) - calls.clock.wall_ms())
+    is_stamped_late = values[0][m.VALUE_STAMP_MS] >= expires_at * 1000  # so the TTL is unknown
+    return (remaining_ms if is_stamped_late else min(remaining_ms, left_ms(values))) / 1000
 
 
 def put_if_same(
@@ -231,7 +230,9 @@ def put_if_same(
     op = calls.put_op(target.full, target.until, params, context, m.AUTO)
     op.ticket = ticket
     yield op
-    if isinstance(op.response, m.Conflict) and op.response.context == context:
+    conflict = op.response if isinstance(op.response, m.Conflict) else None
+    is_expired = conflict is not None and params.stamp_ms and payload and not conflict.values
+    if conflict is not None and conflict.context == context and not is_expired:
         # A 0.1.0 node ignores the context and reports a conflict although nothing has changed.
         op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
         yield op

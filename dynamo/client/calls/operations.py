@@ -85,11 +85,11 @@ def get(
     chosen = calls.merge_function(merge)
     if isinstance(siblings, Identical) and chosen is merges.raise_:
         return siblings[0]  # no write-back: another client's merge function may count them
-    merged = writing.merge_siblings(calls, key, siblings, context, chosen, Expiry.of(values))
+    merged = writing.merge_siblings(calls, key, siblings, response, chosen)
     option = calls.options.write_back
-    # After a degraded read, it would give an outdated value the newest timestamp.
+    # After a degraded read, older nodes would give an outdated value the newest timestamp.
     if (merge is None if option is None else option) and not response.degraded:
-        yield from write_back(calls, key, full, until, response, merged)
+        yield from write_back(calls, key, full, until, response, merged, chosen)
     return merged
 
 
@@ -137,7 +137,7 @@ def entry_of(calls: CallContext, key: Key, began: int, op: Op, kind: type[E]) ->
 
     def conflict() -> ConflictError:
         hint = writing.conflict_hint(calls, siblings, None if kind is Entry else merges.raise_)
-        return writing.conflict_error(calls, key, siblings, context, Expiry.of(values), False, hint)
+        return writing.conflict_error(calls, key, siblings, response, False, hint)
 
     return kind(
         key,
@@ -165,8 +165,7 @@ def listed_entry(calls: CallContext, scanned: ScannedKey) -> LiveEntry[Any]:
     entry = scanned_entry(calls, scanned, LiveEntry)
     if len(entry.siblings) > 1 and (merge := calls.merge_function()) is not merges.raise_:
         # This decodes the siblings again, in case the function changes its arguments.
-        response = response_of(scanned.op)
-        arguments = calls, entry.key, response.values, response.context, merge, None, False
+        arguments = calls, entry.key, response_of(scanned.op), merge, None, False
         entry._merge = cache(partial(writing.single_value, *arguments))
     return entry
 
@@ -218,7 +217,7 @@ def put_keeping_expiry(
     params = calls.put_params(options, calls.coder.encode(key, value))
     op = calls.get_op(full, until, flags=calls.availability if etag is None else 0)
     yield op
-    params = writing.with_expiry(params, Expiry.of(calls.read_before_write(op).values))
+    params = writing.with_expiry(params, Expiry.of(calls.read_before_write(op)))
     if etag is not None:
         return (yield from conditional.replace(calls, key, etag, context, params, None))
     return (yield from writing.put(calls, key, full, value, context, params, until))

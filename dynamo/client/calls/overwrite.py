@@ -30,7 +30,6 @@ nothing has changed.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -41,9 +40,9 @@ from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.crdt import CRDT_TAG
 
-# Takes siblings, their context, and whether the put may already have been stored. Returns their
-# replacement, or None to keep them.
-Absorb = Callable[[list[Any], bytes, bool], bytes | None]
+# Takes a CONFLICT, and whether the put may already have been stored. Returns the replacement of its
+# siblings, or None to keep them.
+Absorb = Callable[[m.Conflict, bool], bytes | None]
 
 LAST_SHARE = 4  # the last quarter of the timeout is reserved for finishing the call
 
@@ -74,7 +73,7 @@ def continue_overwrite(op: Op, absorb: Absorb) -> Flow[Op]:
         mode = m.CAUSAL if is_known or is_last_round(op, began_ms) else m.AUTO
         payload: bytes | None = op.params.payload
         if merged or len(values) > 1:
-            payload = absorb(values, context, op.maybe_applied)
+            payload = absorb(replace(op.response, values=values), op.maybe_applied)
             merged = payload is not None and not flags & m.DELETE
             if payload is None and op.response.identical:
                 payload = op.params.payload  # replace them like a single value

@@ -15,6 +15,8 @@ from dynamo.core.values import crdt, packed
 
 R = TypeVar("R")
 
+ValuesResponse = m.GetOk | m.Conflict | m.PutOk
+
 _WITH_VALUES = frozenset(kind for kind in m.NUMBERS if issubclass(kind, m.WithValues))
 
 
@@ -38,6 +40,12 @@ def response_of(op: Op) -> Any:
     return response
 
 
+def own_context(op: Op) -> bytes:
+    """Return a context that covers an acknowledged write, but none of its siblings."""
+    response: m.PutOk = op.response
+    return (response.own or op.context) if response.values else response.context
+
+
 def with_degraded(flow: Generator[Op, Op, R]) -> Generator[Op, Op, tuple[R, bool]]:
     """Run a flow, and return its result and whether any of its operations lacked a quorum."""
     degraded = False
@@ -55,22 +63,26 @@ def left_ms(values: list[Any]) -> int:
     """Return the longest original TTL of these values in ms, or 0 if any never expires."""
     if any(len(value) <= m.VALUE_EXPIRES_MS for value in values):
         return 0
-    return int(
-        max((value[m.VALUE_EXPIRES_MS] - value[m.VALUE_STAMP_MS] for value in values), default=0)
-    )
+    # A timestamp that is ahead of the clock can be later than the expiry.
+    ttls = (max(1, value[m.VALUE_EXPIRES_MS] - value[m.VALUE_STAMP_MS]) for value in values)
+    return int(max(ttls, default=0))
 
 
 class Expiry(NamedTuple):
-    """The flags and TTL with which a put keeps the expiry of the values that it replaces."""
+    """The fields with which a put keeps the expiry of the values that it replaces."""
 
     flags: int = 0
     ttl_ms: int = 0
+    expires_ms: int = 0  # 0 if the node decides, because it may renew a default TTL
 
     @classmethod
-    def of(cls, values: list[Any]) -> Expiry:
+    def of(cls, response: ValuesResponse) -> Expiry:
         """If any value is permanent, so is the result. A new key gets the bucket's default."""
-        ttl_ms = left_ms(values)
-        return cls(m.KEEP_TTL if ttl_ms else m.NO_TTL, ttl_ms) if values else cls()
+        values = response.values
+        if not (ttl_ms := left_ms(values)):
+            return cls(m.NO_TTL if values else 0)
+        expires_ms = max(value[m.VALUE_EXPIRES_MS] for value in values)
+        return cls(m.KEEP_TTL, ttl_ms, expires_ms if response.fixed_expiry else 0)
 
 
 def _merged(siblings: list[Any]) -> list[Any]:

@@ -129,7 +129,12 @@ def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
     page, names = lists[0].page, [listing.name for listing in lists]
     op = Op(m.Get, full, page.deadline_ms)
     op.response = m.GetOk(
-        req=0, context=row.context, values=row.values, acked=names, identical=row.identical
+        req=0,
+        context=row.context,
+        values=row.values,
+        acked=names,
+        identical=row.identical,
+        fixed_expiry=row.fixed_expiry,
     )
     op.started_ms, op.ended_ms = page.started_ms, page.ended_ms
     op.done, op.coordinator, op.asked = True, page.coordinator, page.asked

@@ -5,7 +5,11 @@ other, and later readers would merge them again, without end. A rejected put cha
 caller's next write is still based on its read, because it has not seen the values in the CONFLICT.
 
 Frequent writers would make every conditional put fail, while their siblings accumulate. A rejected
-put is therefore repeated without the condition if many of the siblings that it replaces remain.
+put is therefore repeated if many of the siblings remain. It then replaces only those, and becomes a
+sibling of the newer values.
+
+The merged value is never newer than what it merges, and does not undo a delete (see
+`core.values.rewrites`).
 
 Each site has its own coordinator, so each accepts one merged value. These siblings are equal, and
 the sites would keep merging them at the same time. All sites but the first therefore wait.
@@ -15,11 +19,16 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from dynamo.client.calls import writing
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext
+from dynamo.client.calls.conditional import as_expiry_change
+from dynamo.client.calls.merging import call_merge
 from dynamo.client.calls.overwrite import next_round
 from dynamo.client.calls.responses import Expiry, response_of
+from dynamo.client.merge import Merge
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
 
@@ -28,18 +37,16 @@ SITE_DELAY_MS = 2_000  # for each site that precedes the client's; longer than a
 
 
 def write_back(
-    calls: CallContext, key: Key, full: bytes, until: int, read: m.GetOk, merged: Any
+    calls: CallContext, key: Key, full: bytes, until: int, read: m.GetOk, merged: Any, merge: Merge
 ) -> Flow[None]:
     """Store the merged value of a read, unless the key has changed. A failure raises nothing."""
     payload, contexts = calls.coder.encode(key, merged), calls.context_cache()
     if _is_left_to_another_site(calls, read, payload):
         return
-    params = calls.put_params(payload=payload, flags=m.IF_SAME)
-    params = writing.with_expiry(params, Expiry.of(read.values))
-    op = calls.put_op(full, until, params, read.context, m.AUTO)
+    op = _put_op(calls, full, until, read, payload, m.AUTO)
     yield op
-    if type(op.response) is m.Conflict and _must_repeat(op, read):
-        op = next_round(op, read.context, m.CAUSAL, op.flags & ~m.IF_SAME)
+    if type(op.response) is m.Conflict and (repeat := _repeat_op(calls, key, op, read, merge)):
+        op = repeat
         yield op
     if type(op.response) is m.PutOk:
         writing.record_write(calls, key, full, op, response_of(op), contexts)
@@ -47,11 +54,32 @@ def write_back(
         writing.record_unknown_outcome(calls, op, contexts)
 
 
-def _must_repeat(rejected: Op, read: m.GetOk) -> bool:
+def _put_op(
+    calls: CallContext, full: bytes, until: int, read: m.GetOk, payload: bytes, mode: int
+) -> Op:
+    params = calls.put_params(payload=payload, flags=m.IF_SAME)
+    params = as_expiry_change(writing.with_expiry(params, Expiry.of(read)), read)
+    return calls.put_op(full, until, params, read.context, mode)
+
+
+def _repeat_op(
+    calls: CallContext, key: Key, rejected: Op, read: m.GetOk, merge: Merge
+) -> Op | None:
+    """Return the put that follows a CONFLICT, if there is one."""
     conflict: m.Conflict = rejected.response
-    if conflict.context == read.context:
-        return True  # a 0.1.0 node reports a conflict although nothing has changed
-    return sum(value in conflict.values for value in read.values) >= MANY_SIBLINGS
+    if conflict.context == read.context:  # a 0.1.0 node says so although nothing has changed
+        return next_round(rejected, read.context, m.CAUSAL, rejected.flags & ~m.IF_SAME)
+    remaining = [value for value in read.values if value in conflict.values]
+    if len(remaining) < MANY_SIBLINGS:
+        return None
+    if len(remaining) == len(read.values):
+        return next_round(rejected, read.context, m.CAUSAL, rejected.flags)
+    try:  # the first result includes values that have been replaced since
+        payload = calls.coder.encode(key, call_merge(merge, calls.decode_all(key, remaining)))
+    except Exception:  # the read has succeeded, and the next one reports such an error
+        return None
+    read = replace(read, values=remaining, written_ms=0, fixed_expiry=0)
+    return _put_op(calls, rejected.key, rejected.deadline_ms, read, payload, m.CAUSAL)
 
 
 def _is_left_to_another_site(calls: CallContext, read: m.GetOk, payload: bytes) -> bool:

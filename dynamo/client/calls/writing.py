@@ -2,6 +2,7 @@
 
     the caller has not read the key        the current value; see `overwrite`
     the caller has read it                 what it read, and its own writes since
+    the option `plain_writes`              as if the caller had not read it, except in a session
     context=entry.context                  exactly what that read returned
     context=None                           nothing
     modify, pop, setdefault                only the value they read; they retry if it has changed
@@ -19,7 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client import merge as merges
-from dynamo.client.calls import deleting
+from dynamo.client.calls import deleting, own_siblings
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
 from dynamo.client.calls.merging import call_merge
@@ -29,7 +30,13 @@ from dynamo.client.calls.overwrite import (
     next_round,
     replace_missed_value,
 )
-from dynamo.client.calls.responses import Expiry, Identical, response_of
+from dynamo.client.calls.responses import (
+    Expiry,
+    Identical,
+    ValuesResponse,
+    own_context,
+    response_of,
+)
 from dynamo.client.calls.results import Written, etag_of_payload
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
@@ -51,7 +58,7 @@ from dynamo.client.unknown_fields import inherit
 from dynamo.core.base import messages as m
 from dynamo.core.base.sort_keys import SortKey
 from dynamo.core.quorum.levels import is_degradable
-from dynamo.core.values.context import peek
+from dynamo.core.values.context import peek, split
 from dynamo.core.values.crdt import covers
 
 Key = SortKey
@@ -79,9 +86,8 @@ MERGE_NOT_APPLIED = (
 )
 MERGE_UNDECIDED = "The merge function raised Undecided. Inspect .siblings and call .resolve(value)"
 
-# Takes a response's values and context. Returns the payload and flags that replace the values, or
-# None to leave them unchanged.
-Choose = Callable[[list[Any], bytes], tuple[bytes, int] | None]
+# Returns the payload and flags that replace a response's values, or None to leave them unchanged.
+Choose = Callable[[ValuesResponse], tuple[bytes, int] | None]
 
 
 def put(
@@ -102,10 +108,11 @@ def put(
         params = params.with_flags(calls.availability)
     if context is AUTO:
         is_new = contexts.updates_shared and shared.is_unknown(full)
-        seen = None if is_new else contexts.get(full, calls.clock.now_ms())
+        is_plain = is_new or (calls.options.plain_writes and calls.session is None)
+        seen = None if is_plain else contexts.get(full, calls.clock.now_ms())
         is_delete = params.flags & m.DELETE
         if seen is None or not seen.is_read or (is_delete and shared.is_partial(seen.context)):
-            is_forgotten = not is_new and contexts.has_forgotten(full)
+            is_forgotten = not is_plain and contexts.has_forgotten(full)
             if is_forgotten:  # only the caller's own last write is safe to replace silently
                 token = seen.context if seen else b""
             else:
@@ -128,8 +135,8 @@ def put(
                 op = yield from _finish_unread_delete(calls, key, op, is_forgotten)
                 response = response_of(op)
             return record_write(calls, key, full, op, response, contexts, False, params.payload)
-        mode, token = m.CAUSAL, seen.context
-    elif context is None:
+        return (yield from _put_after_read(calls, key, full, seen.context, params, until, contexts))
+    if context is None:
         mode, token = m.BLIND, b""
         seen = contexts.get(full, calls.clock.now_ms())
         if (seen is None or not seen.is_read) and not contexts.has_forgotten(full):
@@ -142,16 +149,54 @@ def put(
         )
     op = calls.put_op(full, until, params, token, mode)
     yield op
-    if op.error is not None and context is AUTO:
+    if _put_response(calls, op, contexts).values:
+        op = yield from _finish_beside_siblings(calls, key, op, contexts, False)
+    return record_write(calls, key, full, op, response_of(op), contexts, mode != m.BLIND)
+
+
+def _put_after_read(
+    calls: CallContext,
+    key: Key,
+    full: bytes,
+    basis: bytes,
+    params: PutParams,
+    until: int,
+    contexts: ContextCache,
+) -> Flow[Written]:
+    """Replace what the caller has read, and its own writes since."""
+    own_puts = contexts.own_puts(full)
+    op = calls.put_op(full, until, params, own_puts.context_for(basis) if own_puts else basis)
+    yield op
+    if op.error is not None:
+        if own_puts and isinstance(op.error, BadContext) and len(split(op.context)) > 1:
+            own_puts.can_join = False
+            op = next_round(op, own_puts.context_for(basis), m.CAUSAL, op.flags)
+            yield op
         op = yield from _with_new_seal(calls, op)
-    response = _put_response(calls, op, contexts)
-    if response.values and mode != m.BLIND and _are_own(calls, op, contexts, context is AUTO):
-        op = yield from _replace_own(calls, op, params, contexts)
+    response, sent = _put_response(calls, op, contexts), op.context
+    if response.values:
+        op = yield from _finish_beside_siblings(calls, key, op, contexts, True)
         response = response_of(op)
-    if response.values and params.flags & m.DELETE:
+    written = record_write(calls, key, full, op, response, contexts)
+    if own_puts:
+        contexts.record_own_put(full, own_puts, sent, own_context(op))
+    return written
+
+
+def _finish_beside_siblings(
+    calls: CallContext, key: Key, op: Op, contexts: ContextCache, replaces_own_writes: bool
+) -> Flow[Op]:
+    """Complete an acknowledged write that has left siblings, and return its last operation."""
+    if op.mode != m.BLIND and own_siblings.are_own(calls, op, contexts, replaces_own_writes):
+        repeat = own_siblings.repeat_op(calls, op)
+        yield repeat
+        if type(repeat.response) is m.PutOk:
+            op = repeat
+        else:  # they remain siblings
+            record_unknown_outcome(calls, repeat, contexts)
+    if op.response.values and op.flags & m.DELETE:
         op = yield from deleting.remove_read_changes(calls, key, op)
-        response = response_of(op)
-    return record_write(calls, key, full, op, response, contexts, mode != m.BLIND)
+    return op
 
 
 def _with_new_seal(calls: CallContext, op: Op) -> Flow[Op]:
@@ -179,28 +224,6 @@ def _with_new_seal(calls: CallContext, op: Op) -> Flow[Op]:
     repeat = next_round(op, context, m.CAUSAL, op.flags)
     yield repeat
     return repeat
-
-
-def _are_own(calls: CallContext, op: Op, contexts: ContextCache, replaces_own_writes: bool) -> bool:
-    """Whether all siblings of an acknowledged put are earlier writes of its caller."""
-    shared, payload, values = calls.callers.shared, op.params.payload, response_of(op).values
-    if replaces_own_writes:
-        others = shared.resent.without_copies(op.key, contexts.caller, values)
-        if len(others) < len(values):
-            if [value[1] for value in others] == ([] if op.flags & m.DELETE else [payload]):
-                return True
-            values = others
-    return shared.are_own(op.key, contexts, payload, values)
-
-
-def _replace_own(calls: CallContext, op: Op, params: PutParams, contexts: ContextCache) -> Flow[Op]:
-    """Repeat an acknowledged put to replace its siblings, and return the last that succeeded."""
-    repeat = calls.put_op(op.key, op.deadline_ms, params, op.response.context)
-    yield repeat
-    if repeat.response is not None:
-        return repeat
-    record_unknown_outcome(calls, repeat, contexts)  # they remain siblings
-    return op
 
 
 def _finish_unread_delete(calls: CallContext, key: Key, op: Op, is_forgotten: bool) -> Flow[Op]:
@@ -248,12 +271,13 @@ def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[
     """Continue a put or delete that found values which its caller has not read."""
     merge, is_delete = calls.merge, op.flags & m.DELETE
 
-    def absorb(values: list[Any], context: bytes, maybe_applied: bool) -> bytes | None:
+    def absorb(conflict: m.Conflict, maybe_applied: bool) -> bytes | None:
+        values = conflict.values
         # An explicit `raise_` means that the caller resolves every conflict itself.
         if merge is merges.raise_ and not isinstance(values, Identical):
             siblings = calls.decode_all(key, values)
-            expiry, hint = Expiry.of(values), conflict_hint(calls, siblings, merge)
-            raise conflict_error(calls, key, siblings, context, expiry, maybe_applied, hint)
+            hint = conflict_hint(calls, siblings, merge)
+            raise conflict_error(calls, key, siblings, conflict, maybe_applied, hint)
         if is_delete:
             return b""
         if merge is None or merge is merges.raise_:
@@ -273,12 +297,17 @@ def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[
 
 
 def resolve(
-    calls: CallContext, key: Key, value: Any, context: Context, ttl: Seconds | None, expiry: Expiry
+    calls: CallContext, key: Key, value: Any, conflict: ValuesResponse, ttl: Seconds | None
 ) -> Flow[Written]:
-    """Replace the siblings of a conflict, keeping their `expiry` unless there is a `ttl`."""
-    params = with_expiry(
-        calls.put_params(WriteArgs(ttl=ttl), calls.coder.encode(key, value)), expiry
-    )
+    """Replace the siblings of a conflict, keeping their expiry unless there is a `ttl`.
+
+    Concurrent resolutions become siblings of each other. If each of those is resolved with the
+    value that they all have, nothing changes, so these puts are plain and read as one value.
+    """
+    payload = calls.coder.encode(key, value)
+    is_unchanged = all(sibling[m.VALUE_PAYLOAD] == payload for sibling in conflict.values)
+    params = calls.put_params(WriteArgs(ttl=ttl), payload, m.PLAIN if is_unchanged else 0)
+    params, context = with_expiry(params, Expiry.of(conflict)), Context(conflict.context)
     return put(calls, key, calls.full_key(key), value, context, params, calls.deadline_ms())
 
 
@@ -286,7 +315,8 @@ def with_expiry(params: PutParams, expiry: Expiry) -> PutParams:
     """Make a put keep an existing expiry, unless it has a TTL of its own or is a delete."""
     if params.ttl_ms or params.flags & m.DELETE:
         return params
-    return replace(params, flags=params.flags | expiry.flags, ttl_ms=expiry.ttl_ms)
+    flags, ttl_ms, expires_ms = expiry
+    return replace(params, flags=params.flags | flags, ttl_ms=ttl_ms, expires_ms=expires_ms)
 
 
 def _sent(calls: CallContext, op: Op, contexts: ContextCache) -> Flow[Any]:
@@ -304,7 +334,7 @@ def _put_response(calls: CallContext, op: Op, contexts: ContextCache) -> Any:
 def record_unknown_outcome(calls: CallContext, op: Op, contexts: ContextCache) -> None:
     """Let the caller's next write replace an unacknowledged put, in case it has been stored."""
     if op.maybe_applied:
-        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload)
+        calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload, op.put_id)
 
 
 def _release_op(op: Op) -> Op:
@@ -370,7 +400,8 @@ def record_resent(calls: CallContext, op: Op, response: m.PutOk, contexts: Conte
     payload, took_ms = op.params.payload, op.ended_ms - op.started_ms
     stamps = [value[0] for value in response.values if value[1] == payload]
     if stamp_ms := response.stamp_ms or max(stamps, default=0):
-        calls.callers.shared.resent.record(op.key, contexts.caller, payload, stamp_ms, took_ms)
+        resent = calls.callers.shared.resent
+        resent.record(op.key, contexts.caller, op.put_id, payload, stamp_ms, took_ms)
 
 
 # --- siblings -------------------------------------------------------------------------------------
@@ -379,26 +410,24 @@ def record_resent(calls: CallContext, op: Op, response: m.PutOk, contexts: Conte
 def single_value(
     calls: CallContext,
     key: Key,
-    values: list[Any],
-    context: bytes,
+    response: ValuesResponse,
     merge: Merge,
     default: Any,
     maybe_applied: bool,
 ) -> Any:
     """Decode a response's values and merge them into one."""
-    siblings = calls.decode_all(key, values)
+    siblings = calls.decode_all(key, response.values)
     if len(siblings) < 2:
         return siblings[0] if siblings else default
-    return merge_siblings(calls, key, siblings, context, merge, Expiry.of(values), maybe_applied)
+    return merge_siblings(calls, key, siblings, response, merge, maybe_applied)
 
 
 def merge_siblings(
     calls: CallContext,
     key: Key,
     siblings: list[Any],
-    context: bytes,
+    response: ValuesResponse,
     merge: Merge,
-    expiry: Expiry,
     maybe_applied: bool = False,
 ) -> Any:
     """Resolve siblings into one value, or raise ConflictError."""
@@ -408,7 +437,7 @@ def merge_siblings(
         if isinstance(siblings, Identical):
             return siblings[0]
         hint = conflict_hint(calls, siblings, merge)
-        raise conflict_error(calls, key, siblings, context, expiry, maybe_applied, hint) from None
+        raise conflict_error(calls, key, siblings, response, maybe_applied, hint) from None
     calls.driver.metrics.merges += 1
     return merged
 
@@ -417,20 +446,18 @@ def conflict_error(
     calls: CallContext,
     key: Key,
     siblings: list[Any],
-    context: bytes,
-    expiry: Expiry,
+    response: ValuesResponse,
     maybe_applied: bool,
     hint: str,
 ) -> ConflictError:
     """Count a conflict, and build the error through which the caller can resolve it."""
-    seen = Context(context)
     calls.driver.metrics.conflicts += 1
     return ConflictError(
         f"{key!r} has {len(siblings)} concurrent values",
         key=key,
         siblings=siblings,
-        context=seen,
-        resolve=lambda value, ttl: calls.driver.run(resolve(calls, key, value, seen, ttl, expiry)),
+        context=Context(response.context),
+        resolve=lambda value, ttl: calls.driver.run(resolve(calls, key, value, response, ttl)),
         hint=hint,
         maybe_applied=maybe_applied,
     )
@@ -467,10 +494,11 @@ def modify(
     chosen = calls.merge_function(merge)
     changed: list[Any] = []
 
-    def choose(values: list[Any], context: bytes) -> tuple[bytes, int]:
+    def choose(read: ValuesResponse) -> tuple[bytes, int]:
+        values = read.values
         # A function that mutates its argument must not change the caller's default.
         start = deepcopy(default) if isinstance(default, MUTABLE) else default
-        given = single_value(calls, key, values, context, chosen, start, False)
+        given = single_value(calls, key, read, chosen, start, False)
         can_change = isinstance(given, MUTABLE)
         before = calls.coder.encode(key, given) if can_change and values else b""
         changed[:] = [inherit(change(given), given)]
@@ -504,13 +532,15 @@ def modify(
     # Concurrent writes elsewhere created siblings. Merge them once: while those writes continue,
     # further puts would only create new siblings.
     op, response = with_siblings
-    context, values = response.context, response.values
-    value = single_value(calls, key, values, context, chosen, default, True)
-    params = replace(with_expiry(params, Expiry.of(values)), payload=calls.coder.encode(key, value))
-    repeat = calls.put_op(op.key, op.deadline_ms, params, context)
+    value = single_value(calls, key, response, chosen, default, True)
+    params = replace(
+        with_expiry(params, Expiry.of(response)), payload=calls.coder.encode(key, value)
+    )
+    params = params.as_rewrite(response.values[0][m.VALUE_STAMP_MS])
+    repeat = calls.put_op(op.key, op.deadline_ms, params, response.context)
     contexts = calls.context_cache()
     yield repeat
-    if repeat.response is not None:
+    if type(repeat.response) is m.PutOk:
         record_write(calls, key, op.key, repeat, repeat.response, contexts)
     else:  # the change is still stored
         record_unknown_outcome(calls, repeat, contexts)
@@ -522,12 +552,12 @@ def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:
     chosen = calls.merge_function()
     current: list[Any] = []
 
-    def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        if not values and calls.callers.shared.is_partial(context):
+    def choose(read: ValuesResponse) -> tuple[bytes, int] | None:
+        if not read.values and calls.callers.shared.is_partial(read.context):
             text = f"no replica can confirm that {key!r} has no value; nothing was done"
             raise QuorumUnavailable(text, op="delete", key=key, hint="Try again later")
-        current[:] = [single_value(calls, key, values, context, chosen, MISSING, False)]
-        return (b"", m.DELETE) if values else None
+        current[:] = [single_value(calls, key, read, chosen, MISSING, False)]
+        return (b"", m.DELETE) if read.values else None
 
     params = calls.put_params(flags=calls.conditional_availability | m.RESERVE)
     yield from read_modify_write(calls, key, choose, params, calls.deadline_ms(), False)
@@ -544,9 +574,9 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
     payload = calls.coder.encode(key, value)
     current: list[Any] = []
 
-    def choose(values: list[Any], context: bytes) -> tuple[bytes, int] | None:
-        current[:] = [single_value(calls, key, values, context, chosen, value, False)]
-        return None if values else (payload, 0)
+    def choose(read: ValuesResponse) -> tuple[bytes, int] | None:
+        current[:] = [single_value(calls, key, read, chosen, value, False)]
+        return None if read.values else (payload, 0)
 
     params = calls.put_params()
     with_siblings = yield from read_modify_write(
@@ -555,7 +585,7 @@ def setdefault(calls: CallContext, key: Key, value: Any) -> Flow[Any]:
     if with_siblings is None:
         return current[0]
     _, response = with_siblings
-    return single_value(calls, key, response.values, response.context, chosen, value, True)
+    return single_value(calls, key, response, chosen, value, True)
 
 
 def read_modify_write(
@@ -570,8 +600,8 @@ def read_modify_write(
     """Read a key and write what `choose` returns, choosing again if the key has changed.
 
     Returns the put and its response if it has siblings. With `can_merge`, a call that keeps losing
-    the race writes a sibling instead of raising Overtaken. The read may degrade if the write may,
-    and with `has_default` it needs no replica.
+    the race writes a sibling instead of raising Overtaken, except under last write wins. The read
+    may degrade if the write may, and with `has_default` it needs no replica.
     """
     full, contexts, ticket = calls.full_key(key), calls.context_cache(), QueueTicket()
     began = logical_time()
@@ -585,18 +615,20 @@ def read_modify_write(
         calls.classify_read(op)
         if read.degraded:  # looking for a quorum again would use up the remaining time
             params = params.with_flags(m.DEGRADE)
-        context, values = read.context, read.values
+        can_merge = can_merge and not read.last_write_wins
+        latest: ValuesResponse = read
         mode, rounds = m.AUTO, 0
         while True:
-            contexts.read(full, began, context, op.ended_ms)
-            chosen = choose(values, context)
+            context = latest.context
+            contexts.read(full, began, context, op.ended_ms, len(latest.values))
+            chosen = choose(latest)
             if chosen is None:
                 yield _release_op(op)
                 return None
             payload, flags = chosen
             proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
             began, rounds = logical_time(), rounds + 1
-            op = calls.put_op(full, until, with_expiry(proposed, Expiry.of(values)), context, mode)
+            op = calls.put_op(full, until, with_expiry(proposed, Expiry.of(latest)), context, mode)
             op.ticket = ticket
             response = yield from _sent(calls, op, contexts)
             if isinstance(response, m.Conflict) and response.context == context:
@@ -622,7 +654,7 @@ def read_modify_write(
                 if not can_merge:
                     raise _overtaken(op, rounds, "nothing was stored", False)
                 mode = m.CAUSAL
-            context, values = response.context, response.values
+            latest = response
     except Exception:
         if op.response is not None:
             yield _release_op(op)

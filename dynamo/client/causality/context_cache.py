@@ -13,11 +13,12 @@ round trip, so it is dropped rather than archived.
 
 Overlapping calls. One caller's calls may run concurrently, so a response can be older than the
 cache. A read that began before a put finished does not replace that put's context; otherwise the
-next write would become a sibling of the previous one.
+next write would become a sibling of the previous one. Overlapping puts are kept in `own_puts`, for
+each request or session, and together for all threads and tasks that use another one's read.
 
 Unknown outcomes. A put that got no response may have been stored, and none of the caller's contexts
-covers it. Its value is remembered. If the only siblings of the next acknowledged put are such
-values, that put is repeated to replace them. A request or session never replaces another caller's
+covers it. Its id is remembered. If the only siblings of the next acknowledged put are such
+puts, that put is repeated to replace them. A request or session never replaces another caller's
 value this way, because that caller may have repeated its put successfully in another process.
 The second copy of an acknowledged put is replaced in the same way (see `resent_puts`).
 
@@ -37,7 +38,8 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from dynamo.client.causality.archive import Archive
-from dynamo.client.causality.resent_puts import ResentPuts
+from dynamo.client.causality.own_puts import OwnPuts
+from dynamo.client.causality.resent_puts import ResentPuts, Sibling
 
 KEYS_MAX = 10_000  # per cache; older reads move to the archive
 SHARED = 0  # the caller number under which `SharedContexts` archives its keys
@@ -50,7 +52,7 @@ UNKNOWN_KEYS_MAX, UNKNOWN_PUTS_MAX, UNKNOWN_BYTES_MAX = 100, 8, 64 << 10
 logical_time: Callable[[], int] = count(1 << 16).__next__
 
 
-class CachedContext(msgspec.Struct, eq=False, gc=False, array_like=True):
+class CachedContext(msgspec.Struct, eq=False, gc=False, array_like=True, omit_defaults=True):
     """What one caller has seen of a key."""
 
     context: bytes
@@ -60,6 +62,7 @@ class CachedContext(msgspec.Struct, eq=False, gc=False, array_like=True):
     ended: int  # the `logical_time` at which the call finished
     era: int = 0  # the key's `SharedKeyState.era` when this entry was recorded
     caller: int = SHARED  # the number of the thread or task
+    is_inherited: bool = False  # `is_read` refers to the read of another thread or task
 
 
 _pack = msgspec.msgpack.Encoder().encode
@@ -77,14 +80,14 @@ def after_read(
     """Return the cache entry after a read that started at `began` and returned `context`."""
     if cached is None or not cached.by_put or began > cached.ended:
         return CachedContext(context, True, False, now_ms, logical_time(), era)
-    cached.is_read = True
+    cached.is_read, cached.is_inherited = True, False
     return cached
 
 
 class ContextCache:
     """One caller's contexts: an LRU cache of `limit` keys, whose reads overflow into `archive`."""
 
-    __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "archive")
+    __slots__ = ("_caller", "_keys", "_limit", "_lock", "_overflow", "_own_puts", "archive")
 
     updates_shared = (
         False  # whether `read` and `put` also do the work of `SharedContexts.record_context`
@@ -104,6 +107,7 @@ class ContextCache:
         self._caller = logical_time()
         self.archive = archive
         self._overflow: Archive | None = None  # `archive`, once this cache has written to it
+        self._own_puts: dict[bytes, OwnPuts] = {}  # for some of `_keys`
 
     def __len__(self) -> int:
         return len(self._keys)
@@ -147,6 +151,17 @@ class ContextCache:
             is_read = is_read or (cached is not None and cached.is_read)
             self._keep(key, CachedContext(context, is_read, True, now_ms, logical_time()))
 
+    def own_puts(self, key: bytes) -> OwnPuts | None:
+        """Return the other puts that this caller's put replaces, or None if there can be none."""
+        with self._lock:
+            if key in self._keys and key not in self._own_puts:
+                self._own_puts[key] = OwnPuts(self._lock)
+            return self._own_puts.get(key)
+
+    def record_own_put(self, key: bytes, puts: OwnPuts, sent: bytes, context: bytes) -> None:
+        """Add a put that `put` has just recorded to the result of `own_puts`."""
+        puts.record(sent, context)
+
     def wrote(self, key: bytes, context: bytes) -> None:
         """Record an acknowledged put whose siblings the caller has not read."""
 
@@ -161,6 +176,7 @@ class ContextCache:
 
     def _drop(self, key: bytes) -> None:
         self._keys.pop(key, None)
+        self._own_puts.pop(key, None)
         if self._overflow is not None:
             self._overflow.put(self._caller, key, b"")
 
@@ -173,19 +189,21 @@ class ContextCache:
             if evicted.is_read and self.archive is not None:
                 self._overflow = self.archive
                 self.archive.put(self._caller, oldest, _pack(evicted))
+            self._own_puts.pop(oldest, None)
             keys.pop(oldest, None)  # last, because `get` takes no lock
 
 
 class SharedKeyState:
     """The state of one key that all threads and tasks share."""
 
-    __slots__ = ("era", "is_read", "last_context", "latest")
+    __slots__ = ("era", "is_read", "last_context", "latest", "own_puts")
 
     def __init__(self, archived: CachedContext | None = None) -> None:
         self.era = logical_time() if archived is None else archived.era  # other eras are obsolete
         self.latest = archived  # the entry of the caller that used the key last
         self.is_read = archived is not None  # by any caller
         self.last_context = b""  # the latest context if it covered at most one value, else b""
+        self.own_puts: OwnPuts | None = None  # of the callers that have not read the key
 
 
 class SharedContexts:
@@ -211,8 +229,9 @@ class SharedContexts:
         self, lock: AbstractContextManager[Any], limit: int = KEYS_MAX, own_ms: int = OWN_CONTEXT_MS
     ) -> None:
         self._keys: OrderedDict[bytes, SharedKeyState] = OrderedDict()
-        # Full key -> the scope and payload of each put that may have been stored.
-        self.unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes], ...]] = OrderedDict()
+        # Full key -> the scope, id and payload of each put that may have been stored.
+        self.unknown_outcomes: OrderedDict[bytes, tuple[tuple[int, bytes, bytes], ...]]
+        self.unknown_outcomes = OrderedDict()
         self._is_evicting = False  # a key may be in neither the cache nor the archive
         self.partial: OrderedDict[bytes, None] = OrderedDict()  # contexts; each names its key
         self.limit = limit  # also for the cache of each thread, task and request
@@ -287,12 +306,14 @@ class SharedContexts:
             with self._lock:
                 self.partial.pop(context, None)
 
-    def record_unknown_outcome(self, key: bytes, caller: ContextCache, payload: bytes) -> None:
-        """Remember the value of a put whose outcome is unknown."""
+    def record_unknown_outcome(
+        self, key: bytes, caller: ContextCache, payload: bytes, put_id: bytes
+    ) -> None:
+        """Remember a put whose outcome is unknown."""
         if len(payload) > UNKNOWN_BYTES_MAX:
             return
         with self._lock:
-            outcomes = (*self.unknown_outcomes.get(key, ()), (caller.scope(), payload))
+            outcomes = (*self.unknown_outcomes.get(key, ()), (caller.scope(), put_id, payload))
             self.unknown_outcomes[key] = outcomes[-UNKNOWN_PUTS_MAX:]
             while len(self.unknown_outcomes) > UNKNOWN_KEYS_MAX:
                 self.unknown_outcomes.popitem(last=False)
@@ -302,13 +323,14 @@ class SharedContexts:
         with self._lock:
             self.unknown_outcomes.pop(key, None)
 
-    def are_own(self, key: bytes, caller: ContextCache, payload: bytes, values: list[Any]) -> bool:
-        """Return whether each value is `payload`, or one of this caller's unknown outcomes."""
-        outcomes = self.unknown_outcomes.get(key)
-        if outcomes is None:
-            return False
-        own = [payload, *(sent for scope, sent in outcomes if scope == caller.scope())]
-        return all(held in own for _, held, *_ in values)
+    def are_own(self, key: bytes, caller: ContextCache, values: list[Sibling]) -> bool:
+        """Return whether each value is a different one of this caller's unknown outcomes."""
+        others = values[:]
+        for scope, put_id, payload in self.unknown_outcomes.get(key, ()):
+            matches = [value for value in others if value.is_from(put_id, payload)]
+            if matches and scope == caller.scope():
+                others.remove(matches[0])
+        return not others
 
 
 class CallerContexts(ContextCache):
@@ -395,9 +417,10 @@ class CallerContexts(ContextCache):
         shared = self._shared_contexts
         with shared._lock:
             known = shared._of(key)
-            if not is_read and known.latest is not None and (cached := self._own(key, known)):
-                is_read = cached.is_read
             seen = CachedContext(context, is_read, True, now_ms, logical_time(), known.era)
+            if not is_read and known.latest is not None and (cached := self._own(key, known)):
+                is_read = seen.is_read = cached.is_read
+                seen.is_inherited = cached.is_inherited
             shared.put_ended = seen.ended
             self._record(key, known, seen)
             if is_read:
@@ -405,6 +428,24 @@ class CallerContexts(ContextCache):
             known.last_context = context if values < 2 else b""
         if len(self._seen) > self._seen_max:
             self._evict(now_ms)
+
+    def own_puts(self, key: bytes) -> OwnPuts | None:
+        """See `ContextCache.own_puts`. The puts of one thread or task do not overlap."""
+        shared = self._shared_contexts
+        with shared._lock:
+            known = shared._of(key)
+            own = self._own(key, known)
+            if own is not None and own.is_read and not own.is_inherited:
+                return None
+            if known.own_puts is None:
+                known.own_puts = OwnPuts(shared._lock)
+            return known.own_puts
+
+    def record_own_put(self, key: bytes, puts: OwnPuts, sent: bytes, context: bytes) -> None:
+        """See `ContextCache.record_own_put`."""
+        puts.record(sent, context)
+        if (own := self._seen.get(key)) is not None:
+            own.is_inherited = True
 
     def updated(self, key: bytes, context: bytes) -> None:
         """See `ContextCache.updated`."""

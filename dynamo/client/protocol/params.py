@@ -59,6 +59,10 @@ class PutParams(Params, frozen=True):
         """Return a copy that also has these flags."""
         return replace(self, flags=self.flags | flags)
 
+    def as_rewrite(self, stamp_ms: int) -> PutParams:
+        """Return a copy that stands for the value with this time (see `core.values.rewrites`)."""
+        return replace(self, flags=self.flags & ~m.RESERVE | m.IF_SAME, stamp_ms=stamp_ms)
+
 
 class RingParams(Params, frozen=True):
     """See `messages.Ring`."""

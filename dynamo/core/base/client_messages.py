@@ -51,7 +51,9 @@ EXPLAIN = 32  # report which nodes were asked, and when; ignored by nodes that l
 # PUT: the client has not read the existing siblings. With AUTO, it replaces only values written the
 # same way. With CAUSAL, it replaces what its context covers and is a sibling of the rest.
 UNREAD = 64
-IF_SAME = 128  # PUT with AUTO: respond with CONFLICT even under last write wins
+# PUT: respond with CONFLICT even under last write wins. With CAUSAL, other values may remain as
+# siblings (see `rewrites`); nodes before 0.10.0 then ignore it.
+IF_SAME = 128
 KEEP_TTL = 256  # PUT: inherit the replaced values' expiry; use ttl_ms if one of them has none
 # GET: the client itself queries R replicas. A replica that counts toward R responds with only its
 # own data (see `GetOk.part`). BRIEF omits the values and context.
@@ -151,8 +153,9 @@ class Put(Request, tag=1):
     # An exact Unix time that overrides a nonzero `ttl_ms`. Nodes before 0.4.0 ignore it.
     expires_ms: int = 0
     # For a delete in a last-write-wins bucket: the timestamp of the version that it removes, so
-    # that later writes win. Nodes before 0.5.0 ignore it. For a put that only changes the expiry:
-    # the `GetOk.written_ms` of its read. Nodes before 0.8.0 ignore that.
+    # that later writes win. Nodes before 0.5.0 ignore it. For a put that only changes the expiry
+    # or merges siblings: the time of the newest value that it has read (see `rewrites`). Nodes
+    # before 0.8.0 ignore that.
     stamp_ms: int = 0
     reservation: int = 0  # from the `Conflict` that ended the previous round
     sites: int = 0  # the sites that must meet W, including the local one. Ignored before 0.5.0
@@ -299,6 +302,8 @@ class PutOk(WithValues, tag=16):
     behind: int = 0  # 1: its coordinator had missed the other `values` (`forks`); 0 before 0.7.0
     # With OMIT_REPEATED, if payloads are equal: for each value, the first that has its payload.
     sources: list[int] | None = None
+    put_ids: list[bytes] | None = None  # of the `values` of an ordinary put; None before 0.10.0
+    fixed_expiry: int = 0  # as in `GetOk`
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 
@@ -319,6 +324,7 @@ class GetOk(WithValues, tag=17):
     dots: list[dict[bytes, int]] | None = None  # of each value, with WITH_DOTS (`dvv.dots_of`)
     written_ms: int = 0  # of the first value (`dvv.written_ms`); 0 before 0.8.0
     last_write_wins: bool | None = None  # the mode of the key's bucket; None before 0.8.0
+    fixed_expiry: int = 0  # 1: a rewrite keeps the values' latest expiry time; 0 before 0.10.0
 
 
 class Conflict(WithValues, tag=18):
@@ -329,6 +335,7 @@ class Conflict(WithValues, tag=18):
 
     identical: int = 0  # as in `GetOk`
     reservation: int = 0  # with RESERVE: to be sent with the next round
+    fixed_expiry: int = 0  # as in `GetOk`
 
 
 class Failed(Answer, tag=19):
@@ -385,6 +392,7 @@ class ScanRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     context: bytes
     values: list[Any]
     identical: int
+    fixed_expiry: int = 0  # only for siblings
 
 
 class ScanIs(Answer, tag=22):

@@ -345,7 +345,7 @@ class Batches:
         for (client, request, _), storage_key, partition, local, record, clock, context in selected:
             value, replaced = (request.put_id, flags, stamp_ms, expires_ms, request.value), context
             if clock and batch.last_write_wins:
-                update = LastWritePut(context, first=True)
+                update = LastWritePut(context, True, self._writes.increments, storage_key)
                 replaced = update.prepare(clock)
                 value = update.build(value, b"", 0)
             stored = prepare_put(partition, storage_key, clock, replaced, value, None, False)

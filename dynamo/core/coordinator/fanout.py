@@ -49,6 +49,7 @@ Source: Dynamo §4.5-4.6.
 from __future__ import annotations
 
 from collections import deque
+from operator import itemgetter
 
 from msgspec.structs import replace
 
@@ -655,6 +656,9 @@ class Fanout:
             stamp_ms=visible[0][dvv.STAMP_MS] if is_only_value else 0,
             behind=1 if values and self._was_behind(op, visible) else 0,
         )
+        if own_context:
+            response.put_ids = list(map(itemgetter(dvv.PUT_ID), visible))
+            response.fixed_expiry = self._visibility.fixed_expiry(op.key, visible)
         may_omit = values and op.request.omit & m.OMIT_REPEATED and type(op.client) is bytes
         self.replies.succeed(op, without_repeats(response) if may_omit else response, op.step)
         if state.overwritten is not None:

@@ -15,7 +15,7 @@ NOT_COMPARED = (
     "omit",  # the form of its response
     "key",  # only puts of the same key are compared
     *("context", "put_id", "value", "ttl_ms", "expires_ms"),  # the version that is overwritten
-    "stamp_ms",  # only for puts that are never overwritten: backdated deletes and expiry changes
+    "stamp_ms",  # only for puts that are never overwritten: backdated deletes and rewrites
 )
 
 

@@ -682,4 +682,6 @@ class Reads:
             written_ms=dvv.written_ms(visible[0]) if visible else 0,
             last_write_wins=op.last_write_wins,
         )
+        if visible and visible[0][dvv.EXPIRES_MS]:
+            reply.fixed_expiry = self._visibility.fixed_expiry(op.key, visible)
         self.replies.succeed(op, reply, op.step, op.key)

@@ -344,10 +344,11 @@ class Scanning:
             return None  # a get applies the bucket's level, which the listings may not meet
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         values = visibility.values_for_key(key, clock)
-        identical = len(values) > 1 and dvv.are_identical(values)
-        return m.ScanRow(
-            visibility.seal_context(key, clock), response_values(values), int(identical)
-        )
+        context = visibility.seal_context(key, clock)
+        if len(values) < 2:
+            return m.ScanRow(context, response_values(values), 0)
+        identical, fixed = int(dvv.are_identical(values)), visibility.fixed_expiry(key, values)
+        return m.ScanRow(context, response_values(values), identical, fixed)
 
     def _obj(self, storage_key: bytes, record: bytes) -> bytes:
         if intact(storage_key, record):

@@ -17,7 +17,7 @@ An AUTO put over siblings that the client has not read is marked UNREAD. It repl
 siblings that are also UNREAD, so any number of such puts adds just one value.
 
 In a last-write-wins bucket, every put replaces the stored values (see `last_write_wins`). With
-IF_SAME, it replaces only what its context covers.
+IF_SAME, it is stored only if its context covers them. `rewrites` has the other conditions.
 
 A retry first asks R replicas whether they know its put id (see `id_lookup`). D5 handles any
 duplicate dots that remain. Non-idempotent CRDT updates are instead deduplicated by a single node
@@ -101,9 +101,10 @@ from dynamo.core.rows.put_ids import PUT_ID_BYTES
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.crdt_siblings import as_resent, tombstone_payload
-from dynamo.core.values.expiry import as_expiry_change, with_expiry
-from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut
+from dynamo.core.values.expiry import with_expiry
+from dynamo.core.values.last_write_wins import BackdatedDelete, LastWritePut, TimestampIncrements
 from dynamo.core.values.records import CHECKSUM_BYTES
+from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
 
 # A put that is this old on arrival, both in ms and as a share of its timeout, may have been retried
 # elsewhere. That is longer than a busy node's queue, and shorter than a client's first attempt.
@@ -146,6 +147,7 @@ class Writes:
         self._shared = context.component(SharedReplication)
         self._reservations = context.component(Reservations)
         self._failback = context.component(Failback)
+        self.increments = TimestampIncrements(context.turn)
         self.lookup = IdLookup(context, self._store_after_waiting)
         self.choice = CoordinatorChoice(context, self.lookup, self._coordinate_as_fallback)
 
@@ -387,12 +389,11 @@ class Writes:
         elif op.update is None and op.value[dvv.FLAGS] & dvv.CRDT:
             op.value = as_resent(op.value, self._config.value_bytes_max)
 
-    @staticmethod
-    def _use_last_write_wins(op: PutOperation, attempt: int) -> None:
+    def _use_last_write_wins(self, op: PutOperation, attempt: int) -> None:
         """In a last-write-wins bucket, make a plain put replace all stored values."""
         is_backdated = isinstance(op.update, BackdatedDelete)
         if op.last_write_wins and not is_backdated and not op.value[dvv.FLAGS] & dvv.CRDT:
-            op.update = LastWritePut(op.context, first=not attempt)
+            op.update = LastWritePut(op.context, not attempt, self.increments, op.storage_key)
 
     def _ask_substitute(self, op: PutOperation) -> bool:
         """Fetch the key from the replica that coordinated it before this node's restart, if any."""
@@ -455,8 +456,8 @@ class Writes:
         op.context = context
         if op.options.flags & DELETE:
             op.value = *op.value[: dvv.PAYLOAD], tombstone_payload(clock, context)
-        elif op.request.stamp_ms > 0 and self._is_expiry_change(op):
-            op.value = as_expiry_change(op.value, clock, op.request.stamp_ms)
+        elif op.request.stamp_ms > 0 and self._is_rewrite(op):
+            op.value = as_rewrite(op.value, clock, op.request.stamp_ms)
         is_new = not ((clock or not op.is_owner) and self._is_applied(op, clock))
         stored = self._copy.store_put(op, record, clock) if is_new else (clock, obj, b"", 0, [])
         op.replication = Replication(stored, self._turn.now_ms, op.is_owner)
@@ -467,7 +468,7 @@ class Writes:
             self._fanout.send_all(op)
         return True
 
-    def _is_expiry_change(self, op: PutOperation) -> bool:
+    def _is_rewrite(self, op: PutOperation) -> bool:
         """Whether a put keeps its payload's time. Older members would disagree on the order."""
         return not op.options.flags & UPDATE and not self._releases.behind(EXPIRY_CHANGES)
 
@@ -535,9 +536,14 @@ class Writes:
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
         if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
-        if mode == CAUSAL or not clock:
+        if not clock or (
+            mode == CAUSAL and not (flags & IF_SAME and self._must_be_same(op, clock))
+        ):
             return self._context_to_supersede(op, clock)
-        is_covered = mode == AUTO and dvv.is_covered(clock, op.context)
+        is_covered = mode != BLIND and dvv.is_covered(clock, op.context)
+        if op.request.stamp_ms and is_covered:
+            visible = self._visibility.visible_values(clock, op.last_write_wins)
+            is_covered = not revives_expired_value(op.request, clock, op.context, visible)
         if (is_covered and not op.last_write_wins) or self._is_applied(op, clock):
             return self._context_to_supersede(op, clock)
         if op.last_write_wins and not flags & IF_SAME:
@@ -557,7 +563,17 @@ class Writes:
             if flags & (IF_SAME | DELETE) == IF_SAME and dvv.has_unseen_delete(clock, op.context):
                 raise Rejected(TIMED_OUT, "the key was deleted while the write was being resent")
             return self._context_to_supersede(op, clock)
+        self._report_conflict(op, clock)
+        return None
+
+    @staticmethod
+    def _must_be_same(op: PutOperation, clock: dvv.Clock) -> bool:
+        """Whether a put with CAUSAL and IF_SAME must not be stored beside other versions."""
+        return op.last_write_wins or not may_add_sibling(op.request, clock, op.context)
+
+    def _report_conflict(self, op: PutOperation, clock: dvv.Clock) -> None:
         self._stats["conflicts"] += 1
+        flags = op.options.flags
         visible = self._visibility.visible_values(clock, op.last_write_wins)
         values, identical = response_values(visible), int(dvv.are_identical(visible))
         if only_counts_values(flags, op.request.omit, len(values)):
@@ -572,9 +588,9 @@ class Writes:
             values=values,
             identical=identical,
             reservation=reservation,
+            fixed_expiry=self._visibility.fixed_expiry(op.key, visible),
         )
         self.replies.fail(op, response)
-        return None
 
     def _asks_about_crdt(self, op: PutOperation) -> bool:
         """Begin a row lookup if a plain value or a delete meets a CRDT that may be stale (T8).
@@ -602,8 +618,9 @@ class Writes:
             else []
         )
         default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
+        flags, is_fixed = op.options.flags, op.request.expires_ms > 0
         op.value = with_expiry(
-            op.value, op.options.flags, clock, op.context, visible, default_ms, op.ttl_start_ms
+            op.value, flags, clock, op.context, visible, default_ms, op.ttl_start_ms, is_fixed
         )
 
     # --- coordinating as a fallback node --------------------------------------------------------

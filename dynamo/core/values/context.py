@@ -6,11 +6,16 @@ The tag is a hash of the full key and the body, keyed with the cluster secret. A
 contain dots that the receiver has not seen, so only the tag distinguishes it from a forgery. A
 forged `(actor, 2^62)` would supersede unread writes (D4). Including the key prevents a context from
 being used for another key.
+
+A client cannot merge two contexts, so it sends them *joined* to replace what either covers. Nodes
+before 0.10.0 reject that form as a bad context.
+
+    joined = 0x02 | msgpack [token, token, ...]
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, reduce
 from hashlib import blake2b
 from hmac import compare_digest
 from struct import Struct
@@ -18,16 +23,20 @@ from struct import Struct
 import msgspec
 
 from dynamo.core.base.messages import Malformed
+from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.dvv import ACTOR_BYTES, COUNTER_MAX, Clock, Context
 
 VERSION = 1
 TAG_BYTES = 10
 _START = 1 + TAG_BYTES
 ONE_ACTOR = b"\x92"  # first byte of a body with one (actor, counter) pair
+JOINED = b"\x02"
+JOINED_MAX = 256  # contexts in one token
 
 _key_size = Struct(">H").pack
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes | int]).decode
+_decode_joined = msgspec.msgpack.Decoder(list[bytes]).decode
 
 
 def seal(secret: bytes, key: bytes, clock: Clock) -> bytes:
@@ -59,7 +68,27 @@ def unseal(secret: bytes, key: bytes, token: bytes) -> Context:
             return {actor: n}  # type: ignore[dict-item]
         parts = iter(_decode(body))
         return dict(zip(parts, parts, strict=True))  # type: ignore[arg-type]
+    if token[:1] == JOINED:
+        return reduce(merge_contexts, [unseal(secret, key, part) for part in split(token)])
     return peek(token)
+
+
+def join(tokens: list[bytes]) -> bytes:
+    """Return one token that covers what any of these sealed contexts covers."""
+    return tokens[0] if len(tokens) == 1 else JOINED + _encode(tokens)
+
+
+def split(token: bytes) -> list[bytes]:
+    """Return the contexts that a token consists of. Raises `Malformed`."""
+    if token[:1] != JOINED:
+        return [token]
+    try:
+        parts = _decode_joined(token[1:])
+    except msgspec.DecodeError as error:
+        raise Malformed(f"not a context: {error}") from None
+    if not 1 < len(parts) <= JOINED_MAX or any(part[:1] == JOINED for part in parts):
+        raise Malformed("not a context")
+    return parts
 
 
 def peek(token: bytes) -> Context:
@@ -67,6 +96,8 @@ def peek(token: bytes) -> Context:
     if not token:
         return {}
     if token[0] != VERSION or len(token) < _START:
+        if token[:1] == JOINED:
+            return reduce(merge_contexts, map(peek, split(token)))
         raise Malformed("the context has an unknown version")
     try:
         flat = _decode(token[_START:])

@@ -276,8 +276,9 @@ def put_into(
         store[dot] = (total,)
     elif verb == WRITE:
         # The timestamp must exceed all that it replaces, even with clock skew. Otherwise a third,
-        # concurrent value could beat this one after losing to its predecessor.
-        stamp_ms = max([wall_ms, *(fields[0] + 1 for fields in store.values())])
+        # concurrent value could beat this one after losing to its predecessor. This actor's own
+        # value only has to be matched, or frequent writes would outrun the clock.
+        stamp_ms = max([wall_ms, *(fields[0] + (d[0] != dot[0]) for d, fields in store.items())])
         if stamp_ms > TIME_MAX:
             raise OutOfBounds("the register's timestamp is at its maximum: delete it first")
         store.clear()

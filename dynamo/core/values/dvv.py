@@ -17,8 +17,8 @@ bytes. A backdated tombstone has the time of the delete in `expires_ms` (see `la
 A value that has expired may be *released*: it becomes a tombstone without a payload, and keeps its
 dot and all other fields. A merge prefers that form (see `release`). A CRDT state may be *renewed*
 by a sibling, and a merge prefers its later expiry (see `crdt_siblings`). A put that only changes
-the expiry has, in the high bits of its flags, the time at which its payload was written (see
-`expiry`).
+the expiry or merges siblings has, in the high bits of its flags, the time at which its payload was
+written (see `rewrites`).
 
 An actor is 12 bytes: 6 identify a partition in one store incarnation, and 6 are random per key (see
 `identity`).
@@ -250,6 +250,21 @@ def has_unseen_delete(clock: Clock, context: Context) -> bool:
     return any(value[FLAGS] & (TOMBSTONE | RELEASED) == TOMBSTONE for value in unseen)
 
 
+def covered_values(clock: Clock, context: Context) -> list[Value]:
+    """Return the values that `context` covers, including expired ones but not deletes."""
+    return [
+        value
+        for actor, n, values in clock
+        for value in values[max(0, n - context.get(actor, 0)) :]
+        if value[FLAGS] & (TOMBSTONE | RELEASED) != TOMBSTONE
+    ]
+
+
+def lacks_versions(clock: Clock, context: Context) -> bool:
+    """Return whether `context` covers a write that the clock does not know."""
+    return any(counter(clock, actor) < n for actor, n in context.items())
+
+
 def context_of(clock: Clock) -> Context:
     """Return the clock's version vector."""
     return {actor: n for actor, n, _ in clock}
@@ -404,15 +419,15 @@ def not_superseded(values: list[Value], superseded: Iterable[bytes]) -> list[Val
 
 
 def written_ms(value: Value) -> int:
-    """When a value's payload was written. That is its timestamp, unless its expiry was changed."""
+    """When a value's payload was written. That is its timestamp, unless it is a rewrite."""
     return value[FLAGS] >> WRITTEN_SHIFT or value[STAMP_MS]
 
 
 def by_age(value: Value) -> tuple[int, bool, int, bytes]:
     """A deterministic sort key that puts the most recently written payload first.
 
-    An expiry change loses a tie with any other write, such as the backdated delete of its payload.
-    Of two changes of one payload, the later one comes first.
+    A rewrite loses a tie with any other write, such as the backdated delete of its payload.
+    Of two rewrites of one payload, the later one comes first.
     """
     put_id, flags, stamp_ms, _, _ = value
     if flags >> WRITTEN_SHIFT:

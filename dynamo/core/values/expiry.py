@@ -7,13 +7,8 @@ therefore record the origin of its expiry:
     KNOWN_TTL | DEFAULT_TTL  the default
     no KNOWN_TTL             from a node before 0.6.0. A TTL that equals the default counts as it
 
-An *expiry change*, such as a `touch`, writes the payload that it has read under a new dot. It
-supersedes that version, and takes its place in the order of concurrent values (`dvv.by_age`):
-
-    site A    put v at 10:00      delete at 10:05
-    site B                                           touch at 10:06, ordered at 10:00
-
-Its timestamp is still the time of the change, on which TTLs, purges and quarantine depend.
+The values that a client has read may be replaced or purged before its rewrite arrives. A response
+therefore says whether their expiry is *fixed*, and the client then sends that time with the put.
 """
 
 from __future__ import annotations
@@ -30,6 +25,7 @@ def with_expiry(
     visible: list[dvv.Value],
     default_ttl_ms: int,
     start_ms: int = 0,
+    is_fixed: bool = False,
 ) -> dvv.Value:
     """Return a put's value with its final expiry. `visible` has the live values of `clock`.
 
@@ -38,16 +34,21 @@ def with_expiry(
     A node that lacks a version that the client has read uses the TTL that the client copied from
     it, because its own values may be superseded and have another expiry.
     A TTL starts at `start_ms` if that is after the value's timestamp (see `ringtime`).
+    `is_fixed` means that the client has sent the expiry time itself, so nothing is inherited.
     """
     put_id, value_flags, stamp_ms, expires_ms, payload = value
     start_ms = max(start_ms, stamp_ms)
     replaced: list[dvv.Value] = []
+    if is_fixed:
+        flags &= ~KEEP_TTL
     if flags & UPDATE:
         default_ttl_ms = 0  # it does not apply to CRDTs
         replaced = [] if expires_ms else visible
-    elif flags & KEEP_TTL and not (expires_ms and _lacks_versions(clock, context)):
+    elif flags & KEEP_TTL and not (expires_ms and dvv.lacks_versions(clock, context)):
         siblings = dvv.ids_of(dvv.discard(clock, context))
         replaced = [old for old in visible if old[dvv.PUT_ID] not in siblings]
+        if not replaced and flags & NO_TTL:  # the client has read a value with a TTL
+            replaced = _last_expired(dvv.covered_values(clock, context), stamp_ms)
     origin = dvv.KNOWN_TTL
     if replaced and all(old[dvv.EXPIRES_MS] for old in replaced):
         expires_ms, origin = max(_inherited(old, start_ms, default_ttl_ms) for old in replaced)
@@ -61,17 +62,18 @@ def with_expiry(
     return put_id, value_flags, stamp_ms, expires_ms, payload
 
 
-def as_expiry_change(value: dvv.Value, clock: dvv.Clock, written_ms: int) -> dvv.Value:
-    """Return a value that is ordered at `written_ms`, the time that its client has read.
+def has_fixed_expiry(values: list[dvv.Value], default_ttl_ms: int, now_ms: int) -> bool:
+    """Whether a rewrite of these values would expire with the last of them, and not be renewed."""
+    if not values or not all(value[dvv.EXPIRES_MS] for value in values):
+        return False
+    _, origin = max(_inherited(value, now_ms, default_ttl_ms) for value in values)
+    return not origin & dvv.DEFAULT_TTL
 
-    That time is limited to the newest timestamp here, so that the next write always wins.
-    """
-    newest_ms = max(x[dvv.STAMP_MS] for x in (value, *dvv.values_of(clock)))
-    return dvv.with_flags(value, max(1, min(written_ms, newest_ms)) << dvv.WRITTEN_SHIFT)
 
-
-def _lacks_versions(clock: dvv.Clock, context: dvv.Context) -> bool:
-    return any(dvv.counter(clock, actor) < n for actor, n in context.items())
+def _last_expired(values: list[dvv.Value], now_ms: int) -> list[dvv.Value]:
+    """Return the value that has expired most recently, if there is one."""
+    expired = [value for value in values if 0 < value[dvv.EXPIRES_MS] <= now_ms]
+    return sorted(expired, key=dvv.end_ms)[-1:]
 
 
 def _inherited(old: dvv.Value, start_ms: int, default_ttl_ms: int) -> tuple[int, int]:

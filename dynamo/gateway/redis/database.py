@@ -8,7 +8,7 @@ The Python client's `modify` does not fit. When it cannot tell whether its put w
 a sibling, which would lose an increment without an error.
 
 An update that keeps the payload that it was given is an expiry change. It does not make the value
-newer than a concurrent write or delete (see `core.values.expiry`).
+newer than a concurrent write or delete (see `core.values.rewrites`).
 """
 
 from __future__ import annotations

@@ -58,7 +58,7 @@ def rewrite_applies_the_default_ttl(patcher: Patcher) -> None:
     """`modify` gives a permanent key its bucket's default TTL."""
     real = Expiry.of
     patcher.set(
-        Expiry, "of", classmethod(lambda cls, values: real(values)._replace(flags=m.KEEP_TTL))
+        Expiry, "of", classmethod(lambda cls, response: real(response)._replace(flags=m.KEEP_TTL))
     )
 
 
@@ -131,4 +131,4 @@ def missing_version_reported_as_purged(patcher: Patcher) -> None:
 @bug("I4: an expiry change does not make a value newer", "I4", trigger=TOUCHING, rare=True)
 def touch_counts_as_a_new_write(patcher: Patcher) -> None:
     """Under last write wins, a `touch` wins over a concurrent delete."""
-    patcher.set(writes, "as_expiry_change", lambda value, clock, written_ms: value)
+    patcher.set(writes, "as_rewrite", lambda value, clock, read_ms: value)
