@@ -109,7 +109,7 @@ class CachingDriver:
             values=values,
             acked=[entry.node],
             identical=entry.identical,
-            fixed_expiry=entry.fixed_expiry,
+            expiry_origin=entry.expiry_origin,
         )
         op.started_ms = op.ended_ms = at_ms
         op.done = True

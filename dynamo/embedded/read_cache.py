@@ -41,7 +41,7 @@ class CachedResponse(msgspec.Struct, frozen=True, gc=False):
     context: bytes
     values: tuple[tuple[Any, ...], ...]
     identical: int
-    fixed_expiry: int
+    expiry_origin: int
     node: str
     size: int
 
@@ -132,7 +132,7 @@ class ReadCache:
             response.context,
             values,
             response.identical,
-            response.fixed_expiry,
+            response.expiry_origin,
             op.coordinator,
             size,
         )

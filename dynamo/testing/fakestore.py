@@ -28,7 +28,7 @@ from dynamo.core.coordinator.updates import CrdtUpdate, check_plain, refuse_plai
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.causal_context import merge_contexts
 from dynamo.core.values.context import seal, unseal
-from dynamo.core.values.expiry import has_fixed_expiry, with_expiry
+from dynamo.core.values.expiry import expiry_origin, with_expiry
 from dynamo.core.values.rewrites import as_rewrite, may_add_sibling, revives_expired_value
 from dynamo.core.values.visible import visible_values
 
@@ -116,7 +116,7 @@ class FakeStore:
             dots=dvv.dots_of(clock, shown) if request.flags & m.WITH_DOTS else None,
             written_ms=dvv.written_ms(shown[0]) if shown else 0,
             last_write_wins=self._keeps_newest(key),
-            fixed_expiry=self._fixed_expiry(key, shown, wall_ms),
+            expiry_origin=self._expiry_origin(key, shown, wall_ms),
         )
 
     def _scan(self, op: Op, wall_ms: int) -> Message:
@@ -180,7 +180,7 @@ class FakeStore:
                 context=seal(_SECRET, key, clock),
                 values=response_values(visible),
                 identical=identical,
-                fixed_expiry=self._fixed_expiry(key, visible, wall_ms),
+                expiry_origin=self._expiry_origin(key, visible, wall_ms),
             )
         if flags & m.UNREAD and (mode == m.CAUSAL or context is not given):
             value = dvv.with_flags(value, dvv.UNREAD)
@@ -202,9 +202,9 @@ class FakeStore:
             return False
         return dvv.is_covered(clock, given)
 
-    def _fixed_expiry(self, key: bytes, visible: list[dvv.Value], wall_ms: int) -> int:
+    def _expiry_origin(self, key: bytes, visible: list[dvv.Value], wall_ms: int) -> int:
         default_ms = buckets.properties_of(self._properties, key).ttl_ms
-        return int(has_fixed_expiry(visible, default_ms, wall_ms))
+        return expiry_origin(visible, default_ms, wall_ms)
 
     def _stored(
         self,
@@ -228,7 +228,7 @@ class FakeStore:
             own=b"" if alone else seal(_SECRET, key, [(actor, n, []) for actor, n in own]),
             stamp_ms=live[0][dvv.STAMP_MS] if live and alone else 0,
             put_ids=None if alone else [value[dvv.PUT_ID] for value in live],
-            fixed_expiry=0 if alone else self._fixed_expiry(key, live, wall_ms),
+            expiry_origin=0 if alone else self._expiry_origin(key, live, wall_ms),
         )
 
     def _next_id(self) -> bytes:
@@ -272,7 +272,9 @@ class FakeStore:
             return {}
         if mode == m.AUTO and not dvv.is_covered(clock, given):
             return None
-        return dvv.overwrite_context(clock, given) if flags & m.UNREAD and mode == m.AUTO else given
+        if flags & m.UNREAD and mode == m.AUTO:
+            return dvv.overwrite_context(dvv.release(clock, wall_ms), given)
+        return given
 
     def level(self, request: int, default: int) -> int:
         """Convert a consistency level to a count, for three replicas."""

@@ -26,6 +26,7 @@ from dynamo.client.calls.overwrite import is_last_round, next_round
 from dynamo.client.calls.responses import left_ms, own_context, response_of
 from dynamo.client.calls.results import Entry, Written, etag_of, etag_of_payload, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
+from dynamo.client.causality.context_cache import ContextCache
 from dynamo.client.errors import (
     BadContext,
     ConfigurationError,
@@ -69,13 +70,18 @@ def add(calls: CallContext, key: Key, value: Any, options: WriteArgs) -> Flow[bo
     op = yield from write_if(calls, target, lambda read: None if read.values else payload)
     if op is not None:
         # It has replaced no value, so the next write may replace it even if it has siblings.
-        seen = contexts.get(op.key, op.ended_ms)
-        is_read = seen is not None and seen.is_read
-        own_puts = contexts.own_puts(op.key) if is_read else None
-        writing.record_write(calls, key, op.key, op, response_of(op), contexts, is_read)
-        if own_puts is not None:
-            contexts.record_own_put(op.key, own_puts, b"", own_context(op))
+        _record_without_read(calls, key, op, contexts)
     return op is not None
+
+
+def _record_without_read(calls: CallContext, key: Key, op: Op, contexts: ContextCache) -> None:
+    """Record the caller's own write, without changing whether it has read the key."""
+    seen = contexts.get(op.key, op.ended_ms)
+    is_read = seen is not None and seen.is_read
+    own_puts = contexts.own_puts(op.key) if is_read else None
+    writing.record_write(calls, key, op.key, op, response_of(op), contexts, is_read)
+    if own_puts is not None:
+        contexts.record_own_put(op.key, own_puts, b"", own_context(op))
 
 
 def replace(
@@ -138,7 +144,11 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
 
     def is_own() -> bool:
         seen = contexts.get(full, calls.clock.now_ms())
-        return seen is not None and covers_values(seen.context, reads[-1])
+        if seen is None:
+            return False
+        own_puts = contexts.own_puts(full) if seen.is_read else None
+        context = own_puts.context_for(seen.context) if own_puts else seen.context
+        return covers_values(context, reads[-1])
 
     def current(read: m.GetOk) -> PutParams | None:
         reads[:] = [read]
@@ -159,9 +169,7 @@ def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
     if seen is None or not is_own():
         contexts.wrote(full, own)
     elif covers(peek(op.context), peek(seen.context)):
-        contexts.put(full, own, op.ended_ms, False, len(op.response.values))
-        if op.maybe_applied:
-            writing.record_resent(calls, op, op.response, contexts)
+        _record_without_read(calls, key, op, contexts)
     else:  # the read has missed a version that the caller's context must still cover
         contexts.wrote(full, own)
         calls.callers.shared.record_unknown_outcome(full, contexts, op.params.payload, op.put_id)

@@ -73,7 +73,7 @@ class Expiry(NamedTuple):
 
     flags: int = 0
     ttl_ms: int = 0
-    expires_ms: int = 0  # 0 if the node decides, because it may renew a default TTL
+    expires_ms: int = 0
 
     @classmethod
     def of(cls, response: ValuesResponse) -> Expiry:
@@ -81,8 +81,9 @@ class Expiry(NamedTuple):
         values = response.values
         if not (ttl_ms := left_ms(values)):
             return cls(m.NO_TTL if values else 0)
-        expires_ms = max(value[m.VALUE_EXPIRES_MS] for value in values)
-        return cls(m.KEEP_TTL, ttl_ms, expires_ms if response.fixed_expiry else 0)
+        if response.expiry_origin == m.OWN_TTL:
+            return cls(m.KEEP_TTL, ttl_ms, max(value[m.VALUE_EXPIRES_MS] for value in values))
+        return cls(m.KEEP_TTL, 0 if response.expiry_origin == m.BUCKET_TTL else ttl_ms)
 
 
 def _merged(siblings: list[Any]) -> list[Any]:

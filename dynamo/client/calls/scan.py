@@ -134,7 +134,7 @@ def _as_read(full: bytes, row: m.ScanRow, lists: list[_Listing]) -> ScannedKey:
         values=row.values,
         acked=names,
         identical=row.identical,
-        fixed_expiry=row.fixed_expiry,
+        expiry_origin=row.expiry_origin,
     )
     op.started_ms, op.ended_ms = page.started_ms, page.ended_ms
     op.done, op.coordinator, op.asked = True, page.coordinator, page.asked

@@ -78,7 +78,7 @@ def _repeat_op(
         payload = calls.coder.encode(key, call_merge(merge, calls.decode_all(key, remaining)))
     except Exception:  # the read has succeeded, and the next one reports such an error
         return None
-    read = replace(read, values=remaining, written_ms=0, fixed_expiry=0)
+    read = replace(read, values=remaining, written_ms=0, expiry_origin=0)
     return _put_op(calls, rejected.key, rejected.deadline_ms, read, payload, m.CAUSAL)
 
 

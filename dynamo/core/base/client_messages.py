@@ -85,6 +85,10 @@ SUBSTITUTE = 2  # the replicas before it are slow (see `outliers`)
 OMIT_CONFLICTING = 1  # the client only counts the values of a CONFLICT
 OMIT_REPEATED = 2  # the client understands `PutOk.sources`
 
+# GetOk.expiry_origin: what decides the expiry of a put that rewrites the values (see `expiry`)
+OWN_TTL = 1  # their latest expiry time
+BUCKET_TTL = 2  # the bucket's default TTL, which starts again
+
 # Put.w, Put.pw, Get.r, Get.pr: a count, or one of these. Put.sites, Get.sites: a count, or ALL.
 DEFAULT = 0  # the ring's setting (for pw and pr: no requirement)
 QUORUM = -1
@@ -303,7 +307,7 @@ class PutOk(WithValues, tag=16):
     # With OMIT_REPEATED, if payloads are equal: for each value, the first that has its payload.
     sources: list[int] | None = None
     put_ids: list[bytes] | None = None  # of the `values` of an ordinary put; None before 0.10.0
-    fixed_expiry: int = 0  # as in `GetOk`
+    expiry_origin: int = 0  # as in `GetOk`
 
     if not TYPE_CHECKING:  # programs of earlier releases expect `own` to be the last item
 
@@ -324,7 +328,7 @@ class GetOk(WithValues, tag=17):
     dots: list[dict[bytes, int]] | None = None  # of each value, with WITH_DOTS (`dvv.dots_of`)
     written_ms: int = 0  # of the first value (`dvv.written_ms`); 0 before 0.8.0
     last_write_wins: bool | None = None  # the mode of the key's bucket; None before 0.8.0
-    fixed_expiry: int = 0  # 1: a rewrite keeps the values' latest expiry time; 0 before 0.10.0
+    expiry_origin: int = 0  # 0 if a value does not expire, and before 0.10.0
 
 
 class Conflict(WithValues, tag=18):
@@ -335,7 +339,7 @@ class Conflict(WithValues, tag=18):
 
     identical: int = 0  # as in `GetOk`
     reservation: int = 0  # with RESERVE: to be sent with the next round
-    fixed_expiry: int = 0  # as in `GetOk`
+    expiry_origin: int = 0  # as in `GetOk`
 
 
 class Failed(Answer, tag=19):
@@ -392,7 +396,7 @@ class ScanRow(msgspec.Struct, array_like=True, frozen=True, gc=False):
     context: bytes
     values: list[Any]
     identical: int
-    fixed_expiry: int = 0  # only for siblings
+    expiry_origin: int = 0  # only for siblings
 
 
 class ScanIs(Answer, tag=22):

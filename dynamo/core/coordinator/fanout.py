@@ -658,7 +658,7 @@ class Fanout:
         )
         if own_context:
             response.put_ids = list(map(itemgetter(dvv.PUT_ID), visible))
-            response.fixed_expiry = self._visibility.fixed_expiry(op.key, visible)
+            response.expiry_origin = self._visibility.expiry_origin(op.key, visible)
         may_omit = values and op.request.omit & m.OMIT_REPEATED and type(op.client) is bytes
         self.replies.succeed(op, without_repeats(response) if may_omit else response, op.step)
         if state.overwritten is not None:

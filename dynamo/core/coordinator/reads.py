@@ -683,5 +683,5 @@ class Reads:
             last_write_wins=op.last_write_wins,
         )
         if visible and visible[0][dvv.EXPIRES_MS]:
-            reply.fixed_expiry = self._visibility.fixed_expiry(op.key, visible)
+            reply.expiry_origin = self._visibility.expiry_origin(op.key, visible)
         self.replies.succeed(op, reply, op.step, op.key)

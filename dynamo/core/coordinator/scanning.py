@@ -347,7 +347,7 @@ class Scanning:
         context = visibility.seal_context(key, clock)
         if len(values) < 2:
             return m.ScanRow(context, response_values(values), 0)
-        identical, fixed = int(dvv.are_identical(values)), visibility.fixed_expiry(key, values)
+        identical, fixed = int(dvv.are_identical(values)), visibility.expiry_origin(key, values)
         return m.ScanRow(context, response_values(values), identical, fixed)
 
     def _obj(self, storage_key: bytes, record: bytes) -> bytes:

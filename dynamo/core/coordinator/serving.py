@@ -224,7 +224,7 @@ class Serving:
             response.values = response_values(visible)
             response.written_ms = dvv.written_ms(visible[0])
             if visible[0][dvv.EXPIRES_MS]:
-                response.fixed_expiry = visibility.fixed_expiry(request.key, visible)
+                response.expiry_origin = visibility.expiry_origin(request.key, visible)
             if len(visible) > 1 and dvv.are_identical(visible):
                 response.identical = 1
         if request.flags & m.WITH_DOTS:

@@ -9,7 +9,7 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.context import seal, unseal
-from dynamo.core.values.expiry import has_fixed_expiry
+from dynamo.core.values.expiry import expiry_origin
 from dynamo.core.values.visible import visible_values
 
 
@@ -45,13 +45,13 @@ class Visibility:
         """The values that a reader of this full key sees."""
         return self.visible_values(clock, self.is_last_write_wins(key))
 
-    def fixed_expiry(self, key: bytes, visible: list[dvv.Value]) -> int:
-        """The field `fixed_expiry` of a response with these values."""
+    def expiry_origin(self, key: bytes, visible: list[dvv.Value]) -> int:
+        """The field `expiry_origin` of a response with these values."""
         if not visible or not visible[0][dvv.EXPIRES_MS]:
             return 0
         properties = self._cluster.properties
         default_ttl_ms = properties_of(properties, key).ttl_ms if properties else 0
-        return int(has_fixed_expiry(visible, default_ttl_ms, self._turn.latest_ms))
+        return expiry_origin(visible, default_ttl_ms, self._turn.latest_ms)
 
     def seal_context(self, key: bytes, clock: dvv.Clock) -> bytes:
         """The context that goes with everything in `clock`."""

@@ -588,7 +588,7 @@ class Writes:
             values=values,
             identical=identical,
             reservation=reservation,
-            fixed_expiry=self._visibility.fixed_expiry(op.key, visible),
+            expiry_origin=self._visibility.expiry_origin(op.key, visible),
         )
         self.replies.fail(op, response)
 
@@ -600,13 +600,13 @@ class Writes:
         may_ask = not op.value[dvv.FLAGS] & dvv.CRDT and op.is_owner and op.row_lookup is None
         return may_ask and self.lookup.may_be_behind(op) and self.lookup.ask_for_row(op)
 
-    @staticmethod
-    def _context_to_supersede(op: PutOperation, clock: dvv.Clock) -> dvv.Context:
+    def _context_to_supersede(self, op: PutOperation, clock: dvv.Clock) -> dvv.Context:
         """Return the context to supersede, marking the put if it may be next to unread values."""
         if not op.options.flags & UNREAD:
             return op.context
         is_causal = op.options.mode == CAUSAL
-        covered = op.context if is_causal else dvv.overwrite_context(clock, op.context)
+        unexpired = dvv.release(clock, self._turn.wall_ms)
+        covered = op.context if is_causal else dvv.overwrite_context(unexpired, op.context)
         if is_causal or covered is not op.context:
             op.value = dvv.with_flags(op.value, dvv.UNREAD)
         return covered

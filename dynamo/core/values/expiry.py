@@ -8,12 +8,12 @@ therefore record the origin of its expiry:
     no KNOWN_TTL             from a node before 0.6.0. A TTL that equals the default counts as it
 
 The values that a client has read may be replaced or purged before its rewrite arrives. A response
-therefore says whether their expiry is *fixed*, and the client then sends that time with the put.
+therefore reports the origin of their expiry. Unless it is the default, the client sends that time.
 """
 
 from __future__ import annotations
 
-from dynamo.core.base.messages import KEEP_TTL, NO_TTL, UPDATE
+from dynamo.core.base.messages import BUCKET_TTL, KEEP_TTL, NO_TTL, OWN_TTL, UPDATE
 from dynamo.core.values import dvv
 
 
@@ -62,12 +62,12 @@ def with_expiry(
     return put_id, value_flags, stamp_ms, expires_ms, payload
 
 
-def has_fixed_expiry(values: list[dvv.Value], default_ttl_ms: int, now_ms: int) -> bool:
-    """Whether a rewrite of these values would expire with the last of them, and not be renewed."""
+def expiry_origin(values: list[dvv.Value], default_ttl_ms: int, now_ms: int) -> int:
+    """Return the field `expiry_origin` of a response with these values."""
     if not values or not all(value[dvv.EXPIRES_MS] for value in values):
-        return False
+        return 0
     _, origin = max(_inherited(value, now_ms, default_ttl_ms) for value in values)
-    return not origin & dvv.DEFAULT_TTL
+    return BUCKET_TTL if origin & dvv.DEFAULT_TTL else OWN_TTL
 
 
 def _last_expired(values: list[dvv.Value], now_ms: int) -> list[dvv.Value]:
