@@ -38,6 +38,7 @@ from dynamo.sim.bugs import (
     partial,
     quorums,
     replication,
+    shared_keys,
     sites,
     slow_links,
     space,
@@ -80,6 +81,7 @@ BUGS: dict[str, InjectedBug] = {
         space,
         listings,
         batches,
+        shared_keys,
     )
     for bug in module.bug.entries
 }

@@ -40,7 +40,7 @@ def condition_checked_only_by_the_client(patcher: Patcher) -> None:
 @bug("I17: a write replaces its caller's own writes", "I17", trigger=RACING)
 def touch_compares_whole_contexts(patcher: Patcher) -> None:
     """After a `touch` of a row with a hidden version, its caller's next write keeps the value."""
-    patcher.set(conditional, "_covers_values", lambda context, read: context == read.context)
+    patcher.set(conditional, "covers_values", lambda context, read: context == read.context)
 
 
 @bug("I17: expiry does not change the context", "I17", trigger=RACING)

@@ -48,6 +48,7 @@ from dynamo.sim.checkers.full_disks import FullDiskChecker
 from dynamo.sim.checkers.lww import LwwChecker
 from dynamo.sim.checkers.ownership import OwnershipChecker
 from dynamo.sim.checkers.released_values import ReleaseChecker
+from dynamo.sim.checkers.rewrites import check_times
 from dynamo.sim.checkers.world_view import ViolationSnapshot, WorldView
 from dynamo.sim.hardware.machine import Host
 
@@ -121,10 +122,10 @@ FEW_IDS = 100  # with fewer remembered put ids per node, D5 does not hold
 
 class DotChecker(Checker):
     """Checks that each committed value was put to its key, byte for byte, under a dot that
-    identifies no other put on any disk at any time.
+    identifies no other put on any disk at any time. `rewrites` checks its times.
     """
 
-    numbers = ("D1", "I2", "I14")
+    numbers = ("D1", "I2", "I4", "I14", "I20", "L3")
     spaces = (OBJECTS, HINTS)
     judges_clones = True
 
@@ -236,6 +237,7 @@ class DotChecker(Checker):
             return
         if not write.delete and not value[dvv.FLAGS] & dvv.RELEASED:  # see `ReleaseChecker`
             oracle.compare(key, write, value[dvv.PAYLOAD], host.where)
+        check_times(oracle, write, value, host.where)
         if not write.kept:
             oracle.committed(write)
 

@@ -87,6 +87,13 @@ class ExpiryModel:
         clocks = self._clocks()
         return clocks.fastest_ms - clocks.slowest_ms + self._jump_ms() + self.tolerance_ms
 
+    def ahead_ms(self, stamp_ms: int) -> int:
+        """Return by how much a timestamp exceeds every time that a node can have had by now."""
+        ahead_ms = stamp_ms - self.now_ms() - self.tolerance_ms
+        if any(ahead_ms <= host.wall_ms for host in self._hosts.values()):
+            return 0
+        return max(0, ahead_ms - self._clocks().fastest_ms - self._jump_ms())
+
     def earliest_ms(self, ttl_ms: int, begun_ms: int, stored_ms: int) -> int:
         """Return the first time at which a value may expire.
 

@@ -55,6 +55,8 @@ class Lifetime(NamedTuple):
     shortest_ms: int  # from the start of the put
     longest_ms: int  # from when a coordinator stored it
     is_default: bool = False  # it is the default TTL of its bucket, which a rewrite renews
+    may_be_default: bool = False  # it is, or keeps the expiry of a value for which it may be
+    origins: tuple[Write, ...] = ()  # the puts whose latest expiry time it keeps exactly
 
 
 class Write:
@@ -69,7 +71,9 @@ class Write:
         "delete",
         "ended_ms",
         "exemption",
+        "expires_ms",
         "frail",
+        "is_touch",
         "kept",
         "key",
         "last_round_ms",
@@ -86,6 +90,7 @@ class Write:
         "strict",
         "uid",
         "unread",
+        "written_ms_max",
     )
 
     def __init__(
@@ -108,6 +113,9 @@ class Write:
         self.exemption: Exemption | None = None  # permits its absence at rest
         self.lifetime: Lifetime | None = None  # None if it never expires
         self.source: Write | None = None  # for an expiry change, the put of its payload
+        self.is_touch = False
+        self.written_ms_max = 0  # for a rewrite, the time of the newest value that it has read
+        self.expires_ms: int | None = None  # the expiry that it must keep; 0 if there is none
         self.stored_ms = -1  # when a node last gave it a new dot, if the simulator saw one
         self.unread = False  # written without reading the siblings, which may remain
         self.kept = False  # some disk has committed it

@@ -21,7 +21,8 @@ Violations are reported under these ids, each checked in whole or in part:
   I3   whole    a deleted value is not returned at rest, or by a strict read that follows the
                 delete's acknowledgement; no row resurrects a superseded value
   I4   whole    siblings are concurrent and distinct; a strict read by a key's only writer returns
-                none of its acknowledged writes except the last
+                none of its acknowledged writes except the last; a merged or touched value is no
+                newer than what its call has read (`rewrites`)
   I5   whole    within a time derived from the settings, replicas have equal bytes and Merkle
                 roots, other nodes hold nothing, and all nodes agree on data and cluster state
   I6   part     a strict read returns earlier acknowledged strict writes or their successors, and
@@ -51,10 +52,12 @@ Violations are reported under these ids, each checked in whole or in part:
                 empty at rest; tombstones are purged if deadlines are short enough to wait for
                 (profile `deletes`); a purge adds no entry to a key's vector clock (`expiry`)
   I16  whole    two runs of a seed are identical; see `simulation`
-  I17  whole    conditional writes and `delete_all` report what they did, see `conditions`
+  I17  whole    conditional writes and `delete_all` report what they did, see `conditions`; they
+                and merged values undo no write that their coordinator holds (`conditional_puts`)
   I18  whole    a range read is ordered, bounded and as complete as quorum reads, see `groups`
   I19  whole    a watch is monotonic, reaches the latest state and is never silent, see `watchers`
-  I20  part     `modify` keeps a key's expiry or its absence, see `expiry`
+  I20  whole    `modify`, `resolve` and write-backs keep a key's expiry or its absence (`rewrites`),
+                and renew a default TTL (`expiry`)
   I21  part     a session accepts the loss of a version if it was purged, and never while a member
                 has it, also with `via=`
   I22  whole    only default levels degrade, a degraded response says so, and only a synced replica
@@ -74,15 +77,18 @@ Violations are reported under these ids, each checked in whole or in part:
   I32  whole    once the live data fits, no disk stays full and puts succeed (`disk_space`)
   I33  whole    a value is released only once two clocks have expired it, and keeps its id and times
   I34  end      expired rows and hints lose their payloads while a member is down
-  I35  whole    a put is based on its caller's last read or write, and is plain only without a read
-                (`read_model`); one writer's successive plain puts leave one value (`scripts`)
+  I35  whole    a put is based on its caller's last read or write, joins exactly the overlapping
+                puts, and is plain only without a read (`read_model`); a write-back replaces only
+                what it merges, and a repetition only its caller's uncertain puts (`calls`); one
+                writer's successive plain puts leave one value (`scripts`)
   I36  whole    a value is not returned after its expiry, nor released or purged before it. Until
-                then, I1, I6, I18 and I19 apply to it (`expiry`)
+                then, I1, I6, I18 and I19 apply to it (`expiry`). A `touch` does not revive it
   I37  end      restoring several nodes hides no key of their backups, and revives none beside a
                 current replica (`restore_drill`)
   I38  whole    a full disk stores no new value from a peer; without any space, it stores no row,
                 vote or sweep mark (`full_disks`)
-  L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks
+  L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
+                timestamp is ahead of every clock (`rewrites`)
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
   N0            no node or client engine raises an exception
@@ -329,26 +335,37 @@ class Oracle:
         matches = (x for prefix, x in self.buckets.items() if key.startswith(prefix))
         return next(matches, NO_PROPERTIES)
 
-    def note_ttl(self, write: Write, ttl_ms: int, flags: int) -> None:
-        """Record the lifetime of a put, from the TTL and flags of its call and from its bucket."""
+    def note_ttl(self, write: Write, ttl_ms: int, flags: int, kept: Sequence[Write] = ()) -> None:
+        """Record the lifetime of a put, from the TTL and flags of its call and from its bucket.
+
+        `kept` has the values whose expiry it keeps, if its call is known to do that.
+        """
         history, default_ms = self._keys[write.key], self._properties(write.key).ttl_ms
-        if flags & KEEP_TTL and ttl_ms:
-            history.note_lifetime(write, self._kept_lifetime(write, max(ttl_ms, default_ms)))
+        if ttl_ms and (kept or flags & KEEP_TTL):
+            history.note_lifetime(write, self._kept_lifetime(write, kept, max(ttl_ms, default_ms)))
         elif ttl_ms:
             history.note_lifetime(write, Lifetime(ttl_ms, ttl_ms))
         elif default_ms and not flags & (DELETE | NO_TTL):
-            history.note_lifetime(write, Lifetime(default_ms, default_ms, is_default=True))
+            history.note_lifetime(write, Lifetime(default_ms, default_ms, True, True))
 
-    def _kept_lifetime(self, write: Write, longest_ms: int) -> Lifetime:
+    def _kept_lifetime(self, write: Write, kept: Sequence[Write], longest_ms: int) -> Lifetime:
         """A rewrite lasts as long as the last of the values that it has read (I20)."""
-        read = self.of(write.key).newest(write.past)
+        read = list(dict.fromkeys(kept)) or self.of(write.key).newest(write.past)
         left_ms = [
             x.lifetime.shortest_ms - (0 if x.lifetime.is_default else write.begun_ms - x.begun_ms)
             for x in self.missing(write.key, sum(x.bit for x in read), 0)
             if x.lifetime
         ]
         is_default = all(x.lifetime and x.lifetime.is_default for x in read)
-        return Lifetime(max(left_ms, default=0), longest_ms, is_default and bool(left_ms))
+        may_be_default = any(x.lifetime and x.lifetime.may_be_default for x in read)
+        origins = [y for x in kept if x.lifetime for y in x.lifetime.origins or (x,)]
+        return Lifetime(
+            max(left_ms, default=0),
+            longest_ms,
+            is_default and bool(left_ms),
+            may_be_default,
+            () if may_be_default else tuple(dict.fromkeys(origins)),
+        )
 
     def may_have_expired(self, write: Write) -> bool:
         """Whether a put has a TTL, and some node may have considered it expired by now."""
@@ -406,11 +423,16 @@ class Oracle:
         """Check that a request that began at `begun_ms` returns no expired value (I36)."""
         for uid in uids:
             write = self.writes.get(uid)
-            if write is None or write.lifetime is None or write.stored_ms < 0:
+            if write is None or write.lifetime is None:
                 continue
-            ttl_ms = write.lifetime.longest_ms
-            if begun_ms > write.stored_ms + ttl_ms + self.expiry.tolerance_ms:
-                latest_ms = self.expiry.latest_ms(ttl_ms, write.begun_ms, write.stored_ms, begun_ms)
+            puts = [
+                (x.lifetime.longest_ms, x.begun_ms, x.stored_ms)
+                for x in write.lifetime.origins or (write,)
+                if x.lifetime and x.stored_ms >= 0
+            ]
+            ends_ms = [stored_ms + ttl_ms for ttl_ms, _, stored_ms in puts]
+            if ends_ms and begun_ms > max(ends_ms) + self.expiry.tolerance_ms:
+                latest_ms = max(self.expiry.latest_ms(*put, begun_ms) for put in puts)
                 text = f"{write} is returned to a request from {begun_ms}, after its expiry"
                 exemption = Exemption.EXPIRY_CLOCKS.when(begun_ms <= latest_ms)
                 self.accuse("I36", key, text, unless=exemption)

@@ -4,10 +4,14 @@ It follows `developing/conflicts.md`, and learns only from the responses to each
 
     the caller has not read the key    a plain put
     the caller has read it             the context of its last read, or of its own write since
+    the option `plain_writes`          a plain put, except in a session
 
 A caller is a request, a session or a thread. A thread that has not used a key for `own_ms`, or
 ever, continues from the client's latest use of it in any thread. The oracle then checks that the
 ring replaces what that context covers.
+
+Puts can overlap in a request, in a session, and among the threads that have not read the key
+themselves. A later put of that group joins their contexts to its own, and no other put does.
 """
 
 from __future__ import annotations
@@ -18,6 +22,8 @@ from typing import NamedTuple
 
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek, split
+from dynamo.core.values.crdt import covers
 
 
 class Identity(NamedTuple):
@@ -38,6 +44,14 @@ class Basis(NamedTuple):
     is_write: bool = False
     at_ms: int = 0
     ended: int = 0  # from `ReadModel.now`
+    is_own_read: tuple[bool, ...] = (False,)  # rather than the read of another thread
+
+
+class OverlappingPuts(NamedTuple):
+    """The contexts of one group's acknowledged puts of a key."""
+
+    joinable: set[bytes]
+    due: list[bytes]  # of those that the next put must replace
 
 
 class ReadModel:
@@ -51,6 +65,10 @@ class ReadModel:
         self._has_small_caches = has_small_caches  # so that keys which were only written drop out
         self._uses: dict[Hashable, dict[bytes, dict[int, Basis]]] = {}  # latest caller last
         self._read_keys: set[tuple[Hashable, bytes]] = set()  # by any caller of a scope
+        self._overlapping: dict[tuple[Hashable, bytes], OverlappingPuts] = {}
+
+    def _puts_of(self, caller: Identity, key: bytes) -> OverlappingPuts:
+        return self._overlapping.setdefault((caller.scope, key), OverlappingPuts(set(), []))
 
     def _callers_of(self, caller: Identity, key: bytes) -> dict[int, Basis]:
         return self._uses.setdefault(caller.scope, {}).setdefault(key, {})
@@ -74,10 +92,15 @@ class ReadModel:
             basis = own._replace(contexts=(*own.contexts, context), is_read=(True,))
         else:
             basis = own._replace(is_read=(True,))
-        self._record(caller, get.key, basis)
+        self._record(caller, get.key, basis._replace(is_own_read=(True,)))
 
-    def written(self, caller: Identity, put: Op, is_based: bool) -> None:
-        """Record an acknowledged put. `is_based` means that it had a context from a read."""
+    def written(
+        self, caller: Identity, put: Op, is_based: bool, automatic: Op | None = None
+    ) -> None:
+        """Record an acknowledged put. `is_based` means that it had a context from a read.
+
+        `automatic` is the first request of its call, if the client has chosen that context.
+        """
         response: m.PutOk = put.response
         context = response.own or put.context if response.values else response.context
         if response.stand_ins:
@@ -88,12 +111,39 @@ class ReadModel:
         is_read = (True,) if is_based else own.is_read
         if not is_based and True in is_read and not self._is_kept(caller, own, put.ended_ms):
             is_read = (True, False)
-        self._record(caller, put.key, Basis((context,), is_read, True, put.ended_ms, self.now()))
+        if automatic is not None:
+            is_own_read = self._is_own_read(caller, put.key, automatic.started_ms)
+            self._record_overlapping(caller, automatic, context, is_own_read)
+        else:
+            is_own_read = (True,) if is_based else self._is_own_read(caller, put.key, put.ended_ms)
+        basis = Basis((context,), is_read, True, put.ended_ms, self.now(), is_own_read)
+        self._record(caller, put.key, basis)
+
+    def _is_own_read(self, caller: Identity, key: bytes, now_ms: int) -> tuple[bool, ...]:
+        """Whether the caller is a thread whose own read of the key counts, so it joins nothing."""
+        own = self._callers_of(caller, key).get(caller.number)
+        if own is None or caller.scope != THREADS:
+            return (False,)
+        if True in own.is_own_read and not self._is_kept(caller, own, now_ms):
+            return (True, False)
+        return own.is_own_read
+
+    def _record_overlapping(
+        self, caller: Identity, first: Op, context: bytes, is_own_read: tuple[bool, ...]
+    ) -> None:
+        if False not in is_own_read:
+            return
+        puts = self._puts_of(caller, first.key)
+        puts.joinable.add(context)
+        puts.due[:] = _not_covered(_not_covered(puts.due, first.context), context)
+        if True not in is_own_read and not self._has_small_caches:
+            puts.due.append(context)
 
     def updated(self, caller: Identity, key: bytes) -> None:
         """Record a CRDT update, after which earlier reads of the key do not count."""
         self._callers_of(caller, key).clear()
         self._read_keys.discard((caller.scope, key))
+        self._overlapping.pop((caller.scope, key), None)
 
     def restore(self, session: Identity, restored: Identity) -> None:
         """Record that a session was restored from its token, which has the contexts of reads."""
@@ -119,13 +169,17 @@ class ReadModel:
         shared = latest._replace(is_read=is_read)
         return [own, shared] if own and now_ms - own.at_ms < self._own_ms else [shared]
 
-    def fault(self, caller: Identity, put: Op, now_ms: int) -> str:
+    def fault(self, caller: Identity, put: Op, now_ms: int, ignores_reads: bool = False) -> str:
         """Return what is wrong with the first request of a put without `context=`, or ""."""
+        if ignores_reads:
+            is_plain = put.mode == m.AUTO and m.is_plain_overwrite(put.flags)
+            return "" if is_plain else "depends on a read, despite plain_writes"
         bases = self._bases(caller, put.key, now_ms)
         contexts = [context for basis in bases for context in basis.contexts]
         if put.mode != m.AUTO:
-            if any(True in basis.is_read and put.context in basis.contexts for basis in bases):
-                return ""
+            first = split(put.context)[0]
+            if any(True in basis.is_read and first in basis.contexts for basis in bases):
+                return self._joining_fault(caller, put, now_ms)
             if any(True in basis.is_read for basis in bases):
                 return "is based on something other than its caller's last read or write"
             return "is based on a read, but its caller has not read the key"
@@ -137,3 +191,21 @@ class ReadModel:
         if put.flags & m.DELETE and not self.partial.isdisjoint(contexts):
             return ""
         return "overwrites the current value, although its caller has read the key"
+
+    def _joining_fault(self, caller: Identity, put: Op, now_ms: int) -> str:
+        _, *joined = split(put.context)
+        puts, is_own_read = (
+            self._puts_of(caller, put.key),
+            self._is_own_read(caller, put.key, now_ms),
+        )
+        if joined and False not in is_own_read:
+            return "replaces the puts of other threads, although its own has read the key"
+        if not puts.joinable.issuperset(joined):
+            return "joins a context that is not from an overlapping put"
+        if True not in is_own_read and _not_covered(puts.due, put.context):
+            return "leaves an acknowledged put that it must replace"
+        return ""
+
+
+def _not_covered(contexts: list[bytes], by: bytes) -> list[bytes]:
+    return [context for context in contexts if not covers(peek(by), peek(context))]

@@ -37,6 +37,9 @@ race, clear, clear_newest
 rewrite, cycle
           modify keys that expire, and write them again after their purge; see `expiry`
 expire    write a key with a TTL, change its expiry, and read it meanwhile; see `lifetimes`
+outlive   rewrite a value that may expire during the call; see `lifetimes`
+fan_out, contend, flood
+          compete for a new key with overlapping calls; see `contention`
 row, range
           write a key of an ordered group, and read a range of it; see `groups`
 guard, discard, revise
@@ -49,6 +52,7 @@ increment, session
 cache, evict
           store a large value that expires or is deleted; see `caching`
 repeat    put the same value twice, as a retry does; see `repeats`
+retry     put again after a timeout, beside an equal value of another process; see `repeats`
 quit      exit the application with operations in flight, and restart it
 """
 
@@ -75,15 +79,16 @@ from dynamo.sim.clients.caching import cache, evict
 from dynamo.sim.clients.call_contexts import elements
 from dynamo.sim.clients.calls import ObservedCall, Steps
 from dynamo.sim.clients.conditions import NEWEST_BUCKET, clear, clear_newest, race
+from dynamo.sim.clients.contention import contend, fan_out, flood
 from dynamo.sim.clients.deleting import empty, invalidate
 from dynamo.sim.clients.edits import increment, session
 from dynamo.sim.clients.expiry import TTL_BUCKET, WITH_DEFAULT_TTL, cycle, rewrite
 from dynamo.sim.clients.groups import read_range, write_row
-from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire
+from dynamo.sim.clients.lifetimes import EXPIRING_BUCKETS, expire, outlive
 from dynamo.sim.clients.modifying import add_by_modify, modify_or_resolve
 from dynamo.sim.clients.overtaking import overtake
 from dynamo.sim.clients.renewals import renew
-from dynamo.sim.clients.repeats import repeat
+from dynamo.sim.clients.repeats import repeat, retry
 from dynamo.sim.clients.reusing import reuse
 from dynamo.sim.clients.scans import scan
 from dynamo.sim.clients.scripts import script
@@ -484,6 +489,11 @@ ACTIONS: dict[str, Action] = {
     "session": session,
     "cache": cache,
     "evict": evict,
+    "outlive": outlive,
+    "retry": retry,
+    "fan_out": fan_out,
+    "contend": contend,
+    "flood": flood,
 }
 # The buckets whose properties an action needs.
 BUCKETS = {
@@ -495,6 +505,8 @@ BUCKETS = {
     "expire": EXPIRING_BUCKETS,
     "many": BURST_BUCKETS,
     "overtake": {lww.BUCKET: lww.LAST_WRITE_WINS},
+    "contend": {lww.BUCKET: lww.LAST_WRITE_WINS},
+    "flood": {lww.BUCKET: lww.LAST_WRITE_WINS},
 }
 
 

@@ -101,6 +101,8 @@ class SimulatedBucket:
             levels = Levels()
             if profile.varied and kind is SimulatedCalls:
                 levels = profile.levels._replace(r=0, pr=0)
+        share = profile.plain_writes
+        self.has_plain_writes = bool(share) and client.rng.random() < share
         options = Options(
             **levels._asdict(),
             durable=bool(profile.durable) and client.rng.random() < profile.durable,
@@ -110,6 +112,7 @@ class SimulatedBucket:
             via=profile.via,
             always_available=profile.always_available,
             on_context_lost="raise",
+            plain_writes=self.has_plain_writes,
         )
         self.process = Process(profile, client.rng) if is_separate else client.process
         self.calls = kind(client, self.process, options, self)

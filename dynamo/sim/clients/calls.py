@@ -8,18 +8,22 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar
 
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow
+from dynamo.client.calls.responses import ValuesResponse
 from dynamo.client.errors import ConflictError, DynamoError
 from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.queues import OpenOps
 from dynamo.core.base import messages as m
-from dynamo.sim.checkers.history import INFO, Seen, Write
+from dynamo.core.values.context import split
+from dynamo.sim.checkers.exemptions import Exemption
+from dynamo.sim.checkers.history import INFO, OK, Seen, Write
 from dynamo.sim.checkers.oracle import uid_of
+from dynamo.sim.checkers.rewrites import ReadValue, kept_expiry_ms, read_values
 from dynamo.sim.clients.call_contexts import SimulatedBucket, SimulatedCalls
 from dynamo.sim.clients.client_profiles import ClientProfile, Levels
 from dynamo.sim.clients.workload import CODEC, Cancelled, KnownState, PutResult, SimClient
@@ -35,6 +39,9 @@ class Progress:
     began: int  # of its last read or round; see `ReadModel.now`
     required: Seen  # what its session had seen before the call
     first_put: Op | None = None
+    last_put: Op | None = None  # its latest round
+    values: dict[bytes, list[Any]] = field(default_factory=dict)  # by the context of their response
+    decoded: set[str] = field(default_factory=set)  # the uids, since the last response
     read: tuple[Op, KnownState | None] | None = None  # a response that the call may yet reject
     refused: Op | None = None  # a round as it ended with CONFLICT; its put may have another
     acknowledged: Op | None = None  # the last put that was stored
@@ -47,8 +54,10 @@ class ObservedCall(SimulatedBucket):
     is_read = False  # whether its caller sees the values of its gets and conflicts
     is_get = False  # its puts are write-backs, whose conflicts its caller does not see
     is_automatic = False  # whether it is a put or delete without `context=`
+    is_touch = False  # whether its puts only change the expiry
     is_queued = True  # otherwise it races with this client's other calls, like a separate process
     delay_ms = 0  # until its thread handles a response
+    stall_ms = 0  # likewise, but only for the first response, and only during the load
     pin = ""  # the only node for the first request of each key
     flags = 0  # added to that request
 
@@ -106,6 +115,9 @@ class ObservedCall(SimulatedBucket):
             yield from self.send(ops)
             if self.delay_ms:
                 yield self.delay_ms
+            stall_ms, self.stall_ms = self.stall_ms, 0
+            if 0 < stall_ms < self._client.until_ms - self._client.world.now_ms:
+                yield stall_ms
             if self._client.cancels(ops):
                 cancelled = Cancelled(maybe_applied=bool(self.writes))
                 self._resumed([], cancelled)
@@ -135,10 +147,17 @@ class ObservedCall(SimulatedBucket):
         yield ops
         for op, through in zip(ops, before, strict=True):
             self._has_asked_nodes |= op.kind is m.Status
+            if isinstance(op.response, ValuesResponse):
+                self._note_values(op)
             if op.kind is m.Get:
                 self._got(op, self.observe(op, through))
             elif op.kind is m.Put:
                 self._put_ended(op)
+
+    def decode(self, key: Any, payload: bytes) -> list[str]:
+        if key in self.progress:
+            self.progress[key].decoded.add(uid_of(payload))
+        return super().decode(key, payload)
 
     # --- requests -------------------------------------------------------------------------------
 
@@ -154,21 +173,49 @@ class ObservedCall(SimulatedBucket):
             op.waiter = ""
             return self._client.read_through(op.key)
         progress.began = self.process.model.now()
+        last, progress.last_put = progress.last_put, op
         if progress.refused is not None:
             self._next_round(progress.refused, op)
             progress.refused = None
             return None
+        is_repetition = last is not None and self._is_repetition(op, last)
         write = self.begin_write(op)
-        self._client.oracle.note_ttl(write, op.params.ttl_ms, op.flags)
+        self._note_times(op, write, last, is_repetition)
         op.waiter = write.uid
         self.writes.append(write)
         self.process.authors[write.uid] = self.caller.identity
         if progress.first_put is None:
             progress.first_put = op
             self._check_basis(op, write)
-        elif progress.acknowledged and not self.is_read and progress.first_put.mode == m.CAUSAL:
-            self._check_repetition(progress.acknowledged, write)
+        elif last is not None and is_repetition:
+            self._check_repetition(last, write)
+        elif last is not None and self.is_get:
+            self._check_merged_again(op, write, last)
         return None
+
+    def _is_repetition(self, op: Op, last: Op) -> bool:
+        """Whether a put with a context is sent again, to replace the siblings that it has left."""
+        if type(last.response) is not m.PutOk:
+            return False
+        if self.is_read:  # only `resolve` repeats its put
+            return last.params.payload == op.params.payload
+        return (self.progress[op.key].first_put or last).mode == m.CAUSAL
+
+    def _note_times(self, op: Op, write: Write, last: Op | None, is_repetition: bool) -> None:
+        """Record a put's lifetime, and the times that it must take from the values it has read."""
+        oracle, progress = self._client.oracle, self.progress[op.key]
+        read = [] if write.delete else read_values(oracle, progress.values.get(op.context, []))
+        if last is not None and is_repetition:
+            read = [value for value in read if value.write.uid == last.waiter][:1]
+        elif self.is_get:
+            read = [value for value in read if value.write.uid in progress.decoded]
+        write.is_touch = self.is_touch and not write.delete
+        is_last_merge = self.is_read and self._has_stored(op.key)
+        if self.is_get or self.is_touch or is_repetition or is_last_merge:
+            write.written_ms_max = max((value.written_ms for value in read), default=0)
+        kept: list[ReadValue] = read if self.is_read or is_repetition else []
+        write.expires_ms = kept_expiry_ms(kept)
+        oracle.note_ttl(write, op.params.ttl_ms, op.flags, [value.write for value in kept])
 
     def begin_write(self, op: Op) -> Write:
         """Register a new put with the oracle. A value that it has seen before gets a new label."""
@@ -209,23 +256,53 @@ class ObservedCall(SimulatedBucket):
         if not self.is_automatic:
             return
         world = self._client.world
-        if fault := self.process.model.fault(self.caller.identity, op, world.now_ms):
+        if len(split(op.context)) > 1:
+            world.mark("contexts joined")
+        ignores_reads = self.has_plain_writes and self.caller.session is None
+        if ignores_reads:
+            world.mark("put with plain_writes")
+        if fault := self.process.model.fault(self.caller.identity, op, world.now_ms, ignores_reads):
             world.oracle.accuse("I35", op.key, f"{write} {fault}")
 
     def _check_repetition(self, last: Op, write: Write) -> None:
         """Check that a put is repeated only to replace its caller's own uncertain writes."""
         oracle = self._client.oracle
         self._client.world.mark("put repeated to replace its own siblings")
-        for _, payload, *_ in last.response.values:
-            other = oracle.writes.get(uid_of(payload))
-            if other is None or other in self.writes:
+        for other in self.listed_writes(last.response):
+            if other in self.writes:
                 continue
             author = self.process.authors.get(other.uid)
             is_uncertain = other.status == INFO or other.attempts > 1 or other.requests > 1
             if author is None or author.scope != self.caller.identity.scope or not is_uncertain:
                 oracle.accuse("I35", last.key, f"{write} replaces {other}, which was not read")
 
+    def _check_merged_again(self, op: Op, write: Write, rejected: Op) -> None:
+        """Check that a write-back omits only values that other writes have replaced."""
+        oracle, progress = self._client.oracle, self.progress[op.key]
+        self._client.world.mark("write-back merged again")
+        if op.context != rejected.context:
+            oracle.accuse("I35", op.key, f"{write} replaces values it did not merge")
+        omitted = replaced = 0
+        for value in read_values(oracle, progress.values.get(op.context, [])):
+            if value.write.uid not in progress.decoded:
+                omitted |= value.write.bit
+        for newer in self.listed_writes(rejected.response):
+            replaced |= newer.past
+        for other in oracle.missing(op.key, omitted, replaced):
+            exemption = Exemption.RESENT_PUT.when(oracle.may_return(other.uid))
+            oracle.accuse("I35", op.key, f"{write} replaces {other} without merging it", exemption)
+
     # --- responses ------------------------------------------------------------------------------
+
+    def listed_writes(self, response: ValuesResponse) -> list[Write]:
+        """Return the writes of a response's values."""
+        return [value.write for value in read_values(self._client.oracle, response.values)]
+
+    def _note_values(self, op: Op) -> None:
+        progress = self.progress[op.key]
+        progress.decoded.clear()
+        if op.kind is m.Get or not self.is_get:
+            progress.values[op.response.context] = op.response.values
 
     def observe(self, op: Op, through: tuple[str, Seen, int] | None) -> KnownState | None:
         """Check the result of a get."""
@@ -246,7 +323,7 @@ class ObservedCall(SimulatedBucket):
             known, progress.refused = self._client.on_conflict(op), copy(op)
             if self.is_get:
                 self._client.world.mark("write-back rejected")
-            else:
+            elif not self._is_optional(op):
                 self.known[op.key], progress.read = known, (op, known)
             return
         result = self.end_write(op)
@@ -256,6 +333,14 @@ class ObservedCall(SimulatedBucket):
             progress.acknowledged = None  # the call raises, even in a batch
         if op.response is not None or progress.acknowledged is None:
             progress.result = result
+
+    def _is_optional(self, op: Op) -> bool:
+        """Whether a put only replaces the siblings of a stored one, so CONFLICT is ignored."""
+        return op.mode == m.CAUSAL and self._has_stored(op.key)
+
+    def _has_stored(self, key: bytes) -> bool:
+        result = self.progress[key].result
+        return result is not None and result.status == OK
 
     def end_write(self, op: Op) -> PutResult:
         """Report the outcome of a put, whose last round this is."""
@@ -268,7 +353,10 @@ class ObservedCall(SimulatedBucket):
         for key, progress in self.progress.items():
             op = following.get(key)
             if progress.refused is not None and not (op and op.put_id):
-                progress.result, progress.refused = self.end_write(progress.refused), None
+                result = self.end_write(progress.refused)
+                if not self._is_optional(progress.refused):
+                    progress.result = result
+                progress.refused = None
             if isinstance(error, Cancelled) or (is_waiting and not op):
                 continue
             if progress.read and not (op and op.kind is m.Get):
@@ -297,7 +385,8 @@ class ObservedCall(SimulatedBucket):
     def _record_write(self, op: Op, first: Op | None) -> None:
         caller, write = self.caller, self._client.oracle.writes[op.waiter]
         is_based = self.is_read or (first is not None and first.mode == m.CAUSAL)
-        self.process.model.written(caller.identity, op, is_based)
+        automatic = first if is_based and self.is_automatic else None
+        self.process.model.written(caller.identity, op, is_based, automatic)
         if caller.session is not None and not op.response.overwritten:
             caller.seen[op.key] = caller.seen.get(op.key, 0) | write.bit | write.past
 
@@ -316,8 +405,9 @@ class OpaqueCall(ObservedCall):
     def _next_round(self, last: Op, op: Op) -> None:
         op.waiter = last.waiter
 
-    def _check_repetition(self, last: Op, write: Write) -> None:
+    def listed_writes(self, response: ValuesResponse) -> list[Write]:
         """The values do not say whose they are."""
+        return []
 
     def _put_ended(self, op: Op) -> None:
         progress = self.progress[op.key]

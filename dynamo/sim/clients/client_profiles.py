@@ -82,6 +82,7 @@ class ClientProfile:
     own_ms: int = OWN_CONTEXT_MS  # how long a thread prefers its own context of a key
     large_scale: int = 1  # multiplies the size of the `large` values
     groups_calls: bool = False  # operations that are due together reach the engine in one call
+    plain_writes: float = 0.0  # share of calls through a handle with that option
 
 
 def vary(rng: random.Random, profile: ClientProfile, has_sites: bool) -> ClientProfile:

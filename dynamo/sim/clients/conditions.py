@@ -78,6 +78,7 @@ class Call(ObservedCall):
     ) -> None:
         super().__init__(client, is_separate=True, kind=kind)
         self.verb = verb
+        self.is_touch = verb == "touch"
         self.succeeded: bool | None = None  # None if it raised an error
         self.reads: dict[bytes, list[KnownState]] = {}
 
@@ -194,7 +195,8 @@ def _touch_and_delete(client: SimClient, key: bytes) -> Steps[None]:
     except DynamoError:
         return
     is_seen = first.payloads == last.payloads and covers(peek(last.context), peek(first.context))
-    if is_seen and not has_siblings and not call.writes[-1].past & touch.bit:
+    is_due = is_seen and not has_siblings and not call.has_plain_writes
+    if is_due and not call.writes[-1].past & touch.bit:
         call.accuse(key, f"left its own {touch} in place")
 
 

@@ -3,6 +3,8 @@
 expire  write a key with a TTL or its bucket's default, and read it several times. In between,
         `touch` extends, shortens or removes the expiry, and `modify` keeps it. With last write
         wins, a `touch` also races with a delete on another node
+outlive write one or two values with a short TTL, which may end between the read and the put of a
+        `touch`, `modify`, `resolve` or merging get
 
 The key is a plain one, or is in a group or a last-write-wins bucket. Some TTLs outlast the run.
 """
@@ -23,7 +25,7 @@ from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.groups import group_key
-from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
+from dynamo.sim.clients.modifying import ModifyCall, add_by_modify, modify_or_resolve
 from dynamo.sim.clients.updates import LastWriteCall
 from dynamo.sim.clients.workload import OWN_LEVELS, Lane, Levels, SimClient
 
@@ -36,6 +38,7 @@ TTLS_MS = (100, 700, 2_000, 600_000, 600_000)
 ONE_NODE = Levels(w=1)  # sent to any running node, so that puts continue during an outage
 STEPS = 3
 PAUSE_MS_MAX = 600
+SHORT_TTLS_MS, STALL_MS_MAX = (100, 200, 400), 500
 
 
 class LastWriteTouch(LastWriteCall):
@@ -65,6 +68,25 @@ def expire(client: SimClient) -> Lane:
         call.pin = _running_node(client)
     yield from put(client, key, None, [], ttl_ms=ttl_ms, call=call)
     client.fork(_follow(client, key), 0)
+
+
+def outlive(client: SimClient) -> Lane:
+    """Rewrite a key in a call that stalls after its read, and then read the key again."""
+    rng, key = client.rng, ring.full_key(b"expiring", client.new_uid().encode())
+    for ttl_ms in rng.sample(SHORT_TTLS_MS, rng.choice((1, 2, 2))):
+        writer = ObservedCall.new(client, STRICT, is_separate=True)
+        yield from put(client, key, None, [], ttl_ms=ttl_ms, call=writer)
+    call = ObservedCall(client, None, STRICT, True, StrictReadCalls)
+    modifier = ModifyCall(client, kind=StrictReadCalls)
+    call.stall_ms = modifier.stall_ms = rng.randrange(STALL_MS_MAX)
+    verb = rng.choice(("touch", "get", "modify", "resolve"))
+    if verb == "touch":
+        yield from _touch(client, key, call)
+    elif verb == "get":
+        yield from get(client, key, call=call)
+    else:
+        yield from (add_by_modify if verb == "modify" else modify_or_resolve)(client, key, modifier)
+    yield from get(client, key, call=ObservedCall.new(client, STRICT, is_separate=True))
 
 
 def _running_node(client: SimClient) -> str:
@@ -102,7 +124,7 @@ def _delete(client: SimClient, key: bytes) -> Lane:
 
 
 def _touch(client: SimClient, key: bytes, call: ObservedCall) -> Lane:
-    ttl_ms = client.rng.choice((0, *TTLS_MS))
+    ttl_ms, call.is_touch = client.rng.choice((0, *TTLS_MS)), True
     with suppress(DynamoError):
         yield from call.run(
             conditional.touch(call.calls, key, WriteArgs(ttl=ttl_ms / 1000 or None))

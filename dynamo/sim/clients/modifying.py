@@ -44,6 +44,7 @@ class ModifyCall(ObservedCall):
 def add_by_modify(client: SimClient, key: bytes, call: ModifyCall | None = None) -> Lane:
     """Add an element, with as many attempts as it takes."""
     call, began_ms = call or ModifyCall(client), client.world.now_ms
+    began_ms += call.stall_ms
     try:
         yield from call.run(modify(call.calls, key, call.change, []))
     except Cancelled:
@@ -53,9 +54,9 @@ def add_by_modify(client: SimClient, key: bytes, call: ModifyCall | None = None)
             availability_checker(client.world).check(client, op, began_ms, is_write=True)
 
 
-def modify_or_resolve(client: SimClient, key: bytes) -> Lane:
+def modify_or_resolve(client: SimClient, key: bytes, call: ModifyCall | None = None) -> Lane:
     """Modify a key without a merge function, and replace its siblings if it has any."""
-    call = ModifyCall(client)
+    call = call or ModifyCall(client)
     call.calls.merge = None
     with suppress(DynamoError):
         try:

@@ -29,6 +29,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import partition_of
 from dynamo.core.quorum.levels import quorum
+from dynamo.core.values.context import split
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.checkers.history import FAIL, INFO, OK, UNSENT, Write, bits_of
 from dynamo.sim.checkers.history import Seen as Bits
@@ -487,7 +488,10 @@ class SimClient(Caller):
 
     def covered_by(self, key: bytes, context: bytes) -> Bits:
         """Return the writes that a context covers, according to the responses that had it."""
-        return self._seen.get((key, context), 0)
+        covered = 0
+        for part in split(context):
+            covered |= self._seen.get((key, part), 0)
+        return covered
 
     def check_session(self, get: Op, required: Bits) -> None:
         """Check that a session's read includes what the session had read or written (I6)."""

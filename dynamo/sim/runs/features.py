@@ -125,6 +125,13 @@ ACTIONS = {
     "stampedes": _feature(
         dedicated_clients(500, lanes=2, stampede=1), seen="puts_carried", chance=0.35
     ),
+    "expiry during calls": _feature(dedicated_clients(300, lanes=2, outlive=1), seen="op outlive"),
+    "overlapping puts": _feature(
+        dedicated_clients(400, lanes=1, fan_out=1, retry=1), seen="contexts joined"
+    ),
+    "contended timestamps": _feature(
+        dedicated_clients(400, lanes=2, contend=10, flood=1), seen="op contend"
+    ),
 }
 CALL_OPTIONS = {
     "always_available": _feature(
@@ -144,6 +151,7 @@ CALL_OPTIONS = {
     "chunked values": _feature(
         call_option(large=(0.1, 0.15), large_scale=(4,)), seen="large_messages", chance=0.25
     ),
+    "plain_writes": _feature(call_option(plain_writes=(0.3, 1.0)), seen="put with plain_writes"),
     "only writer": _feature(workloads.only_writer),
 }
 CALLERS = {

@@ -1,0 +1,141 @@
+"""Injected bugs in what the client's calls add to replication: rewrites, retries and own puts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from msgspec import structs
+
+from dynamo.client.calls import write_back, writing
+from dynamo.client.calls.call_context import CallContext
+from dynamo.client.causality.context_cache import CallerContexts, ContextCache, SharedContexts
+from dynamo.client.causality.own_puts import OwnPuts
+from dynamo.client.causality.resent_puts import Sibling
+from dynamo.client.protocol.op import Op
+from dynamo.client.protocol.params import PutParams
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator import writes
+from dynamo.core.coordinator.visibility import Visibility
+from dynamo.core.values import expiry
+from dynamo.core.values.last_write_wins import TimestampIncrements
+from dynamo.sim.bugs.registry import BugRegistry, Patcher
+from dynamo.sim.bugs.triggers import scenario_with
+
+bug = BugRegistry("swarm")
+
+MERGING = scenario_with(weights={"read": 2, "blind": 1}, merges=True)
+# Concurrent calls of `modify` on different coordinators leave siblings, which they then merge.
+MODIFYING = scenario_with(weights={"amend": 3, "remove": 2, "blind": 2}, apart=True, keys=1)
+OUTLIVING = scenario_with(weights={"outlive": 1}, wall_spread_ms=10, timeout_ms=900, lanes=4)
+FANNING_OUT = scenario_with(weights={"fan_out": 1}, clients=2, load_ms=500)
+
+
+@bug("0.9.0: a get undid an acknowledged put", "I4", trigger=MERGING)
+def write_back_counts_as_a_new_write(patcher: Patcher) -> None:
+    """A merged value is newer than the values that it merges."""
+    patcher.set(write_back, "as_expiry_change", lambda params, read: params)
+
+
+@bug("0.9.0: the last merge of modify undid an acknowledged put", "I4", trigger=MODIFYING)
+def last_merge_counts_as_a_new_write(patcher: Patcher) -> None:
+    """The last merge of `modify`, and a repetition of a put, are newer than what they replace."""
+    real = PutParams.as_rewrite
+    patcher.set(PutParams, "as_rewrite", lambda self, stamp_ms: real(self, 0))
+
+
+@bug("0.9.0: a merged value undid a delete", "I17", trigger=MODIFYING, rare=True)
+def rewrite_stored_beside_a_delete(patcher: Patcher) -> None:
+    """A merged value is stored although its key has been deleted since the read."""
+    patcher.set(writes, "may_add_sibling", lambda request, clock, context: True)
+
+
+@bug(
+    "0.9.0: modify erased acknowledged changes under last write wins",
+    "I17",
+    trigger=scenario_with(weights={"contend": 1}),
+)
+def last_attempt_of_modify_wins(patcher: Patcher) -> None:
+    """Under last write wins, a `modify` that can merge makes its last attempt unconditional."""
+    real = CallContext.read_before_write
+
+    def read_before_write(self: CallContext, op: Op) -> m.GetOk:
+        return structs.replace(real(self, op), last_write_wins=None)
+
+    patcher.set(CallContext, "read_before_write", read_before_write)
+    patcher.set(writes.Writes, "_must_be_same", staticmethod(lambda op, clock: False))
+
+
+@bug(
+    "0.9.0: two changes from 5 to 6 left one 6",
+    "I35",
+    trigger=scenario_with(weights={"retry": 1}, load_ms=500),
+)
+def equal_value_taken_for_own_put(patcher: Patcher) -> None:
+    """A put with an unknown outcome lets its caller replace any sibling with the same bytes."""
+
+    def are_own(
+        self: SharedContexts, key: bytes, caller: ContextCache, values: list[Sibling]
+    ) -> bool:
+        own = [payload for *_, payload in self.unknown_outcomes.get(key, ())]
+        return all(value.payload in own for value in values)
+
+    patcher.set(SharedContexts, "are_own", are_own)
+
+
+@bug("0.9.0: a value outlived its TTL", "I20", "I36", trigger=OUTLIVING)
+def rewrite_restarts_an_expired_ttl(patcher: Patcher) -> None:
+    """A value that expires during `modify`, `resolve` or a merging get has its whole TTL again."""
+    patcher.set(Visibility, "expiry_origin", lambda self, key, visible: 0)
+    patcher.set(expiry, "_last_expired", lambda values, now_ms: [])
+
+
+@bug("0.9.0: an expired value returned", "I36", trigger=OUTLIVING)
+def touch_revives_an_expired_value(patcher: Patcher) -> None:
+    """A `touch` succeeds although the value has expired since its read."""
+    patcher.set(writes, "revives_expired_value", lambda request, clock, context, visible: False)
+
+
+@bug(
+    "0.9.0: ttl and modify broke on a busy last-write-wins key",
+    "L3",
+    trigger=scenario_with(weights={"flood": 1}, clients=1, acts=1, wall_spread_ms=10, load_ms=300),
+)
+def timestamps_outrun_the_clock(patcher: Patcher) -> None:
+    """Every last-write-wins put increments the timestamp of its key."""
+    patcher.set(
+        TimestampIncrements, "stamp_after", lambda self, key, highest_ms, first: highest_ms + 1
+    )
+
+
+@bug("0.9.0: 400 puts of one client left 301 siblings", "I35", trigger=FANNING_OUT)
+def overlapping_puts_left_behind(patcher: Patcher) -> None:
+    """A put replaces only the last of the puts that overlapped before it."""
+    patcher.set(OwnPuts, "context_for", lambda self, basis: basis)
+
+
+@bug("a thread that has read a key replaces only what it has seen", "I35", trigger=FANNING_OUT)
+def reader_replaces_puts_of_other_threads(patcher: Patcher) -> None:
+    """A thread joins the contexts of other threads although it has read the key itself."""
+    real = CallerContexts.own_puts
+
+    def own_puts(self: CallerContexts, key: bytes) -> OwnPuts | None:
+        return real(CallerContexts(self._shared_contexts), key)
+
+    patcher.set(CallerContexts, "own_puts", own_puts)
+
+
+@bug(
+    "with plain_writes, earlier reads do not count",
+    "I35",
+    trigger=scenario_with(weights={"modify": 1}, plain_writes=1.0, load_ms=300),
+)
+def plain_writes_ignored(patcher: Patcher) -> None:
+    """A put is based on its caller's read, despite `plain_writes`."""
+    real = writing.put
+
+    def put(calls: CallContext, *rest: Any) -> Any:
+        calls.options = replace(calls.options, plain_writes=False)
+        return real(calls, *rest)
+
+    patcher.set(writing, "put", put)
