@@ -9,10 +9,12 @@ import pytest
 import dynamo
 from dynamo.client.calls.write_back import MANY_SIBLINGS, SITE_DELAY_MS
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import seal_context
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
 from tests.support.scripted_client import ScriptedClient, get_ok, put_ok, stored
 
+LAGGING, READ, NEWER = (seal_context(b"secret", b"k", {b"a" * 12: n}) for n in (1, 2, 3))
 READS = {
     "get": lambda kv: kv.get("k"),
     "item": lambda kv: kv["k"],
@@ -129,11 +131,20 @@ def test_a_write_back_does_not_restore_a_deleted_key():
 @pytest.mark.parametrize("remaining", [MANY_SIBLINGS - 1, MANY_SIBLINGS])
 def test_a_write_back_is_repeated_only_if_many_of_its_siblings_remain(remaining):
     client, values = ScriptedClient(max), range(20)
-    conflict = m.Conflict(1, b"newer", stored(*values[:remaining], *range(100, 120)))
+    conflict = m.Conflict(1, NEWER, stored(*values[:remaining], *range(100, 120)))
     repeated = [put_ok(b"merged")] if remaining == MANY_SIBLINGS else []
-    assert client.get(get_ok(b"read", *values), conflict, *repeated) == 19
+    assert client.get(get_ok(READ, *values), conflict, *repeated) == 19
     # The repeated put merges only the siblings that remain.
-    assert client.last == ((m.CAUSAL, b"read", 7) if repeated else (m.AUTO, b"read", 19))
+    assert client.last == ((m.CAUSAL, READ, 7) if repeated else (m.AUTO, READ, 19))
+
+
+@pytest.mark.parametrize(
+    ("context", "others"), [(LAGGING, [100]), (NEWER, [100, 9])], ids=["lagging", "resent"]
+)
+def test_a_write_back_does_not_take_a_missing_sibling_for_a_replaced_one(context, others):
+    client = ScriptedClient(max)
+    conflict = m.Conflict(1, context, stored(*range(9), *others))
+    assert client.get(get_ok(READ, *range(10)), conflict) == 9
 
 
 def test_a_write_back_is_repeated_for_a_node_that_ignores_its_context():

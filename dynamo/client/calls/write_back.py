@@ -17,6 +17,7 @@ the sites would keep merging them at the same time. All sites but the first ther
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 from msgspec.structs import replace
@@ -31,6 +32,8 @@ from dynamo.client.calls.responses import Expiry, response_of
 from dynamo.client.merge import Merge
 from dynamo.client.protocol.op import Op
 from dynamo.core.base import messages as m
+from dynamo.core.values.context import peek
+from dynamo.core.values.crdt import covers
 
 MANY_SIBLINGS = 8
 SITE_DELAY_MS = 2_000  # for each site that precedes the client's; longer than a round trip
@@ -74,12 +77,26 @@ def _repeat_op(
         return None
     if len(remaining) == len(read.values):
         return next_round(rejected, read.context, m.CAUSAL, rejected.flags)
+    if not _shows_replacements(conflict, read):
+        return None
     try:  # the first result includes values that have been replaced since
         payload = calls.coder.encode(key, call_merge(merge, calls.decode_all(key, remaining)))
     except Exception:  # the read has succeeded, and the next one reports such an error
         return None
     read = replace(read, values=remaining, written_ms=0, expiry_origin=0)
     return _put_op(calls, rejected.key, rejected.deadline_ms, read, payload, m.CAUSAL)
+
+
+def _shows_replacements(conflict: m.Conflict, read: m.GetOk) -> bool:
+    """Whether the values that a CONFLICT lacks are certain to have been replaced since the read.
+
+    Its coordinator may not have received them yet, or may list the other copy of a resent put.
+    """
+    absent = {value[m.VALUE_PAYLOAD] for value in read.values if value not in conflict.values}
+    new = {value[m.VALUE_PAYLOAD] for value in conflict.values if value not in read.values}
+    with suppress(m.Malformed):
+        return absent.isdisjoint(new) and covers(peek(conflict.context), peek(read.context))
+    return False
 
 
 def _is_left_to_another_site(calls: CallContext, read: m.GetOk, payload: bytes) -> bool:
