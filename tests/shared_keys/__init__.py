@@ -1,0 +1,1 @@
+"""Callers that share a key get the results that the manual promises."""
