@@ -20,6 +20,7 @@ from dynamo.client.merge import greatest
 from dynamo.core.values.edits import unpack_integer
 from dynamo.integrations.cache import INTEGER_PREFIX, INTEGER_SUFFIX, Cache, pickled_integer
 
+ATTEMPTS = 10  # before a hit resets a counter that keeps appearing and expiring
 BUCKET = "limits"
 
 
@@ -43,7 +44,7 @@ class DynamoStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWind
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         """Add to a counter, and return it. The first hit of a window creates it with the expiry."""
-        for _ in range(2):  # the window may end, or another worker may begin it
+        for _ in range(ATTEMPTS):  # the window may end, or another worker may begin it
             with suppress(_NoCounter):
                 return self._add_to(key, amount)
             if self._cache.add(key, _encode(amount), expiry):

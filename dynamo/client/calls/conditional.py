@@ -36,7 +36,7 @@ from dynamo.client.errors import (
     WrongType,
 )
 from dynamo.client.options import Seconds
-from dynamo.client.protocol.op import PAUSE, Op, QueueTicket
+from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.client.protocol.outcomes import OLD_READ, shown_key
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
@@ -256,8 +256,7 @@ def write_if(
     """
     full, ticket, began_ms = target.full, QueueTicket(), calls.clock.now_ms()
     contexts = calls.context_cache()
-    release = Op(PAUSE, full, 0)  # lets this client's next call on the key proceed
-    release.ticket = ticket
+    release = writing.release_op(full, ticket)
     out_of_time, flags = False, calls.conditional_availability
     target = target._replace(params=target.params.with_flags(flags))
     try:

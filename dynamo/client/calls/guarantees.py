@@ -141,10 +141,9 @@ class SessionContexts(SessionCache):
         return caught_up(self, full, op)
 
     def forget(self, key: bytes) -> None:
-        """Drop a key whose versions have been purged from every node."""
+        """Stop requiring a key's versions, which every node has purged. Its read still counts."""
         with self._lock:
             self.min_versions.pop(key, None)
-            self._drop(key)
 
     def held(self) -> _Held:
         """Export the state for a token. A key that was only written gets an empty context."""

@@ -43,9 +43,12 @@ from dynamo.client.options import Seconds, bucket_prefix
 from dynamo.client.protocol.binding import Binding
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_group, shown_key
+from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 
 E = TypeVar("E", bound=Entry[Any])
+
+KEEP_EXPIRY_ATTEMPTS = 4  # conditional writes, before a put that cannot lose the race
 
 # --- reads ----------------------------------------------------------------------------------------
 
@@ -215,12 +218,35 @@ def put_keeping_expiry(
     """A put that keeps the key's expiry, for callers that cannot use `modify` or `resolve`."""
     full, until = calls.full_key(key), calls.deadline_ms()
     params = calls.put_params(options, calls.coder.encode(key, value))
+    is_overwrite = context is AUTO and etag is None and not (params.ttl_ms or calls.availability)
+    if is_overwrite and (written := (yield from _overwrite_with_expiry(calls, key, params, until))):
+        return written
     op = calls.get_op(full, until, flags=calls.availability if etag is None else 0)
     yield op
-    params = writing.with_expiry(params, Expiry.of(calls.read_before_write(op)))
+    expiry = Expiry.of(calls.read_before_write(op))
     if etag is not None:
+        params = writing.with_expiry(params, expiry)
         return (yield from conditional.replace(calls, key, etag, context, params, None))
+    # This put may replace other values than those of the read, so the node decides.
+    params = writing.with_expiry(params, expiry._replace(expires_ms=0))
     return (yield from writing.put(calls, key, full, value, context, params, until))
+
+
+def _overwrite_with_expiry(
+    calls: CallContext, key: Key, params: PutParams, until: int
+) -> Flow[Written | None]:
+    """Replace the value whose expiry was read. Return None for siblings, or a contended key."""
+    contexts, attempts = calls.context_cache(), iter(range(KEEP_EXPIRY_ATTEMPTS))
+
+    def decide(read: m.GetOk) -> PutParams | None:
+        if len(read.values) > 1 or next(attempts, None) is None:
+            return None
+        return writing.with_expiry(params.with_flags(m.PLAIN), Expiry.of(read))
+
+    target = conditional.Target(calls.full_key(key), params, until)
+    if (op := (yield from conditional.write_if(calls, target, decide))) is None:
+        return None
+    return writing.record_write(calls, key, op.key, op, response_of(op), contexts, False)
 
 
 # --- batches --------------------------------------------------------------------------------------

@@ -123,7 +123,11 @@ def replace_missed_value(op: Op, is_pinned: bool) -> Flow[Op]:
         if any(value not in repeat.response.values for value in response.values):
             return op  # a concurrent write has replaced them
         repeat = next_round(repeat, response.context, m.CAUSAL, params.flags)
+        own = response.values[payloads.index(params.payload)]
+        repeat.params = repeat.params.as_rewrite(own[m.VALUE_STAMP_MS])
         yield repeat
+        if type(repeat.response) is m.Conflict:
+            return op
     return op if repeat.response is None and op.may_degrade else repeat
 
 

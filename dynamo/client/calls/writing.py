@@ -292,7 +292,7 @@ def _overwrite_unread(calls: CallContext, key: Key, value: Any, op: Op) -> Flow[
     try:
         return (yield from continue_overwrite(op, absorb))
     except Exception:
-        yield _release_op(op)
+        yield release_op(op.key, op.ticket)
         raise
 
 
@@ -337,10 +337,10 @@ def record_unknown_outcome(calls: CallContext, op: Op, contexts: ContextCache) -
         calls.callers.shared.record_unknown_outcome(op.key, contexts, op.params.payload, op.put_id)
 
 
-def _release_op(op: Op) -> Op:
+def release_op(full: bytes, ticket: QueueTicket | None) -> Op:
     """Release the call's place in the key's queue when it ends without a final write."""
-    release = Op(PAUSE, op.key, 0)
-    release.ticket = op.ticket
+    release = Op(PAUSE, full, 0)
+    release.ticket = ticket
     return release
 
 
@@ -615,15 +615,14 @@ def read_modify_write(
         calls.classify_read(op)
         if read.degraded:  # looking for a quorum again would use up the remaining time
             params = params.with_flags(m.DEGRADE)
-        can_merge = can_merge and not read.last_write_wins
         latest: ValuesResponse = read
-        mode, rounds = m.AUTO, 0
+        mode, rounds, can_merge = m.AUTO, 0, can_merge and not read.last_write_wins
         while True:
             context = latest.context
             contexts.read(full, began, context, op.ended_ms, len(latest.values))
             chosen = choose(latest)
             if chosen is None:
-                yield _release_op(op)
+                yield release_op(full, ticket)
                 return None
             payload, flags = chosen
             proposed = replace(params, flags=params.flags | flags | m.IF_SAME, payload=payload)
@@ -657,7 +656,7 @@ def read_modify_write(
             latest = response
     except Exception:
         if op.response is not None:
-            yield _release_op(op)
+            yield release_op(full, ticket)
         raise
 
 
