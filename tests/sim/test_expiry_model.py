@@ -33,10 +33,10 @@ class Timeline:
         self.oracle.sees_disks = True
         self.oracle.expiry = ExpiryModel(Config(), self.hosts, lambda: self.now_ms)
 
-    def put(self, ttl_ms=0, over: Write | None = None, flags=0, status=OK) -> Write:
+    def put(self, ttl_ms=0, over: Write | None = None, flags=0, status=OK, kept=()) -> Write:
         uid, past = f"w{len(self.oracle.writes)}", over.bit | over.past if over else 0
         write = self.oracle.begin_write(KEY, uid, past, self.now_ms, bool(flags & m.DELETE))
-        self.oracle.note_ttl(write, ttl_ms, flags)
+        self.oracle.note_ttl(write, ttl_ms, flags, kept)
         write.stored_ms = self.now_ms if status == OK else -1
         self.oracle.end_write(write, status, self.now_ms, strict=True)
         return write
@@ -126,6 +126,22 @@ def test_rewrite_keeps_an_explicit_expiry_and_renews_a_default(ttl_ms, required_
     timeline.put(1_000, first, m.KEEP_TTL)
     assert timeline.read(required_ms) == {"I6"}
     assert timeline.read(required_ms + 1) == set()
+
+
+@pytest.mark.parametrize(("ttl_ms", "allowed_ms"), [(1_000, 1_100), (0, 1_700)])
+def test_rewrites_extend_only_a_default_ttl(ttl_ms, allowed_ms):
+    timeline = Timeline()
+    timeline.oracle.buckets[BUCKET] = NO_PROPERTIES._replace(ttl_ms=1_000)
+    write = timeline.put(ttl_ms)
+    for timeline.now_ms in (300, 600):
+        write = timeline.put(1_000, write, m.KEEP_TTL, kept=[write])
+    assert timeline.read(allowed_ms, write) == set()
+    assert timeline.read(allowed_ms + 1, write) == {"I36"}
+
+
+@pytest.mark.parametrize(("error_ms", "ahead_ms"), [(0, 400), (300, 100), (HOUR_MS, 0)])
+def test_timestamp_may_be_as_far_ahead_as_the_fastest_clock(error_ms, ahead_ms):
+    assert Timeline((0, 0, error_ms)).oracle.expiry.ahead_ms(500) == ahead_ms
 
 
 def test_scan_must_find_a_key_that_was_written_after_its_delete():

@@ -20,13 +20,22 @@ from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.values import expiry
 from dynamo.core.values.last_write_wins import TimestampIncrements
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
-from dynamo.sim.bugs.triggers import scenario_with
+from dynamo.sim.bugs.triggers import UNDER_REPLICATED, scenario_with
 
 bug = BugRegistry("swarm")
 
 MERGING = scenario_with(weights={"read": 2, "blind": 1}, merges=True)
 # Concurrent calls of `modify` on different coordinators leave siblings, which they then merge.
 MODIFYING = scenario_with(weights={"amend": 3, "remove": 2, "blind": 2}, apart=True, keys=1)
+# Readers merge many siblings, some of which the coordinator of their write-back has not received.
+LAGGING = scenario_with(
+    weights={"read": 1, "blind": 8},
+    merges=True,
+    keys=1,
+    lanes=4,
+    wandering=True,
+    forced=UNDER_REPLICATED,
+)
 OUTLIVING = scenario_with(weights={"outlive": 1}, wall_spread_ms=10, timeout_ms=900, lanes=4)
 FANNING_OUT = scenario_with(weights={"fan_out": 1}, clients=2, load_ms=500)
 
@@ -42,6 +51,12 @@ def last_merge_counts_as_a_new_write(patcher: Patcher) -> None:
     """The last merge of `modify`, and a repetition of a put, are newer than what they replace."""
     real = PutParams.as_rewrite
     patcher.set(PutParams, "as_rewrite", lambda self, stamp_ms: real(self, 0))
+
+
+@bug("D4: a write-back replaces only what it merges", "I35", trigger=LAGGING, rare=True)
+def write_back_omits_a_value_in_transit(patcher: Patcher) -> None:
+    """A repeated write-back takes a value that its coordinator lacks for a replaced one."""
+    patcher.set(write_back, "_shows_replacements", lambda conflict, read: True)
 
 
 @bug("0.9.0: a merged value undid a delete", "I17", trigger=MODIFYING, rare=True)

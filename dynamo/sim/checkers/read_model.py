@@ -11,7 +11,8 @@ ever, continues from the client's latest use of it in any thread. The oracle the
 ring replaces what that context covers.
 
 Puts can overlap in a request, in a session, and among the threads that have not read the key
-themselves. A later put of that group joins their contexts to its own, and no other put does.
+themselves. A later put of that group joins their contexts to its own, and no other put does. An
+`add` counts as such a put.
 """
 
 from __future__ import annotations
@@ -111,11 +112,11 @@ class ReadModel:
         is_read = (True,) if is_based else own.is_read
         if not is_based and True in is_read and not self._is_kept(caller, own, put.ended_ms):
             is_read = (True, False)
+        is_own_read = self._is_own_read(caller, put.key, put.ended_ms)
         if automatic is not None:
-            is_own_read = self._is_own_read(caller, put.key, automatic.started_ms)
             self._record_overlapping(caller, automatic, context, is_own_read)
-        else:
-            is_own_read = (True,) if is_based else self._is_own_read(caller, put.key, put.ended_ms)
+        elif is_based:
+            is_own_read = (True,)
         basis = Basis((context,), is_read, True, put.ended_ms, self.now(), is_own_read)
         self._record(caller, put.key, basis)
 

@@ -54,6 +54,7 @@ class ObservedCall(SimulatedBucket):
     is_read = False  # whether its caller sees the values of its gets and conflicts
     is_get = False  # its puts are write-backs, whose conflicts its caller does not see
     is_automatic = False  # whether it is a put or delete without `context=`
+    is_add = False  # whether it is an `add` after a read, which later puts replace like a put
     is_touch = False  # whether its puts only change the expiry
     is_queued = True  # otherwise it races with this client's other calls, like a separate process
     delay_ms = 0  # until its thread handles a response
@@ -198,7 +199,7 @@ class ObservedCall(SimulatedBucket):
         if type(last.response) is not m.PutOk:
             return False
         if self.is_read:  # only `resolve` repeats its put
-            return last.params.payload == op.params.payload
+            return bool(last.params.payload == op.params.payload)
         return (self.progress[op.key].first_put or last).mode == m.CAUSAL
 
     def _note_times(self, op: Op, write: Write, last: Op | None, is_repetition: bool) -> None:
@@ -384,8 +385,8 @@ class ObservedCall(SimulatedBucket):
 
     def _record_write(self, op: Op, first: Op | None) -> None:
         caller, write = self.caller, self._client.oracle.writes[op.waiter]
-        is_based = self.is_read or (first is not None and first.mode == m.CAUSAL)
-        automatic = first if is_based and self.is_automatic else None
+        is_based = self.is_read or self.is_add or (first is not None and first.mode == m.CAUSAL)
+        automatic = first if is_based and (self.is_automatic or self.is_add) else None
         self.process.model.written(caller.identity, op, is_based, automatic)
         if caller.session is not None and not op.response.overwritten:
             caller.seen[op.key] = caller.seen.get(op.key, 0) | write.bit | write.past

@@ -1,13 +1,18 @@
 """Calls of one client that compete for a new key.
 
-fan_out  read a key, and put it from several threads, or tasks of one request, in overlapping waves
+fan_out  read a key, and put or add it from several threads, or tasks of one request, in waves
 contend  `modify` a last-write-wins key, in calls that have little time left while others write it
 flood    put such a key far more often than once per millisecond
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from dynamo.client.calls import conditional
+from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.causality.context import AUTO
+from dynamo.client.errors import DynamoError
 from dynamo.core.cluster import ring
 from dynamo.sim.checkers import lww
 from dynamo.sim.clients.basic_calls import get, put
@@ -16,7 +21,7 @@ from dynamo.sim.clients.modifying import ModifyCall, add_by_modify
 from dynamo.sim.clients.updates import LastWriteCall
 from dynamo.sim.clients.workload import Lane, SimClient
 
-WAVES, CALLERS, WAVE_MS_MAX = 3, 3, 40
+WAVES, CALLERS, START_MS_MAX, WAVE_MS_MAX = 3, 3, 10, 40
 RIVAL_PUTS = 6
 FLOOD_PUTS, FLOOD_PUTS_PER_MS = 200, 20  # enough to gain more than the tolerance of ring time
 
@@ -32,6 +37,8 @@ def fan_out(client: SimClient) -> Lane:
         return
     if rng.random() < 0.5:
         yield from _put_blindly(client, key, 1)
+    elif not client.habit.cached_keys:  # otherwise the client may have forgotten the read
+        client.fork(_add(client, key), 0)
 
     def worker() -> Lane:
         yield from put(client, key, AUTO)
@@ -40,9 +47,17 @@ def fan_out(client: SimClient) -> Lane:
         if client.world.now_ms + WAVE_MS_MAX >= client.until_ms:
             return
         for _ in range(CALLERS):
-            client.fork(worker(), rng.randrange(3))
+            client.fork(worker(), rng.randrange(START_MS_MAX))
         yield 1 + rng.randrange(WAVE_MS_MAX)
     yield from worker()
+
+
+def _add(client: SimClient, key: bytes) -> Lane:
+    call = ObservedCall.new(client)
+    call.is_add = True
+    with suppress(DynamoError):
+        if (yield from call.run(conditional.add(call.calls, key, [], WriteArgs()))):
+            client.world.mark("add beside overlapping puts")
 
 
 def contend(client: SimClient) -> Lane:
