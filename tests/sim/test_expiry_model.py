@@ -139,9 +139,20 @@ def test_rewrites_extend_only_a_default_ttl(ttl_ms, allowed_ms):
     assert timeline.read(allowed_ms + 1, write) == {"I36"}
 
 
-@pytest.mark.parametrize(("error_ms", "ahead_ms"), [(0, 400), (300, 100), (HOUR_MS, 0)])
-def test_timestamp_may_be_as_far_ahead_as_the_fastest_clock(error_ms, ahead_ms):
-    assert Timeline((0, 0, error_ms)).oracle.expiry.ahead_ms(500) == ahead_ms
+def test_timestamp_is_compared_with_the_highest_ring_time():
+    model = Timeline().oracle.expiry
+    model.note_ring_time(1_000)
+    model.note_ring_time(400)
+    assert (model.ahead_ms(1_100), model.ahead_ms(1_101)) == (0, 1)
+
+
+@pytest.mark.parametrize(("deadline_ms", "violated"), [(500, {"I6"}), (1_000, set())])
+def test_plain_put_may_replace_a_value_whose_only_sibling_expires(deadline_ms, violated):
+    timeline = Timeline()
+    lasting, expiring, plain = timeline.put(), timeline.put(1_000), timeline.put()
+    shown, covers = [lasting.uid, expiring.uid], lasting.bit | expiring.bit
+    timeline.oracle.further(plain, covers, shown, False, m.UNREAD, deadline_ms)
+    assert timeline.read(1_000, plain) == violated
 
 
 def test_scan_must_find_a_key_that_was_written_after_its_delete():

@@ -93,7 +93,8 @@ def _new_puts(node: Node) -> Iterator[NewPut]:
 def _is_conditional(request: m.Put, write: Write) -> bool:
     """With CAUSAL, only a rewrite is. The last attempt of a `modify` that can merge is not."""
     has_condition = request.flags & (m.IF_SAME | m.DELETE | m.UNREAD) == m.IF_SAME
-    return bool(write.written_ms_max) or (has_condition and request.mode != m.CAUSAL)
+    is_last_attempt = request.mode == m.CAUSAL and not request.stamp_ms
+    return bool(write.written_ms_max) or (has_condition and not is_last_attempt)
 
 
 def _has_delete(obj: bytes) -> bool:

@@ -55,6 +55,11 @@ class ExpiryModel:
         self._minority_ms: list[int] = []  # when a node ran without a majority of readings
         self._unchecked_ms: list[int] = []  # when a node got a request with an unchecked clock
         self._checked: dict[str, tuple[int, int]] = {}  # clock and disk loss at the last reading
+        self._highest_ring_ms = 0
+
+    def note_ring_time(self, ring_ms: int) -> None:
+        """Record the time with which a node begins a step. Only `ahead_ms` depends on it."""
+        self._highest_ring_ms = max(self._highest_ring_ms, ring_ms)
 
     def note_step(
         self, host: Host, node: Node, inbox: list[tuple[Any, m.Message, int]], clock_ms: int
@@ -88,11 +93,8 @@ class ExpiryModel:
         return clocks.fastest_ms - clocks.slowest_ms + self._jump_ms() + self.tolerance_ms
 
     def ahead_ms(self, stamp_ms: int) -> int:
-        """Return by how much a timestamp exceeds every time that a node can have had by now."""
-        ahead_ms = stamp_ms - self.now_ms() - self.tolerance_ms
-        if any(ahead_ms <= host.wall_ms for host in self._hosts.values()):
-            return 0
-        return max(0, ahead_ms - self._clocks().fastest_ms - self._jump_ms())
+        """Return by how much a timestamp exceeds every ring time so far, with a tolerance."""
+        return max(0, stamp_ms - self._highest_ring_ms - 2 * SLACK_MS)
 
     def earliest_ms(self, ttl_ms: int, begun_ms: int, stored_ms: int) -> int:
         """Return the first time at which a value may expire.

@@ -88,7 +88,7 @@ Violations are reported under these ids, each checked in whole or in part:
   I38  whole    a full disk stores no new value from a peer; without any space, it stores no row,
                 vote or sweep mark (`full_disks`)
   L3   whole    at rest, all nodes have the same ring time: the median of their wall clocks; no
-                timestamp is ahead of every clock (`rewrites`)
+                timestamp is ahead of every node's ring time (`rewrites`)
   D1            a dot permanently identifies one write
   D4   part     a corrupt context, or one issued for another key, is rejected
   N0            no node or client engine raises an exception
@@ -278,17 +278,25 @@ class Oracle:
         return history
 
     def further(
-        self, write: Write, covers: Seen, shown: Iterable[str], doubtful: bool, flags: int
+        self,
+        write: Write,
+        covers: Seen,
+        shown: Iterable[str],
+        doubtful: bool,
+        flags: int,
+        deadline_ms: int = 0,
     ) -> None:
         """Record another round of a put that encountered unseen values.
 
         `covers` is what its context covers, and `shown` the values returned with that context. With
-        UNREAD, the node decides which of them it replaces.
+        UNREAD, the node decides which of them it replaces, and ignores those that have expired
+        when it stores the put. That is by `deadline_ms`.
         """
         history = self._keys[write.key]
         if flags & UNREAD:
             plain = [uid for uid in shown if not self.writes[uid].unread]
             plain = [uid for uid in plain if not self._may_be_superseded_copy(uid)]
+            plain = [x for x in plain if not self.may_have_expired(self.writes[x], deadline_ms)]
             if len(plain) > 1:  # these remain as siblings
                 covers = self.seen(write.key, [uid for uid in shown if self.writes[uid].unread])
             write.unread = True
@@ -367,11 +375,11 @@ class Oracle:
             () if may_be_default else tuple(dict.fromkeys(origins)),
         )
 
-    def may_have_expired(self, write: Write) -> bool:
-        """Whether a put has a TTL, and some node may have considered it expired by now."""
+    def may_have_expired(self, write: Write, by_ms: int = 0) -> bool:
+        """Whether a put has a TTL, and some node may consider it expired by now or by `by_ms`."""
         if write.lifetime is None:
             return False
-        now_ms, ttl_ms = self.expiry.now_ms(), write.lifetime.shortest_ms
+        now_ms, ttl_ms = max(by_ms, self.expiry.now_ms()), write.lifetime.shortest_ms
         if now_ms >= write.begun_ms + ttl_ms:
             return True
         return now_ms >= self.expiry.earliest_ms(ttl_ms, write.begun_ms, write.stored_ms)

@@ -5,7 +5,7 @@ put that is repeated to replace its caller's uncertain puts.
 
     I4   a rewrite is not ordered after the newest value that it has read
     I20  `modify`, `resolve` and rewrites other than `touch` keep an own expiry to the millisecond
-    L3   no timestamp is ahead of every clock, however often its key is written
+    L3   no timestamp is ahead of every node's ring time, however often its key is written
 """
 
 from __future__ import annotations

@@ -251,7 +251,7 @@ class ObservedCall(SimulatedBucket):
             write.last_round_ms = client.world.now_ms
         shown = [uid_of(payload) for _, payload, *_ in values]
         covers = client.covered_by(op.key, op.context)
-        client.oracle.further(write, covers, shown, op.maybe_applied, op.flags)
+        client.oracle.further(write, covers, shown, op.maybe_applied, op.flags, op.deadline_ms)
 
     def _check_basis(self, op: Op, write: Write) -> None:
         if not self.is_automatic:

@@ -111,7 +111,7 @@ def empty(client: SimClient) -> Lane:
     removal = Write(
         key, client.new_uid(), bit=0, past=0, opaque=True, delete=True, now_ms=client.world.now_ms
     )
-    for added in (first, second) if is_own else (first,):
+    for added in (first, second) if is_own or delete.has_plain_writes else (first,):
         checker.note(key, crdts.RecordedUpdate(removal, -1, added.uid))
     has_returned = yield from _delete(client, delete, key)
     if not has_returned or delete.ops[0].mode == m.AUTO or second.attempts > 1:

@@ -449,6 +449,7 @@ class World:
                 target = self._client_scheduler.names[client]
                 self._transmit(host.name, node.boot, clock_ms, target, [failed], True)
         self.oracle.expiry.note_step(host, node, inbox, clock_ms)
+        self.oracle.expiry.note_ring_time(node.detector.clocks.at(clock_ms, now_ms + host.wall_ms))
         disk = host.disk
         disk.wrote, disk.stepping, disk.now_ms = False, True, now_ms
         disk.keys_being_put = _keys_being_put(node) if disk.disk_full else set()
