@@ -1,0 +1,112 @@
+"""Faults that the client has had. Each function patches one back in, for `test_model`."""
+
+from msgspec.structs import replace
+
+from dynamo.client.calls import own_siblings, write_back, writing
+from dynamo.client.calls.responses import Expiry, left_ms
+from dynamo.client.causality.context_cache import CallerContexts
+from dynamo.client.causality.own_puts import OwnPuts
+from dynamo.client.protocol.params import PutParams
+from dynamo.core.base import messages as m
+from dynamo.core.coordinator.fanout import Fanout
+from dynamo.core.values import expiry
+from dynamo.core.values.last_write_wins import TimestampIncrements
+from dynamo.testing import fakestore
+
+
+def write_back_is_newer_than_its_siblings(patch):
+    patch.setattr(write_back, "as_expiry_change", lambda params, read: params)
+
+
+def last_merge_of_modify_is_newer_than_its_siblings(patch):
+    patch.setattr(PutParams, "as_rewrite", lambda params, stamp_ms: params)
+
+
+def modify_forces_its_write_under_last_write_wins(patch):
+    get = fakestore.FakeStore._get
+
+    def without_mode(*arguments):
+        return replace(get(*arguments), last_write_wins=None)
+
+    patch.setattr(fakestore.FakeStore, "_get", without_mode)
+
+
+def unknown_outcome_excuses_equal_values(patch):
+    def are_own(calls, op, contexts, replaces_own_writes):
+        outcomes = calls.callers.shared.unknown_outcomes.get(op.key, ())
+        own = [payload for scope, _, payload in outcomes if scope == contexts.scope()]
+        payloads = {value[m.VALUE_PAYLOAD] for value in op.response.values}
+        return bool(outcomes) and payloads <= {op.params.payload, *own}
+
+    patch.setattr(own_siblings, "are_own", are_own)
+
+
+def timestamp_increases_with_every_put(patch):
+    patch.setattr(TimestampIncrements, "stamp_after", lambda _, key, highest, first: highest + 1)
+
+
+def equal_resolutions_conflict(patch):
+    resolve = writing.resolve
+
+    def without_payloads(calls, key, value, conflict, ttl):
+        values = [[stamp_ms, b"", *rest] for stamp_ms, _, *rest in conflict.values]
+        return resolve(calls, key, value, replace(conflict, values=values), ttl)
+
+    patch.setattr(writing, "resolve", without_payloads)
+
+
+def rewrite_restarts_an_expired_ttl(patch):
+    def of(response):
+        ttl_ms = left_ms(response.values)
+        return Expiry(m.KEEP_TTL if ttl_ms else m.NO_TTL, ttl_ms) if response.values else Expiry()
+
+    patch.setattr(Expiry, "of", of)
+    patch.setattr(expiry, "_last_expired", lambda values, now_ms: [])
+
+
+def put_leaves_overlapping_own_puts(patch):
+    patch.setattr(OwnPuts, "context_for", lambda _, basis: basis)
+
+
+def response_hides_a_sibling_that_a_later_put_replaced(patch):
+    respond = Fanout._respond
+
+    def with_current_ids(fanout, op):
+        op.replication.hidden_ids = fanout._replica.superseded_ids
+        respond(fanout, op)
+
+    patch.setattr(Fanout, "_respond", with_current_ids)
+
+
+def touch_revives_an_expired_value(patch):
+    patch.setattr(fakestore, "revives_expired_value", lambda *arguments: False)
+
+
+def rewrite_undoes_a_delete(patch):
+    patch.setattr(fakestore, "may_add_sibling", lambda *arguments: True)
+
+
+def plain_put_replaces_siblings_that_another_thread_read(patch):
+    read = CallerContexts.read
+
+    def as_one_value(contexts, key, began, context, now_ms=0, values=1):
+        read(contexts, key, began, context, now_ms)
+
+    patch.setattr(CallerContexts, "read", as_one_value)
+
+
+# The backend on which the search for each bug runs. A fake is faster, but has no nodes.
+BUGS = {
+    write_back_is_newer_than_its_siblings: "fake",
+    last_merge_of_modify_is_newer_than_its_siblings: "fake",
+    modify_forces_its_write_under_last_write_wins: "fake",
+    unknown_outcome_excuses_equal_values: "fake",
+    timestamp_increases_with_every_put: "ring",
+    equal_resolutions_conflict: "fake",
+    rewrite_restarts_an_expired_ttl: "fake",
+    put_leaves_overlapping_own_puts: "fake",
+    response_hides_a_sibling_that_a_later_put_replaced: "ring",
+    touch_revives_an_expired_value: "fake",
+    rewrite_undoes_a_delete: "fake",
+    plain_put_replaces_siblings_that_another_thread_read: "fake",
+}

@@ -1,0 +1,249 @@
+"""What each public call returns and leaves. Other callers can act at every `yield`."""
+
+from contextlib import suppress
+from math import inf
+
+from tests.shared_keys.model.key import Expiry, Version, tick
+from tests.shared_keys.model.steps import ANY, READ, Raises, Steps, require
+
+MANY_SIBLINGS = 8
+
+
+class Call(Steps):
+    """The public calls. A bulk call is the same as one call for each key."""
+
+    def read(self):
+        return self.count_read((yield from self.look()))
+
+    def get(self):
+        read = yield from self.read()
+        value = self.merged(read)
+        if len(read.live) > 1 and self.merge and self.write_back:
+            with suppress(Raises):  # a failed write does not fail the read
+                yield from self._write_back(read)
+        return value
+
+    def _write_back(self, read):
+        """Replace the siblings if the key is unchanged, or else those that remain, if many do."""
+        request = yield from self.write_if_unchanged(read)
+        if not request.is_stored:
+            remaining = [x for x in read.live if x in self.key.read().live]
+            if len(remaining) < MANY_SIBLINGS or (request.is_final and remaining != read.live):
+                return
+            read = read._replace(live=remaining)
+            request = yield from self.write_beside_others(read)
+        self.store_merged(request, read, self.merged(read), self.key.kept_expiry(read))
+
+    def scan(self):
+        read = yield from self.look()
+        return [self.merged(self.count_read(read))] if read.live else []
+
+    def contains(self):
+        return bool((yield from self.look()).live)
+
+    def ttl(self):
+        read = yield from self.look()
+        if not read.live:
+            raise Raises("KeyMissing")
+        return None if read.expires_at == inf else read.expires_at - self.key.now
+
+    # A delete is a put of None. Both return the siblings that they leave.
+
+    def put(self, value, ttl=None):
+        has_read, replaced = self.caller.basis(self.key.now)
+        if self.plain_writes or not has_read:
+            return (yield from self._plain_put(value, ttl) if value else self._plain_delete())
+        shares_its_read = self.caller.shares_its_read
+        version, siblings = yield from self._replace(replaced, value, ttl)
+        self.count_put_after_read(version, shares_its_read)
+        return siblings
+
+    def put_with_context(self, read, value, ttl=None):
+        version, siblings = yield from self._replace(read.versions, value, ttl)
+        self.count_write(version)
+        return siblings
+
+    def put_without_context(self, value, ttl=None):
+        has_read, _ = self.caller.basis(self.key.now)
+        request = yield from self.write()
+        version = Version(value, self.key.new_expiry(ttl), is_plain=not has_read)
+        siblings = self.store(request, version, set())
+        self.count_plain_write(version)
+        return siblings
+
+    def resolve(self, conflict, value, ttl=None):
+        version, siblings = yield from self._replace(conflict.versions, value, ttl, conflict)
+        self.count_write(version)
+        return siblings
+
+    def _replace(self, replaced, value, ttl, conflict=None):
+        """Store a value. Resolutions read as one only if every sibling already had their value."""
+
+        def expiry():
+            return (
+                self.key.kept_expiry(conflict) if conflict and not ttl else self.key.new_expiry(ttl)
+            )
+
+        request = yield from self.write()
+        is_plain = bool(conflict) and set(conflict.values) == {value}
+        version = Version(value, expiry(), is_plain=is_plain)
+        siblings, read = self.store(request, version, replaced), self.key.read()
+        if not request.is_final:  # it may be repeated, to replace puts that have timed out
+            unknown = self.caller.scope.unknown_outcomes
+            require({*read.live} - {version} <= unknown, "it replaces only own unknown outcomes")
+            with suppress(Raises):
+                source = read._replace(live=[version])
+                request = yield from self.write_beside_others(source) if value else self.write()
+                if request.is_stored:
+                    copy = Version(value, self.key.kept_expiry(source), version.order, is_plain)
+                    return copy, self.store(request, copy, read.versions)
+        return version, siblings
+
+    def _plain_put(self, value, ttl):
+        """Replace the current value. Siblings are merged with the new value, or else kept."""
+        request = yield from self.write(lambda request: None)
+        read, merges = self.key.read(), False
+        require(not request.is_stored or len(read.live) < 2, "it must keep unread siblings")
+        while not request.is_stored:
+            read = self.key.read()
+            merges = self.merge and (merges or len(read.live) > 1)
+            request = yield from self.write_if_unchanged(read, may_force=True)
+        version, replaced = Version(value, self.key.new_expiry(ttl), is_plain=True), read.versions
+        if merges:
+            version.value, version.is_plain = self.merge([value, *read.values]), False
+        elif request.is_forced:
+            version.is_extra, replaced = True, set() if read.is_conflict else replaced
+        elif read.is_conflict and sum(not x.is_extra for x in self.key.read().live) > 1:
+            version.is_extra, replaced = True, {x for x in read.versions if x.is_extra}
+        siblings = self.store(request, version, replaced)
+        if request.is_forced and len(siblings) == 2 and not request.is_final:
+            read, order = (
+                self.key.read(),
+                version.order,
+            )  # it is repeated to replace the one other value
+            request = yield from self.write_if_unchanged(read)
+            if not request.is_stored and not request.is_final:
+                request = yield from self.write_beside_others(read._replace(live=[version]))
+            if request.is_stored:
+                version = Version(value, self.key.new_expiry(ttl), is_plain=True)
+                version.order = order if request.is_forced else version.order
+                siblings = self.store(request, version, read.versions)
+        self.count_plain_write(version)
+        return siblings
+
+    def _plain_delete(self):
+        """Remove all values. A late delete needs a second write for the newest ones."""
+        request = yield from self.write(lambda request: None)
+        read = self.key.read()
+        while not request.is_stored:
+            read = self.key.read()
+            request = yield from self.write_if_unchanged(read, may_force=True)
+        if siblings := self.store(request, version := Version(None), read.versions):
+            read = self.key.read()
+            siblings = self.store(
+                (yield from self.write()), version := Version(None), read.versions
+            )
+        self.count_plain_write(version)
+        return siblings
+
+    def delete_all(self):
+        """Remove the versions that the scan has read, and no later one."""
+        request, read = (yield READ), self.key.read()
+        self.may_raise_overtaken = True
+        while not request.is_final:
+            if (request := (yield ANY)).is_stored:
+                self.key.versions = self.key.versions - read.versions | {Version(None)}
+                self.key.writes += 1
+        if request.is_timed_out:
+            raise Raises("QuorumTimeout")
+        require(not {*read.live} & {*self.key.read().live}, "it has left a value that it read")
+
+    # A conditional write checks its condition when it reads, and starts again if the key changes.
+
+    def add(self, value, ttl=None):
+        read, request = yield from self._write_if(lambda read: not read.live)
+        if request:
+            self.store(request, version := Version(value, self.key.new_expiry(ttl)), read.versions)
+            self.count_write_without_read(version)
+        return bool(request)
+
+    def put_if_match(self, entry, value, ttl=None):
+        """Every write or expiry changes the etag, but a key without a value always has the same."""
+
+        def matches(read):
+            return read.live == entry.live and (read.writes == entry.writes or not read.live)
+
+        read, request = yield from self._write_if(matches)
+        if not request:
+            raise Raises("PreconditionFailed")
+        self.store(request, version := Version(value, self.key.new_expiry(ttl)), read.versions)
+        self.count_write(version)
+        return []
+
+    def touch(self, ttl):
+        """Change a live value's expiry, but neither its order nor whether a put replaces it."""
+        read, request = yield from self._write_if(self.merged, needs_value=True)
+        if request:
+            expiry = Expiry(self.key.now + (ttl or inf))
+            version = Version(self.merged(read), expiry, read.live[0].order)
+            self.store(request, version, read.versions)
+            if {*read.live} <= self.caller.basis(self.key.now)[1]:
+                self.count_write_without_read(version)
+            if ttl is None:
+                yield READ  # an older node might not have removed the expiry
+        return bool(request)
+
+    def _write_if(self, condition, needs_value=False):
+        def is_allowed(request):
+            return read.writes == self.key.writes and bool(self.key.read().live or not needs_value)
+
+        while condition(read := (yield from self.look())):
+            if (request := (yield from self.write(is_allowed))).is_stored:
+                return read, request
+            self.may_raise_overtaken = True
+        return read, None
+
+    def modify(self, change, default, ttl=None):
+        """With a merge function, a late call adds a sibling and merges, instead of giving up."""
+
+        def expiry(read):
+            return self.key.new_expiry(ttl) if ttl else self.key.kept_expiry(read)
+
+        may_force = bool(self.merge) and not self.key.last_write_wins
+        read, request = yield from self._read_and_write(lambda read: True, may_force)
+        version = Version(change(self.merged(read) or default), expiry(read))
+        siblings = self.store(request, version, read.versions)
+        self.count_write(version)
+        if not siblings:
+            return version.value
+        value = self.merged(read := self.key.read())
+        with suppress(Raises):  # the change has been stored all the same
+            request = yield from self.write_beside_others(read)
+            self.store_merged(request, read, value, expiry(read))
+        return value
+
+    def pop(self):
+        read, request = yield from self._read_and_write(lambda read: read.live)
+        if request:
+            self.store(request, version := Version(None), read.versions)
+            self.count_write(version)
+        return self.merged(read)
+
+    def setdefault(self, value):
+        read, request = yield from self._read_and_write(lambda read: not read.live)
+        if not request:
+            return self.merged(read)
+        self.store(request, version := Version(value, self.key.new_expiry(None)), read.versions)
+        self.count_write(version)
+        return value
+
+    def _read_and_write(self, condition, may_force=False):
+        read = yield from self.read()
+        while True:
+            self.merged(read)  # siblings raise ConflictError before anything is written
+            if not condition(read):
+                return read, None
+            self.began, self.may_raise_overtaken = tick(), not may_force
+            if (request := (yield from self.write_if_unchanged(read, may_force))).is_stored:
+                return read, request
+            read = self.count_read(self.key.read())
