@@ -97,7 +97,11 @@ def remove_read_changes(calls: CallContext, key: Key, op: Op) -> Flow[Op]:
         reservation=0,
     )
     context = op.response.own or op.context
-    return (yield from _follow_up(calls.put_op(op.key, op.deadline_ms, params, context)))
+    op = yield from _follow_up(calls.put_op(op.key, op.deadline_ms, params, context))
+    if op.response.own:  # replacing only this state would bring back what it has removed
+        calls.context_cache().wrote(op.key, op.response.own)
+        op.response = replace(op.response, own=b"")
+    return op
 
 
 def _without(state: crdt.CrdtState, read: dict[bytes, int]) -> crdt.CrdtState:
