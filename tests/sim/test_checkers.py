@@ -573,6 +573,7 @@ def test_watch_may_omit_a_stored_value_only_after_its_ttl_in_true_time(
     client.stop()
     client.delivered = {KEY: Delivered()}
     stamp_ms = WALL_ORIGIN_MS + 3_600_000
+    world.oracle.expiry.note_ring_time(stamp_ms)
     for at in range(3):
         bench.store((A, 1, [(put_id("a1"), 0, stamp_ms, stamp_ms + ttl_ms, b"\0a1")]), at=at)
     watches.check()
