@@ -35,6 +35,20 @@ def kv(monkeypatch):
     return kv
 
 
+def test_a_hit_that_loses_the_start_of_two_windows_does_not_reset_the_count(kv, monkeypatch):
+    storage, other = DynamoStorage(kv), DynamoStorage(kv)
+    add, windows = storage._cache.add, iter([0.1, 60])
+
+    def add_too_late(key, data, ttl):
+        other.incr(key, seconds := next(windows), 5)
+        is_added = add(key, data, ttl)
+        kv.advance(1 if seconds < 1 else 0)
+        return is_added
+
+    monkeypatch.setattr(storage._cache, "add", add_too_late)
+    assert storage.incr("ada", 60) == 6
+
+
 def test_fixed_window_begins_with_its_first_hit(kv):
     limiter = strategies.FixedWindowRateLimiter(DynamoStorage(kv))
     assert limiter.hit(FIVE, "ada", cost=3)

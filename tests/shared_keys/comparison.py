@@ -112,7 +112,10 @@ class Comparison:
             self._refused = pair
         if loses == "response":
             self.stepper.drop_response(real)
-        if self.stepper.resume(real) and pair.name == "scan":
+        has_continued = self.stepper.resume(real)
+        if has_continued and not isinstance(real.error, dynamo.QuorumTimeout):
+            loses = ""  # the read has been retried
+        if has_continued and pair.name == "scan":
             pair.steps.began = tick()  # it has read the key after listing it
         while is_stored and not real.is_done and isinstance(pair.steps, SetCall):
             self.stepper.send([real])  # the delete of a changed set is one step of the model

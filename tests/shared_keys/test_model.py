@@ -24,15 +24,21 @@ def test_every_call_returns_and_leaves_what_the_model_does(backend, part):
         check(seed, backend)
 
 
+def disagrees(seed, backend):
+    try:
+        check(seed, backend)
+    except Mismatch:
+        return True
+    return False
+
+
 @pytest.mark.heavy
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.__name__)
 def test_the_comparison_finds_an_injected_bug(bug, monkeypatch):
     with monkeypatch.context() as patch:
         bug(patch)
-        with pytest.raises(Mismatch):
-            for seed in range(SEARCH_SEEDS):
-                check(seed, BUGS[bug])
-    check(seed, BUGS[bug])
+        seed = next(seed for seed in range(SEARCH_SEEDS) if disagrees(seed, BUGS[bug]))
+    check(seed, BUGS[bug])  # it is the bug that the seed has found
 
 
 def test_the_model_imports_nothing_from_the_package():

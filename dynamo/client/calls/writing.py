@@ -168,9 +168,10 @@ def _put_after_read(
     op = calls.put_op(full, until, params, own_puts.context_for(basis) if own_puts else basis)
     yield op
     if op.error is not None:
-        if own_puts and isinstance(op.error, BadContext) and len(split(op.context)) > 1:
-            own_puts.can_join = False
-            op = next_round(op, own_puts.context_for(basis), m.CAUSAL, op.flags)
+        while own_puts and isinstance(op.error, BadContext) and op.context != basis:
+            own_puts.record_rejection(op.context)
+            context = own_puts.context_for(basis) if len(split(op.context)) > 1 else basis
+            op = next_round(op, context, m.CAUSAL, op.flags)
             yield op
         op = yield from _with_new_seal(calls, op)
     response, sent = _put_response(calls, op, contexts), op.context

@@ -28,12 +28,12 @@ JOINED_BYTES_MAX = 32 << 10  # the remaining contexts are left to the following 
 class OwnPuts:
     """The contexts of the puts that no later put has replaced, in the order of their next use."""
 
-    __slots__ = ("_contexts", "_lock", "can_join")
+    __slots__ = ("_can_join", "_contexts", "_lock")
 
     def __init__(self, lock: AbstractContextManager[Any]) -> None:
         self._lock = lock
         self._contexts: list[bytes] = []
-        self.can_join = True  # until a node rejects that
+        self._can_join = True  # until a node rejects that
 
     def context_for(self, basis: bytes) -> bytes:
         """Return the context for a put whose caller has seen `basis`."""
@@ -41,7 +41,7 @@ class OwnPuts:
             contexts = self._contexts
             if not contexts or contexts == [basis]:
                 return basis
-            if self.can_join:
+            if self._can_join:
                 parts = self._with_uncovered(basis)
             else:
                 parts = [contexts[0] if basis in contexts else basis]
@@ -57,6 +57,13 @@ class OwnPuts:
             if size > JOINED_BYTES_MAX or len(parts) == JOINED_MAX:
                 break
         return parts
+
+    def record_rejection(self, sent: bytes) -> None:
+        """Record that a node has rejected a result of `context_for` other than its `basis`."""
+        with self._lock:
+            self._can_join = len(split(sent)) == 1
+            if self._can_join:  # they are from another ring, or have an outdated seal
+                self._contexts = []
 
     def record(self, sent: bytes, context: bytes) -> None:
         """Record a put that was sent with the context `sent`, and that `context` covers."""

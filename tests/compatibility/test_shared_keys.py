@@ -1,0 +1,61 @@
+"""The calls of this client on shared keys, on nodes that know no joined contexts or put ids."""
+
+import asyncio
+
+import pytest
+
+import dynamo
+from dynamo.embedded import processes
+from tests.support.releases import RELEASES, code_of, environment
+
+pytestmark = [pytest.mark.net, pytest.mark.heavy]
+
+OLDER = {"0.4.0": RELEASES["0.4.0"], "0.9.0": "43e47f6c"}
+
+
+@pytest.fixture(scope="module", params=OLDER)
+def ring(request):
+    with pytest.MonkeyPatch.context() as patch:
+        old = code_of(OLDER[request.param])
+        patch.setattr(processes, "_environment", lambda: environment(old))
+        with dynamo.local(nodes=1) as ring:
+            yield ring
+
+
+def test_overlapping_puts_stay_bounded_and_keep_an_unread_value(ring):
+    async def main():
+        async with dynamo.connect_async(ring.url, timeout=20) as kv:
+            await asyncio.create_task(kv.get("tasks"))
+            with dynamo.request():
+                await kv.put("tasks", "theirs")
+            for number in range(10):
+                await asyncio.gather(*(kv.put("tasks", [number, x]) for x in range(4)))
+            return (await kv.read("tasks")).siblings
+
+    siblings = asyncio.run(main())
+    assert siblings.pop() == "theirs"
+    assert sorted(siblings) == [[9, x] for x in range(4)]
+
+
+def test_equal_resolutions_end_a_conflict_and_keep_its_expiry(ring):
+    with ring.client(timeout=20) as kv:
+        for value in (1, 2):
+            kv.put("resolved", value, context=None, ttl=600)
+        for _ in range(2):
+            with pytest.raises(dynamo.ConflictError) as raised:
+                kv.get("resolved")
+            raised.value.resolve(2)
+            raised.value.resolve(2)
+        assert kv["resolved"] == 2
+        assert kv.ttl("resolved") == pytest.approx(600, abs=60)
+
+
+def test_a_write_back_and_modify_keep_a_default_ttl(ring):
+    with ring.client(timeout=20, merge=max) as client:
+        kv = client.bucket("expiring")
+        kv.set_properties(ttl=600)
+        for value in (1, 2):
+            kv.put("k", value, context=None)
+        assert (kv["k"], kv.read("k").siblings) == (2, [2])
+        assert kv.modify("k", lambda number: number + 1) == 3
+        assert kv.ttl("k") == pytest.approx(600, abs=60)
