@@ -126,9 +126,9 @@ class Comparison:
         facts = [name for name, is_true in request._asdict().items() if is_true]
         self.note(f"{pair.label}: {kind} {' '.join(facts)}")
         require(kind in pair.awaited, f"the model expects {pair.awaited or 'no further request'}")
-        if isinstance(real.error, dynamo.Overtaken):
-            require(is_late and pair.steps.may_raise_overtaken and not is_stored, "it gave up")
-            pair.outcome = [Raises("Overtaken")]
+        if (error := type(real.error).__name__) in pair.steps.gives_up_with:
+            require(is_late and not is_stored, "it has given up too early")
+            pair.outcome = [Raises(error)]
         else:
             self._tell_model(pair, request)
         if real.is_done:

@@ -162,15 +162,21 @@ class Scenario:
                 comparison.step([self.start(idle[0], "put_without_context")])
 
     def end_conflict(self):
-        """Readers that all follow the manual's recipe end a conflict within two rounds (rule 4)."""
+        """Readers that all follow the manual's recipe end a conflict (rule 4).
+
+        That takes two rounds, and one more for each round in which a sibling expires.
+        """
         comparison, self.loss_share = self.comparison, 0
         comparison.note("the writers have stopped")
-        for _ in range(2):
+        rounds = 2
+        while rounds:
             comparison.conflicts.clear()
+            before = comparison.key.read().live
             for actor in self.actors:
                 actor.options = {**actor.options, "merge": None}
                 self.start(actor, "get")
             self.finish_calls()
+            rounds = rounds - 1 if comparison.key.read().live == before else 2
             for pair, error, read in comparison.conflicts[:]:
                 actor = next(actor for actor in self.actors if actor.pair is pair)
                 self.begin(actor, "resolve", error, read, union(read.values), None)

@@ -78,25 +78,15 @@ class Call(Steps):
 
     def _replace(self, replaced, value, ttl, conflict=None):
         """Store a value. Resolutions read as one only if every sibling already had their value."""
-
-        def expiry():
-            return (
-                self.key.kept_expiry(conflict) if conflict and not ttl else self.key.new_expiry(ttl)
-            )
-
         request = yield from self.write()
-        is_plain = bool(conflict) and set(conflict.values) == {value}
-        version = Version(value, expiry(), is_plain=is_plain)
-        siblings, read = self.store(request, version, replaced), self.key.read()
-        if not request.is_final:  # it may be repeated, to replace puts that have timed out
-            unknown = self.caller.scope.unknown_outcomes
-            require({*read.live} - {version} <= unknown, "it replaces only own unknown outcomes")
+        version = Version(value, self.key.new_expiry(ttl))
+        if conflict:
+            version.is_plain = set(conflict.values) == {value}
+            version.expiry = version.expiry if ttl else self.key.kept_expiry(conflict)
+        siblings = self.store(request, version, replaced)
+        if not request.is_final:
             with suppress(Raises):
-                source = read._replace(live=[version])
-                request = yield from self.write_beside_others(source) if value else self.write()
-                if request.is_stored:
-                    copy = Version(value, self.key.kept_expiry(source), version.order, is_plain)
-                    return copy, self.store(request, copy, read.versions)
+                return (yield from self.replace_unknown_outcomes(version)) or (version, siblings)
         return version, siblings
 
     def _plain_put(self, value, ttl):
@@ -111,23 +101,14 @@ class Call(Steps):
         version, replaced = Version(value, self.key.new_expiry(ttl), is_plain=True), read.versions
         if merges:
             version.value, version.is_plain = self.merge([value, *read.values]), False
-        elif request.is_forced:
+        elif request.is_forced:  # other writes have overtaken it for most of its timeout
             version.is_extra, replaced = True, set() if read.is_conflict else replaced
         elif read.is_conflict and sum(not x.is_extra for x in self.key.read().live) > 1:
             version.is_extra, replaced = True, {x for x in read.versions if x.is_extra}
         siblings = self.store(request, version, replaced)
         if request.is_forced and len(siblings) == 2 and not request.is_final:
-            read, order = (
-                self.key.read(),
-                version.order,
-            )  # it is repeated to replace the one other value
-            request = yield from self.write_if_unchanged(read)
-            if not request.is_stored and not request.is_final:
-                request = yield from self.write_beside_others(read._replace(live=[version]))
-            if request.is_stored:
-                version = Version(value, self.key.new_expiry(ttl), is_plain=True)
-                version.order = order if request.is_forced else version.order
-                siblings = self.store(request, version, read.versions)
+            repeated = yield from self.replace_only_sibling(version, ttl)
+            version, siblings = repeated or (version, siblings)
         self.count_plain_write(version)
         return siblings
 
@@ -140,22 +121,19 @@ class Call(Steps):
             request = yield from self.write_if_unchanged(read, may_force=True)
         if siblings := self.store(request, version := Version(None), read.versions):
             read = self.key.read()
-            siblings = self.store(
-                (yield from self.write()), version := Version(None), read.versions
-            )
+            request = yield from self.write()
+            siblings = self.store(request, version := Version(None), read.versions)
         self.count_plain_write(version)
         return siblings
 
     def delete_all(self):
         """Remove the versions that the scan has read, and no later one."""
+        self.gives_up_with = ("Overtaken", "QuorumTimeout")
         request, read = (yield READ), self.key.read()
-        self.may_raise_overtaken = True
         while not request.is_final:
             if (request := (yield ANY)).is_stored:
                 self.key.versions = self.key.versions - read.versions | {Version(None)}
                 self.key.writes += 1
-        if request.is_timed_out:
-            raise Raises("QuorumTimeout")
         require(not {*read.live} & {*self.key.read().live}, "it has left a value that it read")
 
     # A conditional write checks its condition when it reads, and starts again if the key changes.
@@ -200,7 +178,7 @@ class Call(Steps):
         while condition(read := (yield from self.look())):
             if (request := (yield from self.write(is_allowed))).is_stored:
                 return read, request
-            self.may_raise_overtaken = True
+            self.gives_up_with = ("Overtaken",)
         return read, None
 
     def modify(self, change, default, ttl=None):
@@ -243,7 +221,7 @@ class Call(Steps):
             self.merged(read)  # siblings raise ConflictError before anything is written
             if not condition(read):
                 return read, None
-            self.began, self.may_raise_overtaken = tick(), not may_force
+            self.began, self.gives_up_with = tick(), () if may_force else ("Overtaken",)
             if (request := (yield from self.write_if_unchanged(read, may_force))).is_stored:
                 return read, request
             read = self.count_read(self.key.read())

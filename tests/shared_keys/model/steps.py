@@ -46,7 +46,7 @@ class Steps:
     write_back: bool = True
     plain_writes: bool = False
     began: int = field(default_factory=tick)
-    may_raise_overtaken: bool = False  # once it is late
+    gives_up_with: tuple = ()  # the errors that it may raise once it is late
 
     def look(self):
         if (yield READ).is_timed_out:
@@ -94,6 +94,25 @@ class Steps:
                 request, version := Version(value, expiry, read.live[0].order), read.versions
             )
             self.count_write(version)
+
+    def replace_unknown_outcomes(self, version):
+        """Write a version again. If that is stored, return the copy and its siblings."""
+        read, unknown = self.key.read(), self.caller.scope.unknown_outcomes
+        require({*read.live} - {version} <= unknown, "it replaces only own unknown outcomes")
+        own = read._replace(live=[version])
+        request = yield from self.write_beside_others(own) if version.value else self.write()
+        copy = Version(version.value, self.key.kept_expiry(own), version.order, version.is_plain)
+        return request.is_stored and (copy, self.store(request, copy, read.versions))
+
+    def replace_only_sibling(self, version, ttl):
+        """Like `replace_unknown_outcomes`, for a late plain put that has left one other value."""
+        read = self.key.read()
+        request = yield from self.write_if_unchanged(read)
+        if not request.is_stored and not request.is_final:
+            request = yield from self.write_beside_others(read._replace(live=[version]))
+        order = version.order if request.is_forced else tick()
+        copy = Version(version.value, self.key.new_expiry(ttl), order, is_plain=True)
+        return request.is_stored and (copy, self.store(request, copy, read.versions))
 
     def merged(self, read):
         """Return the key's one value, or None."""
