@@ -94,10 +94,10 @@ class Comparison:
         if first.real.is_write and (len(pairs) > 1 or self._refused not in (None, first)):
             self.advance(RESERVATION_S)
             self._refused = None
-        if any(pair.real.ops[0].deadline_ms <= pair.real.gate.clock.now_ms for pair in pairs):
-            pairs, loses = [first], "request"
+        if expired := [x for x in pairs if x.real.ops[0].deadline_ms <= x.real.gate.clock.now_ms]:
+            pairs, loses = expired[:1], "request"
         if loses == "request":
-            stepper.drop(first.real)
+            stepper.drop(pairs[0].real)
         else:
             stepper.send([pair.real for pair in pairs], interval if len(pairs) > 1 else 0)
         self.key.now = stepper.now
