@@ -424,6 +424,15 @@ def test_delete_all_keeps_a_later_put_with_the_same_bytes_and_timestamp(monkeypa
     assert (kv.delete_all(), kv.get("k")) == (0, 1)
 
 
+def test_a_touch_does_not_survive_delete_all_under_last_write_wins(ring, other):
+    other().set_properties(conflicts="newest")
+    other().put("k", 1)
+    kv = ring.client()
+    before_put(kv, {1: lambda: other().touch("k", 60)})
+    kv.delete_all()
+    assert siblings(ring) == []
+
+
 def test_ttl_and_modify_work_if_a_stored_timestamp_is_later_than_the_expiry():
     kv = FakeClient()
     kv.set_properties(conflicts="newest")

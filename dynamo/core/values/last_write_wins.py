@@ -134,9 +134,9 @@ class BackdatedDelete(LastWritePut):
         A put that has replaced the version may have the same timestamp, and must still win.
         """
         read = [value for value in dvv.values_of(clock) if value[dvv.STAMP_MS] == self._read_ms]
-        is_replaced = not dvv.covered_values(clock, self._context)
+        covered = dvv.covered_values(clock, self._context)
         self._read_ms = max(map(dvv.written_ms, read), default=self._read_ms)
-        if is_replaced and self._read_ms in map(dvv.written_ms, dvv.values_of(clock)):
+        if not covered and any(not value[dvv.FLAGS] >> dvv.WRITTEN_SHIFT for value in read):
             self._read_ms -= 1
         return super().prepare(clock)
 

@@ -132,7 +132,10 @@ class Call(Steps):
         request, read = (yield READ), self.key.read()
         while not request.is_final:
             if (request := (yield ANY)).is_stored:
-                self.key.versions = self.key.versions - read.versions | {Version(None)}
+                removed = {*read.versions}
+                if self.key.last_write_wins:  # a touch does not survive a concurrent delete
+                    removed |= {x for x in self.key.versions if x.order == read.live[0].order}
+                self.key.versions = self.key.versions - removed | {Version(None)}
                 self.key.writes += 1
         require(not {*read.live} & {*self.key.read().live}, "it has left a value that it read")
 
