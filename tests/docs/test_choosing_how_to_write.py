@@ -63,6 +63,13 @@ class Put:
         return f"merged to {numbers}" if entry.conflict else str(numbers)
 
 
+class PlainWrites(Put):
+    def write(self, kv: Any, number: int) -> None:
+        view = self.view(kv).with_options(plain_writes=True)
+        view.get("k")
+        view.put("k", [number])
+
+
 class LastWriteWins(Put):
     conflicts = "newest"
 
@@ -116,6 +123,7 @@ COLUMNS: dict[str, Scenario] = {
 }
 METHODS = {
     "`put`": Put(),
+    "`put`, with `plain_writes=True`": PlainWrites(),
     "`put`, with last write wins": LastWriteWins(),
     "`modify`": Modify(),
     "`modify`, with the merge function `union`": ModifyWithUnion(),
