@@ -131,7 +131,8 @@ class Scenario:
         ready = [pair for pair in self.comparison.active if not pair.real.is_queued]
         first = rng.choice(ready)
         others = [pair for pair in ready if pair is not first and _never_waits(pair)]
-        if self.has_groups and first.real.is_write and others and rng.random() < 0.5:
+        is_ordered = first.real.is_write and not first.real.ops[0].pin  # by the primary
+        if self.has_groups and is_ordered and others and rng.random() < 0.5:
             self.comparison.step([first, *self.some(others, min(2, len(others)))])
         elif rng.random() < self.loss_share and first.name not in ("delete_all", "delete_set"):
             self.comparison.step([first], rng.choice(["request", "response"]))
