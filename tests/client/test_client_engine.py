@@ -630,6 +630,19 @@ def test_permanent_error_is_not_retried(code: int, kind: type) -> None:
     assert not op.error.maybe_applied
 
 
+@pytest.mark.parametrize(("code", "kind"), FINAL)
+def test_permanent_error_after_an_unknown_outcome_is_maybe_applied(code: int, kind: type) -> None:
+    harness = EngineHarness()
+    op = harness.put()
+    ((address, put),) = harness.sent()
+    harness.answer(address, failed(put.req, m.TIMED_OUT, maybe=1))
+    harness.wait(200)
+    ((address, put),) = harness.sent()
+    harness.answer(address, failed(put.req, code, "the reason"))
+    assert type(op.error) is kind
+    assert op.error.maybe_applied
+
+
 @pytest.mark.parametrize(("code", "kind"), [x for x in DONE_NOTHING if x[0] != m.OVERLOADED])
 def test_temporary_error_is_retried_on_other_replicas_and_then_raised(
     code: int, kind: type

@@ -64,6 +64,8 @@ class OperationTable:
                 restore_repeats(response.values, response.sources)
             if op.open:
                 op.uncertain = op.maybe_applied
+            if error is not None and op.maybe_applied:  # whatever has ended the last attempt
+                error.maybe_applied = True
             # Following a rejected put would send even more requests to an overloaded primary.
             if response is not None or op.uncertain:
                 self._written.add(op.key, now_ms)
@@ -134,9 +136,7 @@ class OperationTable:
         """Fail the unfinished operations among `ops`, each with its own error."""
         for op in ops:
             if not op.done:  # ending one operation can end the next in its key's queue
-                failure = error(op)
-                failure.maybe_applied = op.maybe_applied
-                self.end(now_ms, op, error=failure)
+                self.end(now_ms, op, error=error(op))
 
     def compact_metrics(self) -> None:
         """Limit the number of distinct latencies that are counted."""
