@@ -347,8 +347,8 @@ class Scanning:
         context = visibility.seal_context(key, clock)
         if len(values) < 2:
             return m.ScanRow(context, response_values(values), 0)
-        identical, fixed = int(dvv.are_identical(values)), visibility.expiry_origin(key, values)
-        return m.ScanRow(context, response_values(values), identical, fixed)
+        identical, origin = int(dvv.are_identical(values)), visibility.expiry_origin(key, values)
+        return m.ScanRow(context, response_values(values), identical, origin)
 
     def _obj(self, storage_key: bytes, record: bytes) -> bytes:
         if intact(storage_key, record):
