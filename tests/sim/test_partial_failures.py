@@ -12,6 +12,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base.throttle import PAUSE_MS, RepairThrottle
 from dynamo.core.cluster.flow_control import HINTS
+from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.hints.hint_delivery import BUSY_DIVISOR, STEP_BYTES, HintDelivery
 from dynamo.core.hints.hint_index import QUEUE_MAX
 from dynamo.sim.runs.partial import BAD_NODES
@@ -243,6 +244,12 @@ def test_an_overloaded_ring_serves_every_call_and_avoids_no_node():
 # --- background transfers -------------------------------------------------------------------------
 
 
+@pytest.fixture
+def early_hints(monkeypatch):
+    """Store a late put's hint at once, as a node does that is short of memory."""
+    monkeypatch.setattr(Fanout, "_waits_for_link", lambda fanout, op, name: False)
+
+
 def fill(kv, keys, size):
     rng = random.Random(1)
     for first in range(0, keys, 100):
@@ -292,6 +299,7 @@ def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt)
         assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
 
 
+@pytest.mark.usefixtures("early_hints")
 def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():
     with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.02, probe_timeout_ms=900) as ring:
         kv, n1 = ring.client(site="eu"), node(ring, "n1")
@@ -308,6 +316,7 @@ def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():
         assert (total(ring, "exchange_pulled"), total(ring, "hints_unanswered")) == (0, 2)
 
 
+@pytest.mark.usefixtures("early_hints")
 def test_the_window_doubles_in_each_round_trip_after_an_outage():
     with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.2, partitions=32) as ring:
         ring.cut_off("us")  # hints time out until the site is marked down

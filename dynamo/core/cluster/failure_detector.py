@@ -43,6 +43,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
+from typing import NamedTuple
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
@@ -61,6 +62,13 @@ PROBE_TIMES_MAX = 512  # the response to an older probe is not used as a clock r
 ONE_WAY_MS = 1_500
 
 
+class ProbeResponse(NamedTuple):
+    """When a probe was sent, and how long its response took."""
+
+    sent_ms: int
+    round_trip_ms: int
+
+
 class _Peer:
     __slots__ = (
         "heard_ms",
@@ -68,6 +76,7 @@ class _Peer:
         "indirect_ack_ms",
         "indirect_due_ms",
         "indirect_seq",
+        "last_response",
         "ordinal",
         "probe_due_ms",
         "probed_ms",
@@ -83,6 +92,7 @@ class _Peer:
         self.probed_ms = -1  # when the first unanswered probe was sent, or -1
         self.sent_ms = now_ms  # when the latest probe was sent
         self.unanswered_ms = -1  # when the first probe without a direct response was sent, or -1
+        self.last_response = ProbeResponse(-1, 0)
         self.ignored = 0  # consecutive probes after which it sent messages, but no response
         self.indirect_due_ms = -1  # when indirect probes are due, or -1
         self.indirect_seq = -1  # sequence number of the latest indirect probes
@@ -234,6 +244,11 @@ class FailureDetector:
         peer = self._peers.get(name)
         return -1 if peer is None else peer.heard_ms
 
+    def last_response(self, name: str) -> ProbeResponse:
+        """Return the latest probe to which a peer has responded, however late."""
+        peer = self._peers.get(name)
+        return ProbeResponse(-1, 0) if peer is None else peer.last_response
+
     def silent_ms(self, now_ms: int) -> dict[str, int]:
         """Return how long each peer that is not UP has been silent (at most since startup)."""
         return {
@@ -353,6 +368,8 @@ class FailureDetector:
             late_ms = self._timeout_ms(sender) if sender in self.clocks else config.suspicion_ms
             self._forget_probes_before_jump(self._turn.now_ms)
             probed_ms = self._sent_ms.get(message.seq)
+            if probed_ms is not None and probed_ms > peer.last_response.sent_ms:
+                peer.last_response = ProbeResponse(probed_ms, self._turn.now_ms - probed_ms)
             if probed_ms is not None and 0 <= sent_at_ms - probed_ms <= late_ms:
                 one_way_ms = self.links.distant.get(sender, 0) // 2  # not part of a frame's age
                 read_ms = sent_at_ms - one_way_ms

@@ -8,6 +8,8 @@ distant peer's lowest recent round trip; a median would also extend them for an 
     round trip   the median and minimum of the last `SAMPLES` responses, and the all-time minimum. A
                  busy or throttled node is sometimes fast and a slow link never is. A link that has
                  always been slow indicates distance.
+    base         the round trip without a queue. It follows the recent minimum, but rises slowly,
+                 because a queue that lasts raises that minimum too.
     lost         how many of the last `PROBES` probes had no response before the next was sent, or
                  took `RESENT_MS` longer than usual (Linux's minimum TCP retransmission delay).
                  Consecutive losses count once, because they indicate an outage such as a restart.
@@ -28,18 +30,30 @@ RESENT_MS = 200
 PACE_MS = 500
 LAG_SAMPLES = 30
 DISTANT_MS = 20  # the configured timeouts already allow for shorter round trips
+BASE_RISE_MS = 2  # per sample
+BASE_MS_MAX = 500  # the longest round trip that is supported
 
 _MASK = (1 << PROBES) - 1
 
 
 class _Link:
-    __slots__ = ("best_ms", "lost", "probes", "round_trips", "sent_ms", "seq", "unanswered")
+    __slots__ = (
+        "base_ms",
+        "best_ms",
+        "lost",
+        "probes",
+        "round_trips",
+        "sent_ms",
+        "seq",
+        "unanswered",
+    )
 
     def __init__(self) -> None:
         self.seq = -1  # sequence number of the probe in flight, or -1
         self.sent_ms = 0
         self.round_trips: deque[int] = deque(maxlen=SAMPLES)  # round trips, in ms
         self.best_ms = -1
+        self.base_ms = BASE_MS_MAX
         self.probes = 0
         self.lost = 0  # one bit per probe, the latest is the lowest
         self.unanswered = 0  # consecutive unanswered probes
@@ -86,7 +100,9 @@ class Links:
         link.note(lost=bool(link.round_trips) and took_ms >= median(link.round_trips) + RESENT_MS)
         link.round_trips.append(took_ms)
         link.best_ms = took_ms if link.best_ms < 0 else min(link.best_ms, took_ms)
-        if (lowest_ms := min(link.round_trips)) >= DISTANT_MS:
+        lowest_ms = min(link.round_trips)
+        link.base_ms = min(lowest_ms, link.base_ms + BASE_RISE_MS, BASE_MS_MAX)
+        if lowest_ms >= DISTANT_MS:
             self.distant[name] = lowest_ms
         else:
             self.distant.pop(name, None)
@@ -96,6 +112,11 @@ class Links:
         """Return the lowest recent round trip to a peer, or 0 if there is none."""
         link = self._links.get(name)
         return 0 if link is None else min(link.round_trips, default=0)
+
+    def base_ms(self, name: str) -> int:
+        """Return the round trip to a peer without a queue, or the longest one if it is unknown."""
+        link = self._links.get(name)
+        return BASE_MS_MAX if link is None else link.base_ms
 
     def record_lag(self, late_ms: int) -> None:
         """Record that a timer fired `late_ms` late."""

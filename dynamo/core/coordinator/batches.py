@@ -394,6 +394,7 @@ class Batches:
 
     def _replicate(self, name: str, rows: list[m.BatchRow], timeout_ms: int) -> None:
         ahead = self._replies.ahead
+        timeout_ms = self._sender.site_links.lifetime_ms(name, timeout_ms)
         if len(rows) > 1 and self._releases.has_reported(name, BATCHES):
             ahead.append((name, m.ReplicateBatch(req=0, timeout_ms=timeout_ms, rows=rows)))
         else:

@@ -15,7 +15,7 @@ from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.coordinator.failback import Failback
 from dynamo.core.coordinator.put_state import REPLICATE, PutOperation
 from dynamo.core.coordinator.replies import Replies
-from dynamo.core.coordinator.requests import Client, Operations
+from dynamo.core.coordinator.requests import Client, Operation, Operations
 from dynamo.core.coordinator.reservations import Reservations
 
 
@@ -68,7 +68,14 @@ class Shutdown:
         )
 
     def is_complete(self, now_ms: int) -> bool:
-        """Whether the node can stop without leaving the outcome of a put unknown."""
+        """Whether the node can stop without leaving a put unanswered, or without its hints."""
         if self.delayed or now_ms < self._failback.forwards_until_ms or self._is_replicating():
             return False
-        return all(op.done for op in self._operations.individual())
+        return all(op.done and not _awaits_other_site(op) for op in self._operations.individual())
+
+
+def _awaits_other_site(op: Operation) -> bool:
+    """Whether a replica in another site has neither acknowledged a put nor got a hint for it."""
+    if not isinstance(op, PutOperation) or op.phase != REPLICATE:
+        return False
+    return any(name in op.replication.outstanding for name in op.local.remote)

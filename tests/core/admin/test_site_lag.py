@@ -137,9 +137,9 @@ def test_the_bound_does_not_advance_while_hints_are_uncounted(monkeypatch):
 def test_the_bound_covers_a_refused_hint():
     hand = two_sites(hint_bytes_max=1)
     stop_rows(hand)
-    hand.put("n1", "first", "other", ms=200)
+    hand.put("n1", "first", "other", ms=500)
     written_ms = put(hand)
-    hand.run(200)
+    hand.run(500)
     assert hand.nodes["n1"].stats["hints_refused"] == 3
     lose, other = hand.lose, hand.full("other")
     hand.lose = lambda source, target, x: lose(source, target, x) and getattr(x, "key", 0) != other
@@ -195,7 +195,8 @@ def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
     hand.add_site("us", replicas=1)
     hand.until(lambda: is_current(hand))
     stop_rows(hand)
-    hand.put("n1", ms=200)
+    hand.put("n1")
+    hand.until(lambda: hand.nodes["n1"].hints.pending)
     hand.stage_replicas(3, "us")
     hand.apply()
     hand.lose = lambda source, target, message: isinstance(message, m.Keys)

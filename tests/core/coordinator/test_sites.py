@@ -50,7 +50,7 @@ def test_other_sites_do_not_count_toward_w_or_r(hand):
 def test_hints_for_another_site_stay_on_the_coordinator(hand, timeout_ms):
     first = replicas(hand, "eu")[0]
     cut(hand)
-    assert isinstance(hand.put(first, timeout_ms=timeout_ms, ms=200), m.PutOk)
+    assert isinstance(hand.put(first, timeout_ms=timeout_ms, ms=400), m.PutOk)
     pending = {name: node.hints.counts() for name, node in hand.nodes.items() if node.hints.pending}
     assert pending == {first: dict.fromkeys(replicas(hand, "us"), 1)}
 
