@@ -69,7 +69,7 @@ PROFILE = click.option(
     metavar="NAME",
     help="Scenario profile: default, short, calm, membership, deletes, turnover, clones, returns, "
     "conditions, groups, expiry, wan, available, hot, replicas, scatter, sites, space, "
-    "bad-node, thin-link, large, slow-pages or swarm. "
+    "bad-node, thin-link, busy-link, large, slow-pages or swarm. "
     "Without this option, the profile is swarm, or the one that finds an injected bug.",
 )
 PLANT = click.option(

@@ -10,12 +10,13 @@ from dynamo.core.cluster import peer_history
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.flow_control import BackgroundSender
 from dynamo.core.cluster.outliers import Outliers
+from dynamo.core.cluster.site_links import SiteLinks
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hint_index import HintIndex
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import Trigger
 from dynamo.sim.runs.environment import configured
-from dynamo.sim.runs.partial import BAD_NODES, bad_node, thin_link
+from dynamo.sim.runs.partial import BAD_NODES, bad_node, busy_link, thin_link
 from dynamo.sim.runs.profiles import calm
 from dynamo.sim.runs.scenario import Draw
 
@@ -32,6 +33,10 @@ def _slow_link(scenario: Draw) -> Draw:
 
 def _long_link(scenario: Draw) -> Draw:
     return thin_link(2 * scenario.seed + 1)
+
+
+def _busy_link(scenario: Draw) -> Draw:
+    return busy_link(2 * scenario.seed + 1)
 
 
 def _small_tables(scenario: Draw) -> Draw:
@@ -88,6 +93,13 @@ def hints_limited_per_round_trip(patcher: Patcher) -> None:
         real(self, hint_target, index, now_ms)
 
     patcher.set(HintDelivery, "_send", send)
+
+
+@bug("H7: 0.9.0 sent a late put again", "I28", trigger=_busy_link, profile="busy-link")
+def late_put_sent_again(patcher: Patcher) -> None:
+    """A put that is queued on the link to another site is also delivered as a hint."""
+    patcher.set(SiteLinks, "may_be_queued", lambda self, peer, sent_ms: False)
+    patcher.set(BackgroundSender, "_shares_window", lambda self, peer: False)
 
 
 @bug("I13: 0.5.0 gave up on overload early", "I13", trigger=_small_tables, rare=True)

@@ -70,7 +70,7 @@ Violations are reported under these ids, each checked in whole or in part:
   I25  whole    a client with `site=` sends its requests only to nodes of that site (`caller`)
   I26  whole    a reported replication lag is never too low, and is small at rest (`lag`)
   I27  end      one bad node fails no request, and at most triples the p99 (`performance`)
-  I28  whole    a backlog drains at 70% of the link, and is sent 1.3 times at most (`performance`)
+  I28  whole    a backlog drains at 70% of the link's spare capacity, sent once (`performance`)
   I29  end      keys are readable and writable exactly when the health checks say so (`drill`)
   I30  end      the stop guard refuses exactly when stopping the node makes calls fail (`drill`)
   I31  end      a healthy ring has every write on its replicas; a healed one is healthy (`drill`)

@@ -19,6 +19,7 @@ from dynamo.sim.hardware.machine import Host
 DETECTION_MS = 5_000
 SLOWER_MAX = 3
 LINK_SHARE_MIN, SENT_MAX = 0.7, 1.3
+LOAD_SHARE_MAX = 0.85  # under a higher load, a backlog need not drain
 START_MS = 3_000  # for peers to notice the link, and for their windows to grow
 MESSAGE_BYTES = 100  # added to each hint
 
@@ -59,7 +60,10 @@ class LatencyChecker(Checker):
 
 
 class DrainChecker(Checker):
-    """Follows the hints that exist when a network partition between two sites heals."""
+    """Follows the hints that exist when a network partition between two sites heals.
+
+    Puts that continue meanwhile are entitled to the link once, and the backlog to what they leave.
+    """
 
     numbers = ("I28",)
 
@@ -67,7 +71,12 @@ class DrainChecker(Checker):
         super().__init__(world)
         self._was_cut = False
         self._backlog = self._began_ms = self._carried = 0
+        self._written = 0  # the size of the hints that the puts since then would have needed
         self._up: set[tuple[str, str]] = set()
+
+    def answered(self, client: EngineEndpoint, op: Op) -> None:
+        if op.kind is m.Put and self._backlog:
+            self._written += self.world.config.n * (op.size + MESSAGE_BYTES)
 
     def stepped(self, host: Host, node: Node) -> None:
         world, network = self.world, self.world.network
@@ -77,6 +86,7 @@ class DrainChecker(Checker):
             self._was_cut = False
             self._backlog = sum(map(_hinted_bytes, world.hosts.values()))
             self._began_ms, self._carried = world.now_ms, network.counts["bytes"]
+            self._written = 0
         if not self._backlog or not network.bandwidths:
             return
         for name, state in node.detector.states().items():
@@ -85,14 +95,21 @@ class DrainChecker(Checker):
             elif (host.name, name) in self._up:
                 self.oracle.accuse("I28", b"", f"a backlog made {host.name} mark {name} down")
         took_ms, sent = world.now_ms - self._began_ms, network.counts["bytes"] - self._carried
-        usable = LINK_SHARE_MIN * min(network.bandwidths.values()) * (took_ms - START_MS) / 1_000
-        if sent > SENT_MAX * self._backlog or usable > self._backlog:
+        link_per_ms = min(network.bandwidths.values()) / 1_000
+        load = self._written / max(took_ms, 1) / link_per_ms
+        spare_per_ms = (1 - load) * link_per_ms if load <= LOAD_SHARE_MAX else 0
+        usable = LINK_SHARE_MIN * spare_per_ms * (took_ms - START_MS)
+        if sent > SENT_MAX * (self._backlog + self._written) or usable > self._backlog:
             text = f"a backlog of {self._backlog} bytes remains after {took_ms} ms and {sent} bytes"
+            if self._written:
+                text += f", of which new puts needed {self._written}"
             self._backlog = 0
             self.oracle.accuse("I28", b"", text)
         elif not any(x.node is not None and x.node.hints.pending for x in world.hosts.values()):
             self._backlog = 0
             world.mark("backlog drained over a thin link")
+            if self._written:
+                world.mark("backlog drained under load")
 
 
 def _hinted_bytes(host: Host) -> int:

@@ -2,6 +2,7 @@
 
 bad-node   one node of three or five is slow, loses messages, stalls or has one-way links
 thin-link  a site returns over a link with little bandwidth, and receives a backlog of hints
+busy-link  the same, while a steady load of puts uses up to 85% of the link
 """
 
 from __future__ import annotations
@@ -28,6 +29,10 @@ BAD_NODES = {
     "deaf": (0,),
     "mute": (0,),
 }
+BUSY_SHARES = (0.65, 0.82)  # of the link, on average
+BUSY_TIMEOUTS_MS = (1_000, 250)  # of the clients
+BUSY_PACE_MS, BUSY_CUT_MS = 60, 4_000
+LARGE_VALUE_BYTES = 64 * (16 + 256 + 1_024) // 3  # on average; see `basic_calls`
 
 
 def _with_server_timeouts(seed: int, profile: str, **settings: Any) -> Draw:
@@ -75,5 +80,32 @@ def thin_link(seed: int) -> Draw:
         habits=(client,) if is_slow else (replace(client, acts=1_300, lanes=8, large=0.05),),
         load_ms=16_000 if is_slow else 9_000,
         faults=(Fault(0, "thin", "n1", 30_000, amount_ms=kbits), Fault(0, "site", "n1", 3_500)),
+        checks_drain=True,
+    )
+
+
+def busy_link(seed: int) -> Draw:
+    """The seed selects the share of the link and the clients' timeout in turn."""
+    rng = random.Random(f"{seed}/busy-link")
+    share, timeout_ms = BUSY_SHARES[seed % 2], BUSY_TIMEOUTS_MS[seed // 2 % 2]
+    size, n = rng.choice((3, 6)), 3
+    kbits = int(n * LARGE_VALUE_BYTES * 8 / BUSY_PACE_MS / share)
+    client = ClientProfile(
+        {"cold": 1}, pace_ms=BUSY_PACE_MS, lanes=32, large=1.0, timeout_ms=timeout_ms, site="eu"
+    )
+    # Long enough for the checker to notice a backlog that does not drain.
+    load_ms = int(3 * BUSY_CUT_MS / (1 - share))
+    settings = {"timeout_ms_max": 10_000, "background_timeout_ms": 10_000, "partitions": 16}
+    return replace(
+        _with_server_timeouts(seed, "busy-link", n=n, first_site="eu", **settings),
+        nodes=2 * size,
+        sites=("eu", "us") * size,
+        site_delay_ms=rng.choice((5, 20, 100)),
+        habits=(client,),
+        load_ms=load_ms,
+        faults=(
+            Fault(0, "thin", "n1", load_ms, amount_ms=kbits),
+            Fault(0, "site", "n1", BUSY_CUT_MS),
+        ),
         checks_drain=True,
     )

@@ -281,6 +281,7 @@ PROFILES: dict[str, Callable[[int], Draw]] = {
     "space": presets.space,
     "bad-node": partial.bad_node,
     "thin-link": partial.thin_link,
+    "busy-link": partial.busy_link,
     "large": presets.large,
     "slow-pages": slow_pages,
     "swarm": swarm,
