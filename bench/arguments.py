@@ -267,6 +267,8 @@ def _partial_failure_commands(command: Callable[..., Command]) -> None:
     link = pattern(r"([1-9]\d{0,4})/(\d{1,3})", "10/200", lambda *each: tuple(map(int, each)))
     add("--links", listed(link), "links, each as Mbit/s and the round trip in ms, such as 10/200")
     add("--nodes", number(1, 3), "nodes in each site")
+    add("--loads", listed(number(0, 95)), "steady loads in percent of the link, or 0 for none")
+    add("--load-nodes", number(1, 15), "nodes in each site under a steady load")
 
     about = "measure the bytes sent per large put on limited links, and small calls beside them"
     add = command("large", about, large.Config, f"--nodes --timeout --repeats {OUTPUT}")

@@ -2,6 +2,7 @@
 
 One site is cut off while the other takes writes. Each link gets a backlog that takes it `seconds`,
 up to `BACKLOG_BYTES_MAX`. A first run without delay or limit measures what the CPU allows.
+Further runs keep writing while the backlog drains (see `busy_link`).
 
 Real sites do not share a CPU. On Linux, the first site and its client therefore run on one half of
 the cores, and the second site and the link on the other.
@@ -18,6 +19,7 @@ from dataclasses import dataclass
 
 from bench.common.bulk import key_of
 from bench.common.monitor import pids_of, status
+from bench.sites import busy_link
 from bench.sites.distant import FIRST, SECOND, DistantSites, distant_sites
 from bench.sites.link import TOTAL
 from dynamo import Client
@@ -31,6 +33,7 @@ from dynamo.bench.target import PRODUCTION
 BACKLOG_BYTES_MAX, BATCH_BYTES = 600 << 20, 2 << 20
 SHARE_MIN, SENT_MAX, SLOWER_MAX = 0.7, 1.3, 2.0
 CALL_GAP_S, POLL_S, GIVE_UP_S = 0.01, 0.5, 300.0
+BUSY_CUT_S = 5.0
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,8 @@ class Config:
     nodes: int = 1
     size: int = 20_000
     seconds: float = 12.0
+    loads: tuple[int, ...] = (65, 85)
+    load_nodes: int = 6
 
 
 def _pin(pid: int, cores: list[int]) -> None:
@@ -136,13 +141,19 @@ def _measure(config: Config, mbit: int, rtt_ms: int) -> Json:
 
 def run(config: Config, progress: Progress) -> Json:
     links, rows = [(0, 0), *config.links], []
+    loads, busy_rows = [percent for percent in config.loads if percent], []
+    runs = len(links) + len(loads)
     for mbit, rtt_ms in links:
-        progress(f"{mbit:,} Mbit/s, {rtt_ms} ms" if mbit else "No limit", len(rows) / len(links))
+        progress(f"{mbit:,} Mbit/s, {rtt_ms} ms" if mbit else "No limit", len(rows) / runs)
         rows.append(_measure(config, mbit, rtt_ms))
+    for percent in loads:
+        progress(f"A load of {percent}%", (len(rows) + len(busy_rows)) / runs)
+        cut_s = min(config.seconds, BUSY_CUT_S)
+        busy_rows.append(busy_link.measure(percent, config.load_nodes, config.size, cut_s))
     for row in rows:
         row["share"] = row["drained_mbit"] / min(row["mbit"] or 1e9, rows[0]["drained_mbit"])
     about = f"two sites of {config.nodes}, values of {config.size:,} B, a put and a get every 10 ms"
-    result = document("drain", config, about=about, rows=rows)
+    result = document("drain", config, about=about, rows=rows, busy_rows=busy_rows)
     return result | {"good": all(good for good, _ in _verdicts(result))}
 
 
@@ -157,6 +168,7 @@ def _verdicts(result: Json) -> list[Verdict]:
         (sent <= SENT_MAX, f"At most {sent:.2f} times the backlog was sent (goal 1.3)."),
         (slower <= SLOWER_MAX, f"p99 was at most {slower:.2f} times that before (goal 2)."),
         (not down, f"Runs in which a peer was marked down: {down}."),
+        *(busy_link.verdicts(result["busy_rows"]) if result.get("busy_rows") else ()),
     ]
 
 
@@ -173,4 +185,7 @@ def report(result: Json) -> Report:
         for row in result["rows"]
     ]
     names = ["link", "backlog MB", "Mbit/s", "of the limit", "sent", "p99 before", "p99 during"]
-    return compose(result, _verdicts(result) + others_busy([result]), [Table(names, rows)])
+    tables = [Table(names, rows)]
+    if result.get("busy_rows"):
+        tables.append(busy_link.table(result["busy_rows"]))
+    return compose(result, _verdicts(result) + others_busy([result]), tables)

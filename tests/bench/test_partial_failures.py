@@ -42,7 +42,11 @@ def test_real_clients_avoid_a_primary_that_cannot_send(capsys):
 @pytest.mark.heavy
 def test_a_backlog_crosses_a_limited_link_once(capsys, monkeypatch):
     monkeypatch.setattr("bench.sites.drain.BACKLOG_BYTES_MAX", 4 << 20)
-    _, row = run(capsys, ["drain", "--links", "10/20", "--seconds", "2"])["rows"]
+    words = ["drain", "--links", "10/20", "--seconds", "2", "--loads", "50", "--load-nodes", "2"]
+    result = run(capsys, words)
+    (_, row), (busy,) = result["rows"], result["busy_rows"]
+    assert not busy["hints_left"]
+    assert 0.9 * busy["written_bytes"] <= busy["sent_bytes"] <= 1.3 * busy["written_bytes"]
     assert row["backlog_bytes"] <= row["sent_bytes"] <= 1.3 * row["backlog_bytes"]
     assert not row["marked_down"]
 
