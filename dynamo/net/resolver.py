@@ -8,8 +8,8 @@ the process. Here each lookup has its own thread, and ZeroMQ receives only IP ad
   DNS3 A lookup cannot be cancelled. After `LOOKUP_TIMEOUT_MS` it is overdue and stops delaying
        other lookups and commands, but a late result is still used.
   DNS4 A forked child keeps the results, but no lookup in progress, because it inherits no threads.
-  DNS5 A name keeps its last addresses while a lookup is slow or fails temporarily. It loses them
-       when DNS reports that it does not exist.
+  DNS5 A name keeps its last addresses until a lookup returns others. Depending on nsswitch.conf,
+       glibc reports a DNS outage with the same error as a name that does not exist.
 
 A name can have several addresses, such as 127.0.0.1 and ::1 for `localhost`. All are tried in
 parallel, and the first to accept a connection is used.
@@ -86,7 +86,7 @@ class Lookup:
         self.error = ""  # why connections fail, if known
         self.dns_error = ""  # why the name has no current address; `address` may be an earlier one
         self.is_slow = False
-        self.unknown_host = False  # there is no such host name
+        self.unknown_host = False  # the name is reported as unknown, and has no earlier address
         self.done = False  # set last, so a reader that sees it sees all the other fields
 
     @property
@@ -221,7 +221,7 @@ def _interim_result(address: str, running: Lookup, last: Lookup | None) -> Looku
 
 
 def is_unknown_host(error: Exception) -> bool:
-    """Whether `getaddrinfo` failed because of the name, and not because of DNS."""
+    """Whether `getaddrinfo` reports an unknown name, which a DNS outage can also cause."""
     if isinstance(error, socket.gaierror):
         return error.errno in _NO_SUCH_NAME
     return isinstance(error, ValueError)  # too long, or two consecutive dots
@@ -233,10 +233,10 @@ def _resolve(address: str, lookup: Lookup, last: Lookup | None) -> None:
         infos = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
         lookup.addresses = {_format_address(where): (family, where) for family, *_, where in infos}
     except (OSError, ValueError) as error:
-        lookup.unknown_host = is_unknown_host(error)
-        lookup.error = lookup.dns_error = _failure_text(host, error)
-        if last is not None and not lookup.unknown_host:  # DNS5
+        if last is not None:  # DNS5
             lookup.addresses = last.addresses
+        lookup.unknown_host = is_unknown_host(error) and not lookup.addresses
+        lookup.error = lookup.dns_error = _failure_text(host, error, lookup.unknown_host)
     lookup.is_slow = _now_ms() - lookup.began_ms >= LOGGED_MS
     _log_change(host, lookup, last or Lookup())
     if not lookup.addresses:
@@ -252,10 +252,10 @@ def _resolve(address: str, lookup: Lookup, last: Lookup | None) -> None:
             lookup.error = f"{lookup.dns_error}; at its last address: {lookup.error}"
 
 
-def _failure_text(host: str, error: OSError | ValueError) -> str:
+def _failure_text(host: str, error: OSError | ValueError, is_unknown: bool) -> str:
     if isinstance(error, ValueError):
         return f"{host!r} is not a valid host name"
-    if is_unknown_host(error):
+    if is_unknown:
         return f"unknown host name {host!r}"
     return f"its host name cannot be resolved by DNS ({str(error.strerror or error).lower()})"
 

@@ -41,6 +41,9 @@ from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 
+# With "hosts: files dns myhostname" in nsswitch.conf, glibc reports an outage as an unknown name.
+OUTAGES = ["slow", "failing", "unknown"]
+
 
 class Resolver:
     """A fake resolver. Lookups of names that start with "slow" block until `released` is set."""
@@ -50,7 +53,7 @@ class Resolver:
         self.asked: Counter[str] = Counter()
         self.released = threading.Event()
         self.slow_s = 30.0
-        self.fault = ""  # "slow" or "failing", for all names
+        self.fault = ""  # one of OUTAGES, for all names
 
     def getaddrinfo(self, host: str, port: int, *_: Any, **__: Any) -> list[Any]:
         if host[0].isdecimal() or ":" in host:
@@ -62,6 +65,8 @@ class Resolver:
                 self.released.wait(self.slow_s)
             if self.fault == "failing":
                 raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+            if self.fault == "unknown":
+                addresses = []
         if not addresses:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
         return [self._entry(address, port) for address in addresses]
@@ -205,7 +210,7 @@ def expiring(monkeypatch):
     monkeypatch.setattr(names, "SLOW_MS", 10)
 
 
-@pytest.mark.parametrize("fault", ["slow", "failing"])
+@pytest.mark.parametrize("fault", OUTAGES)
 def test_clients_and_commands_use_the_last_address_while_dns_is_down(resolver, expiring, fault):
     resolver.known["ring.test"] = ["127.0.0.1"]
     with FakeRing() as ring:
@@ -219,13 +224,42 @@ def test_clients_and_commands_use_the_last_address_while_dns_is_down(resolver, e
     assert resolver.asked["ring.test"] > 1
 
 
-def test_a_deleted_name_loses_its_address_although_dns_fails_later(resolver):
+def test_a_name_keeps_its_address_until_a_lookup_returns_another(resolver):
     resolver.known["ring.test"] = ["127.0.0.1"]
-    assert finished("ring.test:1").address == "127.0.0.1:1"
-    del resolver.known["ring.test"]
-    assert finished("ring.test:1").address == ""
-    resolver.fault = "failing"
-    assert finished("ring.test:1").address == ""
+    for resolver.fault in ["", "unknown", "failing", "unknown"]:
+        assert finished("ring.test:1").address == "127.0.0.1:1"
+    resolver.known["ring.test"], resolver.fault = ["127.0.0.2"], ""
+    assert [*finished("ring.test:1").addresses] == ["127.0.0.2:1"]
+
+
+def kept_address(resolver, port):
+    """Return an address whose name was resolved once, and is now reported as unknown."""
+    address = Address("ring.test", port)
+    resolver.known["ring.test"] = ["127.0.0.1"]
+    finished(str(address))
+    resolver.fault = "unknown"
+    assert not finished(str(address)).unknown_host, "a call would fail before it has connected"
+    return address
+
+
+def test_the_error_of_a_client_names_dns_if_a_kept_address_is_closed(resolver):
+    with closed_port("127.0.0.1") as closed:
+        address = kept_address(resolver, closed.getsockname()[1])
+        with (
+            dynamo.connect(f"dynamo://{address}", timeout=0.5) as kv,
+            pytest.raises(dynamo.ConnectionFailed) as caught,
+        ):
+            kv.get("a")
+    assert "name servers" in caught.value.hint
+
+
+def test_a_command_rejects_another_ring_at_a_kept_address(resolver):
+    with FakeRing() as other:
+        nodes = {"n1": kept_address(resolver, port_of(other))}
+        admin = AdminTransport()
+        admin.pin = transport.Pin(LookupError, b"own ring")
+        with pytest.raises(LookupError, match=str(nodes["n1"])):
+            admin.ring(nodes, 5.0)
 
 
 def test_the_last_address_is_not_used_before_a_lookup_is_slow(resolver, monkeypatch):
@@ -308,18 +342,22 @@ def test_a_failure_and_the_recovery_of_dns_are_logged_once(resolver, caplog):
     ]
 
 
-def test_a_seed_keeps_its_address_while_dns_fails_but_not_when_deleted(resolver, monkeypatch):
+@pytest.mark.parametrize("fault", ["failing", "unknown"])
+def test_a_seed_keeps_its_address_until_a_lookup_returns_another(
+    resolver, monkeypatch, caplog, fault
+):
     monkeypatch.setattr(discovery, "REFRESH_S", 0.005)
     monkeypatch.setattr(discovery, "RETRY_S", 0.005)
     resolver.known["seed.test"] = ["127.0.0.2"]
     settings = SimpleNamespace(members=[], seeds=["seed.test:7101"], peer=Address("127.0.0.1", 1))
     with closing(discovery.Discovery(settings)) as seeds:
         await_(seeds.seeds)
-        resolver.fault, asked = "failing", resolver.asked["seed.test"]
+        resolver.fault, asked = fault, resolver.asked["seed.test"]
         await_(lambda: resolver.asked["seed.test"] > asked + 1)
         assert seeds.seeds() == [Address("127.0.0.2", 7101)]
-        resolver.known, resolver.fault = {}, ""
-        await_(lambda: not seeds.seeds())
+        resolver.known["seed.test"], resolver.fault = ["127.0.0.3"], ""
+        await_(lambda: seeds.seeds() == [Address("127.0.0.3", 7101)])
+    assert [x.args[0] for x in caplog.records if x.name == "dynamo.dns"] == ["seed.test"]
 
 
 # --- resolution -----------------------------------------------------------------------------------
@@ -491,7 +529,7 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
 # --- between nodes --------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("fault", ["slow", "failing"])
+@pytest.mark.parametrize("fault", OUTAGES)
 def test_a_peer_is_reached_beside_a_slow_name_and_again_while_dns_is_down(
     resolver, monkeypatch, fault
 ):

@@ -261,7 +261,7 @@ def unreachable(
         "requires authentication, pass key=FILE or set DYNAMO_KEY"
     )
     if any(BY_DNS in node.cause for node in nodes):
-        hint = "DNS is slow or failing: check the name servers"
+        hint = "DNS may be slow or failing: check the name servers, and that the names still exist"
     elif seed is not None:
         hint = (
             f"{seed.address} responds, but the addresses it lists do not. If it is a tunnel or a "
@@ -276,7 +276,7 @@ def unreachable(
         )
     elif nodes and all(node.unknown for node in nodes):
         hint = (
-            "Check the host names, and that their machines or containers are running. "
+            "Check the host names and DNS, and that the machines or containers are running. "
             "connect(..., wait=30) waits for them to start"
         )
     return errors.ConnectionFailed(

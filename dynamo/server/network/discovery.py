@@ -1,8 +1,8 @@
 """Resolves a node's seeds and its own address, in threads that repeat the lookups.
 
 The event loop only reads the latest results, so slow DNS never delays it. Each name has its own
-thread and cannot delay the others. A name keeps its last addresses while DNS is failing. A seed
-loses them when its name is deleted.
+thread and cannot delay the others. A name keeps its last addresses until a lookup returns others
+(DNS5).
 
 A node listens on `node.listen` if that is set, and otherwise on the host of `node.client`:
 
@@ -55,14 +55,16 @@ class Discovery:
     def _refresh(self, host: str) -> None:
         was_failing = False
         while not self._closed.is_set():
-            addresses = _resolve(host)
-            if addresses is None and not was_failing:
-                log.warning(
-                    "the DNS lookup of %s failed: the name servers are not responding", host
-                )
-            was_failing = addresses is None
-            # The node's own address stays in use for as long as the machine has it.
-            last = self._resolved.get(host, []) if was_failing or host == self._own else []
+            addresses: list[str] = []
+            last = self._resolved.get(host, [])
+            try:
+                addresses, was_failing = _resolve(host), False
+            except (OSError, ValueError) as error:
+                # A name is often unknown until its container has started.
+                if not was_failing and (last or not is_unknown_host(error)):
+                    was_failing = True
+                    kept = "; keeping its last address" if last else ""
+                    log.warning("the DNS lookup of %s failed: %s%s", host, error, kept)
             self._resolved[host] = addresses or last
             self._closed.wait(REFRESH_S if addresses else RETRY_S)
 
@@ -125,12 +127,9 @@ class Discovery:
         )
 
 
-def _resolve(host: str) -> list[str] | None:
-    """Return the addresses of a name, or None if DNS is failing."""
-    try:
-        infos = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
-    except (OSError, ValueError) as error:
-        return [] if is_unknown_host(error) else None
+def _resolve(host: str) -> list[str]:
+    """Return the IPv4 addresses of a name. Raises OSError or ValueError."""
+    infos = socket.getaddrinfo(host, None, socket.AF_INET, socket.SOCK_STREAM)
     return sorted({str(where[0]) for *_, where in infos} - {"0.0.0.0"})[:ADDRESSES_MAX]
 
 
