@@ -6,12 +6,16 @@ also polls the other founders:
     a -> b, c    ASK_FOUNDER   a random number for this round
     b, c -> a    FOUNDER_IS    that number, the sender's disk id, founder list and ring settings
 
-A response from a node that has a ring makes the receiver join that ring (see `lineage`). If all
+Any frame from a node that has a ring makes the receiver join that ring (see `lineage`). If all
 founders respond without one for `ROUNDS` consecutive rounds, the node creates the ring, whose id is
 the list of their disk ids. The delay lets other members of an existing ring respond first.
 
 There is no leader. Several founders may create the ring concurrently, because they compute the same
 ownership table (R1), and their ring ids overlap (G6).
+
+Operators may edit the list of founders later, so only the stored state decides whether bootstrap is
+over (G10). A node that has the ring's state also ignores polls, because a founder of an earlier
+release would create a second table from its edited list.
 
 If founders or initial members lose both their disks and their recorded seeds (G9), and reach no
 later member, they create the ring again. What happens when the two meet depends on the ring id.
@@ -32,6 +36,7 @@ Invariants
       depend on timing.
   G9  A founder or initial member that has recorded `later_member_seeds` outside its store creates
       no ring. They can all lose their disks together, while later members still have the data.
+  G10 A founder that has the ring's state creates no table, whatever its list of founders.
 
 A node count would not be safe, because six nodes that expect three can form two rings. Nor would a
 majority of the founders: two that lost their disks could form a ring without the third.
@@ -102,6 +107,8 @@ class Bootstrap:
         self.resolving = False  # set while no seed name resolves, so a ring could not be found
 
     def on_ask(self, sender: str, message: m.AskFounder, sent_at_ms: int) -> None:
+        if self._has_ring_state():
+            return  # the sender receives it by gossip
         reply = m.FounderIs(
             round=message.round,
             disk=self._disk_id(),
@@ -135,6 +142,9 @@ class Bootstrap:
         if cluster.name not in self._founders:
             cluster.wait_for(f"the ring of {', '.join(self._founders)}")
             return
+        if self._contradicts_ring():
+            cluster.wait_for("the state of its ring, or for the original list of founders")
+            return
         self._unanimous = self._unanimous + 1 if self._agreed() and not self.resolving else 0
         cluster.wait_for(self._awaited())
         if self._unanimous >= ROUNDS:
@@ -161,12 +171,26 @@ class Bootstrap:
         A founder whose disk is in the ring id continues until it has the state. The node that
         created the ring may have lost its disk after sending only the id.
         """
+        ring = self._lineage.origin.ring
+        return ring is not None and (self._disk not in ring or self._has_ring_state())
+
+    def _has_ring_state(self) -> bool:
+        """Whether the store has a whole table, and a status for each disk in the ring id (G10)."""
         ring, cluster = self._lineage.origin.ring, self._cluster
         if ring is None:
             return False
-        return self._disk not in ring or (
-            all(ownership.ver for ownership in cluster.table.ownerships)
-            and all(name in cluster.desired_statuses for name in self._founders)
+        return cluster.knows_all_partitions and len(cluster.desired_statuses) >= len(ring)
+
+    def _contradicts_ring(self) -> bool:
+        """Whether the ring id or a part of the state shows that the ring had other founders."""
+        ring, cluster = self._lineage.origin.ring, self._cluster
+        if ring is None:
+            return False
+        replicas = [name for ownership in cluster.table.ownerships for name in ownership.current]
+        return (
+            len(ring) != len(self._founders)
+            or ring.index(self._disk) != self._founders.index(cluster.name)
+            or not {*cluster.desired_statuses, *replicas} <= {*self._founders}
         )
 
     def _agreed(self) -> bool:

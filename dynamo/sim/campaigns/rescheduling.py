@@ -4,9 +4,10 @@ The main simulator starts from an existing ring at fixed addresses. Here all nod
 the same settings, and every start assigns an address that another node may have had before. Nodes
 are production code, and frames pass through `Lineage` as they do in the server.
 
-`run` checks that there is only one ring (G8), and that it forms once faults end. `run_two_rings`
-lets all founders of a grown ring lose their disks, and checks that the two rings stay separate (G6)
-and that the new one reports the original.
+`run` checks that there is only one ring (G8), that it forms once faults end, and that an edited
+list of founders does not change it (G10). `run_two_rings` lets all founders of a grown ring lose
+their disks, and checks that the two rings stay separate (G6) and that the new one reports the
+original.
 """
 
 from __future__ import annotations
@@ -222,7 +223,23 @@ def run(seed: int) -> list[str]:
             violations.append(f"G8: {first} and {second} created separate rings")
     if not settled or any(x.table.names != world.founders for x in world.nodes.values()):
         violations.append("liveness: the founders did not form a ring after the faults ended")
-    return violations
+    return violations or _edit_founders(world, rng, pods)
+
+
+def _edit_founders(world: PodScheduler, rng: random.Random, pods: list[str]) -> list[str]:
+    """Restart all pods with another list of founders, and return the violated invariants."""
+    table = world.nodes[pods[0]].table
+    before = table.names, [x.current for x in table.ownerships]
+    world.founders = tuple(rng.sample(pods, rng.randint(1, len(pods))))
+    for pod in rng.sample(pods, len(pods)):
+        world.start(pod)
+        world.run(rng.choice((0, 1_000)))
+    world.run(CONTACT_MS)
+    return [
+        f"G10: an edited list of founders changed the table of {pod}"
+        for pod, node in world.nodes.items()
+        if (node.table.names, [x.current for x in node.table.ownerships]) != before
+    ]
 
 
 def run_two_rings(seed: int) -> list[str]:
