@@ -93,7 +93,7 @@ def write_synced(path: Path, text: str | bytes, mode: int = 0o666, replace: bool
     """Write a file atomically, and sync both the file and its directory.
 
     Unless `replace` is set, an existing file is kept, and the result is False. The file is then
-    published with a hard link, so that no other process can read it half written.
+    published in one step, so that no other process can read it half written.
     """
     # Several processes may race to create a file, but only its owner replaces it.
     with _open_draft(path, mode, is_unique=not replace) as file:
@@ -104,12 +104,37 @@ def write_synced(path: Path, text: str | bytes, mode: int = 0o666, replace: bool
         sync_descriptor(file.fileno())
         file.close()
         try:
-            (os.replace if replace else os.link)(file.name, path)
+            (os.replace if replace else _publish_new)(file.name, path)
         except FileExistsError:
             return False
     with suppress(PermissionError):
         sync(path.parent)
     return True
+
+
+def _publish_new(draft: str, path: Path) -> None:
+    """Give a file the name `path`. Raises FileExistsError if that name is in use."""
+    try:
+        os.link(draft, path)
+    except FileExistsError:
+        raise
+    except OSError:  # a file system without hard links
+        _rename_unless_exists(draft, path)
+
+
+def _rename_unless_exists(draft: str, path: Path) -> None:
+    """Rename a file under a lock. Windows needs none, because its `os.rename` replaces no file."""
+    lock = path.with_name(f"{path.name}.lock")
+    try:
+        with lock.open("ab") as file:
+            if _fcntl is not None:
+                _fcntl.flock(file, _fcntl.LOCK_EX)
+            if os.path.lexists(path):
+                raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST), path)
+            os.rename(draft, path)
+    finally:
+        with suppress(OSError):  # a process that locks a new file then finds `path`
+            lock.unlink()
 
 
 def check_replaceable(path: Path) -> None:

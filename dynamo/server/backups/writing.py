@@ -12,8 +12,9 @@ draft after a failure, or at its next start.
 
 A checkpoint is taken between two steps, so it contains whole transactions, including ring state and
 hints. On the same file system RocksDB's tables are hard links, which take no extra space until the
-store replaces them. Where the data directory has no hard links, RocksDB copies them during the
-checkpoint. A SQLite database is copied.
+store replaces them. If link(2) fails with ENOTSUP or EXDEV, RocksDB copies them during the
+checkpoint. Any other error fails the backup, including EPERM, which Linux returns for most file
+systems without hard links. A SQLite database is copied.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ STAGING_DIR = "backup.part"  # in the node's data directory while a backup is be
 DRAFT_RECORD = "backup.draft"  # in the data directory meanwhile: the path of the draft
 CORRUPT_EXIT_CODE = 5  # of the process that checks a backup
 NICENESS = 10  # of the thread that writes a backup, and of the process that checks it
+LINK_FAILED = "while link file to"  # in RocksDB's error
+DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.EROFS, errno.ENOENT)
 DAMAGED = "If the node's own store is corrupt, run `dynamo repair --scrub` before the next backup"
 
 
@@ -169,7 +172,7 @@ def begin(
     except OSError as error:
         raise _cannot_write(checkpoint, error) from None
     except StoreError as error:
-        raise BackupError(str(error)) from None
+        raise _checkpoint_failed(settings.data_dir, error) from None
     writer = _Writer(snapshot, order, settings, workspace_of(store))
     return partial(writer.finish, file, secret_in_use, contents, began)
 
@@ -207,6 +210,19 @@ def _require_space_for_tables(store: DiskStore, data_dir: Path) -> None:
     except NoSpace as error:
         why = "the data directory has no hard links, so a backup first copies the tables there"
         raise NoSpace(f"{why}; {error}") from None
+
+
+def _checkpoint_failed(data_dir: Path, error: StoreError) -> BackupError:
+    """Explain a failed hard link, unless the disk is full or failing. RocksDB has no error code."""
+    text = str(error)
+    reason = text.rpartition(": ")[2]
+    if LINK_FAILED not in text or reason in map(os.strerror, DISK_ERRORS):
+        return BackupError(text)
+    return BackupError(
+        f"a RocksDB backup needs hard links, but {data_dir} does not allow them ({reason}). Check "
+        "that the node's user owns all files there. Otherwise, move the directory to a file system "
+        "with hard links, or convert the node to SQLite: see `dynamo docs disks#change-the-engine`"
+    )
 
 
 def _cannot_write(path: Path, error: Exception) -> BackupError:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
-from dynamo.osutil.fsync import replace_synced, write_synced
+from dynamo.osutil.fsync import replace_synced, sync, write_synced
 from dynamo.storage.contract import QUARANTINE_DIR
 from dynamo.storage.database import database_options
 from dynamo.storage.repair.bit_flips import is_truncated, record_starts
@@ -194,7 +194,12 @@ def quarantine(path: Path, file: Path, how: str = "move") -> Path:
         file.replace(target)
     else:
         target.unlink(missing_ok=True)
-        (os.link if how == "link" else shutil.copyfile)(file, target)
+        if how == "link":
+            with suppress(OSError):  # a file system without hard links gets a copy
+                os.link(file, target)
+        if not target.exists():
+            shutil.copyfile(file, target)
+            sync(target)  # the caller may move it back
     for old in sorted(folder.iterdir(), key=lambda entry: entry.stat().st_mtime)[:-QUARANTINED_MAX]:
         if old != target:
             old.unlink()
