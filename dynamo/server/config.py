@@ -208,6 +208,7 @@ class Settings:
     ring_secret: RingSecret = NO_SECRET  # the contents of that file
     launch: Launch = field(default_factory=Launch, compare=False)  # set in a node's own process
     cache_bytes: int = CACHE_BYTES
+    listed_members: tuple[Member, ...] = ()  # [[members]], which `as_joining` keeps
 
     def as_joining(self, seeds: Sequence[str]) -> Settings:
         """Return the settings of a node that joins through further seeds and creates no ring."""
@@ -297,6 +298,7 @@ def load(
         secret_file=base / cluster.secret_file,
         ring_secret=secret,
         initial_names=initial_names,
+        listed_members=tuple(ring),
         seeds_files=_seeds_files(node, initial_names, base / cluster.secret_file, data_dir),
     )
 

@@ -40,6 +40,7 @@ from dynamo.server.network.sockets import StartError
 from dynamo.server.security.keyring import RingSecret
 from dynamo.server.security.secret_rotation import SecretRotation
 from dynamo.server.startup import launch_detection, site_seeds
+from dynamo.server.startup.member_list import MemberListCheck
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.server.upkeep import Upkeep
@@ -130,6 +131,7 @@ class NodeParts:
             peers=rebuild.PeersRecorder(settings.data_dir, node.cluster),
             seeds=site_seeds.SiteSeedsRecorder(settings, node),
             memory_check=MemoryCheck(settings, node),
+            member_list=MemberListCheck(settings, node),
             table=self._table,
             lifecycle=self.lifecycle,
         )

@@ -13,6 +13,7 @@ from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.loop import Server
 from dynamo.server.security.secret_rotation import SecretRotation
 from dynamo.server.startup import site_seeds
+from dynamo.server.startup.member_list import MemberListCheck
 from dynamo.server.startup.memory_check import MemoryCheck
 from dynamo.server.startup.start_check import StartCheck
 from dynamo.storage import Store
@@ -31,6 +32,7 @@ class Upkeep:
     server: Server
     start_check: StartCheck
     memory_check: MemoryCheck
+    member_list: MemberListCheck
     seeds: site_seeds.SiteSeedsRecorder
     rotation: SecretRotation
     reclaimer: Reclaimer
@@ -50,6 +52,7 @@ class Upkeep:
             if isinstance(self.store, DiskStore):
                 self.server.connection_limit.tables = self.store.table_descriptors()
         self.seeds.poll()
+        self.member_list.poll()
         self.rotation.poll(now_ms)
         self.reclaimer.poll(now_ms)
         self.disk_monitor.poll(now_ms)

@@ -22,6 +22,7 @@ from dynamo.server.backups.writing import BackupRunner
 from dynamo.server.config import load
 from dynamo.server.disk import rebuild
 from dynamo.server.startup import site_seeds
+from dynamo.server.startup.member_list import MemberListCheck
 from dynamo.storage import StoreDamaged, StoreError, StoreFailed, disk_store
 from dynamo.storage.engines import SQLITE
 
@@ -65,6 +66,7 @@ class Machine:
         self._download = BackupDownload(settings, self._runner, node.cluster.turn, self._store)
         self._peers = rebuild.PeersRecorder(settings.data_dir, node.cluster)
         self._seeds = site_seeds.SiteSeedsRecorder(settings, node)
+        self._member_list = MemberListCheck(settings, node)
         self.node, self.inbox = node, []
 
     def _on_store_error(self, error: StoreError) -> None:
@@ -105,6 +107,7 @@ class Machine:
             return []
         self._download.expire(now_ms)
         self._seeds.poll()
+        self._member_list.poll()
         if self._store.engine == SQLITE:
             self._peers.poll(now_ms)
         while self._runner.responses:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.health.deployment_checks import (
     bootstrap,
+    edited_members,
     ignored_settings,
     shared_hosts,
     start_files,
@@ -501,6 +502,7 @@ CHECKS = (
     Check("versions", "all nodes run the same version", versions, _STATUS),
     Check("settings", "client-visible settings match on all nodes", settings, _STATUS),
     Check("config", "the configured replication factor is in effect", ignored_settings, _STATUS),
+    Check("members", "no [[members]] list was edited", edited_members, _STATUS),
     Check("files", "no change to a node's files would stop its next start", start_files, _STATUS),
     Check("clocks", "node clocks are in sync", clocks, _STATUS),
     Check("copies", "there are enough nodes and zones for the replicas", replication),

@@ -131,6 +131,26 @@ def ignored_settings(inputs: CheckInput) -> Iterator[Finding]:
         )
 
 
+def edited_members(inputs: CheckInput) -> Iterator[Finding]:
+    """Report nodes whose [[members]] list was edited after the ring was created."""
+    nodes: dict[str, list[str]] = {}
+    for node, reply in inputs.survey.replies.items():
+        if edits := reply.get("edited_members"):
+            nodes.setdefault(", and ".join(edits), []).append(node)
+    for text, names in nodes.items():
+        yield Finding(
+            f"[[members]] was edited on {join_words(names)}: it {text}",
+            "undo the edit, or replace the list with seeds, and restart these nodes one at a time. "
+            f"{_rewrite_advice(names)}. To add a node, write its file with "
+            f"{suggest.command('config init', join='FILE', hosts='HOST')}, start it, and run "
+            f"{suggest.command('cluster join', 'NAME')} and {suggest.command('cluster commit')}. "
+            "For weights and zones, see `dynamo docs change-the-ring#zones-and-weights`",
+            "if a node starts with an empty disk and this list, members and replicas can change "
+            "without a commit, and keys can read as missing",
+            nodes=tuple(names),
+        )
+
+
 def start_files(inputs: CheckInput) -> Iterator[Finding]:
     """Report running nodes whose files have changed in a way that would stop their next start."""
     for name, reply in inputs.survey.replies.items():

@@ -193,10 +193,6 @@ class ClusterState:
             self._bootstrap(initial_members)
         elif initial_members and self.confirmed:
             self._pin_first_replicas(initial_members)
-        for member in initial_members:
-            # Operators may expect that listing a node joins it.
-            if self.status(member.name) == OUT:
-                self.events.append(("listed and no member", member.name))
         self._write_own_record()
         self._update_members()
 
@@ -257,7 +253,7 @@ class ClusterState:
 
     def _write_own_record(self) -> None:
         """Write this node's record, with a higher incarnation if it has changed."""
-        known = self.records.get(self.name)
+        known = self.previous_record = self.records.get(self.name)
         # This disk's previous peer address, in the format of `gossip`; "" if there is none.
         self.previous_address = f"@{known.host}:{known.peer_port}" if known is not None else ""
         mine = NodeRecord(0, self.me.host, self.me.client_port, self.me.peer_port, self.me.zone)

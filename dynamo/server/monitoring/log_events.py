@@ -29,13 +29,6 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
         "",
     ),
     "writes resumed": (INFO, "the disk has space again: resumed deletes and background work", ""),
-    "listed and no member": (
-        WARNING,
-        "a node in [[members]] is not in the ring, because that list is used only to create the "
-        "ring. To add the node, start it with seeds instead of [[members]], then run dynamo "
-        "cluster join, plan and commit",
-        "node",
-    ),
     "too old for groups": (
         WARNING,
         "ignoring a node that runs a version before 0.4.0, because this ring has key groups: "

@@ -141,9 +141,7 @@ def test_configured_member_list_does_not_change_an_existing_ring():
         held if {*held.current} == {*edited.owners(partition)} else held._replace(phase=DONE)
         for partition, held in enumerate(ownerships)
     ]
-    assert [event for event in node.events if event[0] == "listed and no member"] == [
-        ("listed and no member", "n4")
-    ]
+    assert node.table.names == ("n1", "n2", "n3")
 
 
 # --- Indirect probes ------------------------------------------------------------------------------
