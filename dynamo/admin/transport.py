@@ -296,7 +296,11 @@ class AdminTransport:
         enough: int = 0,
     ) -> dict[str, Message]:
         responses = self._exchange(nodes, messages, timeout, enough)
-        return {name: response.message for name, response in responses.items()}
+        return {
+            name: response.message
+            for name, response in responses.items()
+            if not _is_other_node(name, nodes[name], response)
+        }
 
     def _exchange(
         self,
@@ -384,6 +388,12 @@ def _frame(message: Message, pinned: bytes) -> bytes:
     # Use a new sender id for each frame, because a frame's age is estimated from its sender's
     # earlier frames.
     return encode_frame(tag, os.urandom(8).hex(), 0, time.monotonic_ns() // 1_000_000, [message])
+
+
+def _is_other_node(name: str, address: Address, response: _Response) -> bool:
+    """Whether another node now has the last address of a node's host name (DNS5)."""
+    is_node_name = name != "" and ":" not in name  # seeds are keyed by their addresses
+    return is_node_name and is_name(str(address)) and response.sender != name
 
 
 def _lookup(address: str) -> Lookup:

@@ -262,6 +262,14 @@ def test_a_command_rejects_another_ring_at_a_kept_address(resolver):
             admin.ring(nodes, 5.0)
 
 
+def test_a_command_ignores_another_node_at_a_kept_address(resolver):
+    with FakeRing() as ring:
+        address = kept_address(resolver, port_of(ring))
+        nodes = dict.fromkeys(["n1", "n2", str(address)], address)
+        request = m.Ring(req=transport.REQ, timeout_ms=5_000, known_version=0)
+        assert {*AdminTransport().request(nodes, request, 5.0)} == {"n1", str(address)}
+
+
 def test_the_last_address_is_not_used_before_a_lookup_is_slow(resolver, monkeypatch):
     """Otherwise each connection to a node that has moved would first go to its old address."""
     resolver.known["ring.test"] = ["127.0.0.1"]

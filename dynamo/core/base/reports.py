@@ -156,6 +156,7 @@ class Identity(TypedDict):
     sole_founder: NotRequired[bool]  # with an empty disk, this node would create a ring alone
     site_seeds_needed: NotRequired[list[str]]  # of other sites, if its site could create a ring
     ignored_settings: NotRequired[dict[str, int]]  # configured values that the ring overrides
+    edited_members: NotRequired[list[str]]  # how [[members]] differs from the original list
 
 
 class Lag(TypedDict):
