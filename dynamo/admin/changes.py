@@ -17,6 +17,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.consequences import Risk, empty_argument
 from dynamo.admin.errors import Refused, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressCallback, ProgressReport, ignore_progress, wait_until
+from dynamo.admin.transfer_space import add_space, check_space
 from dynamo.client.errors import AccessDenied
 from dynamo.client.formatting import duration_text, join_words
 from dynamo.core.base import reports
@@ -348,7 +349,27 @@ def fetch_plan(
             then=suggest.command("cluster plan"),
             code="stale_plan",
         )
+    add_space(connection, contact.members, plan)
     return plan
+
+
+def fetch_task_plan(
+    connection: AdminConnection, contact: ContactNode, verb: str, task: str
+) -> reports.Plan | None:
+    """Plan to abort or resume a task. None if that is refused, or the contact is too old."""
+    try:
+        plan = send_change(connection, contact, reports.DRY_RUN, {"task": task, "of": verb})
+    except (AccessDenied, Refused, Unfinished):
+        return None  # the change itself reports the error
+    if not plan:
+        return None
+    add_space(connection, contact.members, plan)
+    return plan
+
+
+def can_abort(plan: reports.Plan) -> bool:
+    """Whether a plan has a change that an abort rolls back."""
+    return any(change["verb"] != "remove" for change in plan["staged"])
 
 
 def abandoned_nodes(plan: reports.Plan) -> list[str]:
@@ -360,7 +381,8 @@ def abandoned_nodes(plan: reports.Plan) -> list[str]:
 
 
 def check_plan(connection: AdminConnection, plan: reports.Plan) -> None:
-    """Report the risk of a decommission that leaves a site with fewer nodes than replicas."""
+    """Report the risks of too little disk space, and of leaving fewer nodes than replicas."""
+    check_space(connection, plan, can_abort(plan))
     leaving = [change["node"] for change in plan["staged"] if change["verb"] == "leave"]
     shrinking = {x.get("site") for x in plan["nodes"] if x["node"] in leaving}
     for site in plan.get("sites", ()):

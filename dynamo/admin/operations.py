@@ -36,12 +36,13 @@ class ChangePlan:
     """The cost and risks of the staged changes. `commit` checks that its `id` is still current.
 
     `changes` describes them, as in "join n4". `partitions` will be reassigned, and copying an
-    estimated `size` bytes will take at least `duration` seconds. `warnings` lists the risks and the
-    violated placement rules. `data_loss` describes what a forced removal may lose, and is "" for
-    any other plan. `replicas` maps each site to its replication factor before and after, and
-    `lowered` says which failures lose data wherever it falls. Of `size`, `size_between_sites` bytes
-    are sent from one site to another. `peers` maps each site that has a scatter width, before or
-    after, to the most peers that share data with one node, before and after.
+    estimated `size` bytes will take at least `duration` seconds. `warnings` lists the risks, such
+    as too little disk space, and the violated placement rules. `data_loss` describes what a forced
+    removal may lose, and is "" for any other plan. `replicas` maps each site to its replication
+    factor before and after, and `lowered` says which failures lose data wherever it falls. Of
+    `size`, `size_between_sites` bytes are sent from one site to another. `peers` maps each site
+    that has a scatter width, before or after, to the most peers that share data with one node,
+    before and after.
     """
 
     id: str

@@ -13,6 +13,7 @@ from typing import Any
 
 from dynamo.admin.changes import (
     ContactNode,
+    can_abort,
     clear_staged,
     commit_plan,
     fetch_plan,
@@ -23,6 +24,7 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Refused, Unfinished
 from dynamo.admin.progress import wait_until
 from dynamo.admin.tasks import filling_sites
+from dynamo.admin.transfer_space import check_space
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.errors import DynamoError
 from dynamo.core.base import reports
@@ -71,6 +73,7 @@ class RingChange:
                 stage_change(connection, contact, change)
         with _as_change_failed(contact, "plan"):
             plan = fetch_plan(connection, contact)
+        check_space(connection, plan, can_abort(plan))
         with _as_change_failed(contact, "commit"):
             return commit_plan(connection, contact, plan)["task"], dict(plan)
 

@@ -14,6 +14,7 @@ from dynamo.admin.changes import ContactNode, choose_contact
 from dynamo.admin.connection import AdminConnection, is_rejection
 from dynamo.admin.errors import Refused, TaskEnded, Unfinished, Unhealthy
 from dynamo.admin.progress import ProgressReport, wait_until
+from dynamo.admin.transfer_space import Shortage, fetch_statuses, full_nodes, transfer_shortage
 from dynamo.client.formatting import duration_text
 from dynamo.core.base import reports
 from dynamo.core.base.messages import FILLING
@@ -70,7 +71,29 @@ def list_tasks(connection: AdminConnection, contact: ContactNode) -> list[report
         local = [x.get("waiting_here", ()) for x in reported if x["task"] == task["task"]]
         task["waiting"] = [*map(suggest.from_node, dict.fromkeys(chain(task["waiting"], *local)))]
         task.pop("waiting_here", None)
+    running = [task for task in tasks if task["state"] == RUNNING]
+    responding = {name: address for name, address in nodes.items() if name in replies}
+    if running and (shortage := _shortage(connection, contact, responding, running)):
+        running[0]["waiting"].insert(0, str(shortage))
     return sorted(tasks, key=lambda task: -task["started_wall_ms"])
+
+
+def _shortage(
+    connection: AdminConnection,
+    contact: ContactNode,
+    nodes: Mapping[str, Address],
+    running: list[reports.Task],
+) -> Shortage | None:
+    """Find out whether these running tasks are waiting for disk space on any of `nodes`."""
+    from dynamo.admin.membership import Membership
+
+    statuses = fetch_statuses(connection, nodes)
+    if not full_nodes(statuses) or contact.view is None:
+        return None
+    source = {contact.name: contact.address}
+    tables = connection.transport.status(source, reports.TABLE, connection.query_timeout)
+    membership = Membership({contact.name: contact.view}, tables.get(contact.name), running)
+    return transfer_shortage(statuses, membership)
 
 
 def await_contact(connection: AdminConnection) -> ContactNode:

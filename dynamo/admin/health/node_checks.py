@@ -30,6 +30,7 @@ from dynamo.admin.survey import (
     Survey,
     describe_partition,
 )
+from dynamo.admin.transfer_space import transfer_shortage
 from dynamo.client.formatting import duration_text, join_words, key_text, plural
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.base.messages import FILLING, RETIRING
@@ -591,6 +592,13 @@ def versions(inputs: CheckInput) -> Iterator[Finding]:
             "finish the rolling upgrade one node at a time, running "
             f"{suggest.command('health', wait='60s')} after each",
             nodes=tuple(chain(*runs.values())),
+        )
+    if shortage := transfer_shortage(inputs.survey.replies, inputs.membership):
+        yield Finding(
+            f"the ring change cannot finish: {shortage.what}",
+            shortage.fix,
+            nodes=shortage.nodes,
+            is_urgent=True,
         )
 
 

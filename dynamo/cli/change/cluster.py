@@ -471,7 +471,8 @@ def plan(shell: Shell) -> None:
 
     The plan lists ownership before and after, the bytes to move, the time at the transfer rate
     limit, the failures that would break a quorum during the change, and any violated placement
-    rules. It warns of replicas that share a host, and of nodes that a small zone overloads.
+    rules. It warns of nodes that lack the disk space for what they receive, of replicas that share
+    a host, and of nodes that a small zone overloads.
     """
     from dynamo.cli.change import planview
 

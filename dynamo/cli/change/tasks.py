@@ -9,7 +9,13 @@ from contextlib import ExitStack
 import click
 
 from dynamo.admin import suggest
-from dynamo.admin.changes import ContactNode, choose_contact, send_change
+from dynamo.admin.changes import (
+    ContactNode,
+    can_abort,
+    choose_contact,
+    fetch_task_plan,
+    send_change,
+)
 from dynamo.admin.errors import Refused
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.node_advice import RETIRE, node_advice
@@ -24,8 +30,9 @@ from dynamo.admin.tasks import (
     task_nodes,
     task_progress,
 )
+from dynamo.admin.transfer_space import check_space, space_warnings
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.changing import DRY_RUN, check_dry_run
+from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run
 from dynamo.cli.common.progress import ProgressDisplay
 from dynamo.cli.common.shared import Shell, command
 from dynamo.client.errors import DynamoError
@@ -52,14 +59,15 @@ Task = reports.Task
 @click.option("--abort", is_flag=True, help="Roll the task back as far as possible.")
 @click.option("--resume", is_flag=True, help="Resume an aborted task.")
 @DRY_RUN
+@YES
 def tasks(
-    shell: Shell, task: str, wait: bool, abort: bool, resume: bool, dry_run: bool
+    shell: Shell, task: str, wait: bool, abort: bool, resume: bool, dry_run: bool, yes: bool
 ) -> int | None:
     """Show committed ring changes, their progress, and what blocks them.
 
     ID can be a prefix. It defaults to the running task, or the last aborted one with --resume. With
     --wait, exits with 0 when the task is done, 9 if it was aborted or superseded, and 7 after
-    --timeout.
+    --timeout. --abort and --resume ask at a terminal if a node lacks the disk space for them.
     """
     if abort and resume:
         raise click.UsageError("--abort cannot be used with --resume")
@@ -188,6 +196,11 @@ def _abort_or_resume(
 ) -> str:
     """Abort or resume a task, and return the id of the new task that does so."""
     name, changes = task["task"], "; ".join(task["changes"])
+    if plan := fetch_task_plan(shell.connection, contact, verb, name):
+        if warnings := space_warnings(plan["space"]):
+            shell.notify(show.notes((("warn", "yellow"), text) for text in warnings))
+        if not dry_run:
+            check_space(shell.connection, plan, can_abort(plan))
     if dry_run:
         check_dry_run(shell, contact, verb, {"task": name})
         if shell.json:

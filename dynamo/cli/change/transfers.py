@@ -8,6 +8,7 @@ from typing import Any
 from dynamo.admin import suggest
 from dynamo.admin.membership import Membership, fetch_membership
 from dynamo.admin.survey import Survey, collect_survey, query_responding
+from dynamo.admin.transfer_space import transfer_shortage
 from dynamo.admin.transfers import transfer_rows
 from dynamo.cli.common import show
 from dynamo.cli.common.shared import Shell, command
@@ -57,6 +58,8 @@ def transfers(shell: Shell) -> None:
             shell.print(show.notes(waits))
         for line in _rates(replies):
             shell.print(line)
+    if shortage := transfer_shortage(survey.replies, membership):
+        shell.print(show.notes([(("waiting", "yellow"), str(shortage))]))
     shell.print(show.text(_transfer_summary(survey, membership, bool(rows))))
     if membership.running:
         shell.notify(

@@ -8,7 +8,8 @@
 - abort: restore the previous statuses and settings of sites, and replan from current ownership.
   Partitions that have moved go back; the others stay.
 - resume: commit an aborted task's changes again.
-- dry run: make the checks of stage, commit, abort or resume, without changing anything.
+- dry run: make the checks of stage, commit, abort or resume, without changing anything. For the
+  last two, report the plan.
 - drain: reject client requests until the drain is ended or the node restarts.
 - key: create, rotate or revoke an access key (see `access`).
 - bucket: change bucket properties (see `buckets`).
@@ -189,16 +190,20 @@ class ChangeHandler:
             return UP
         return self._detector.states().get(name, "unknown")
 
-    def _dry_run(self, body: Body) -> Body:
+    def _dry_run(self, body: Body) -> object:
         checks: Handlers = {
             "stage": self._check_stage,
             "commit": self._prepare_commit,
-            "abort": self._prepare_abort,
-            "resume": self._prepare_resume,
         }
-        if (check := checks.get(str(body.get("of")))) is None:
-            raise Refusal(f"a dry run must be of one of {', '.join(checks)}")
-        check(body)
+        verb = str(body.get("of"))
+        if verb == "abort":
+            return self._preview(self._prepare_abort(body)[0], []).report()
+        if verb == "resume":
+            ops, decision = self._prepare_resume(body)
+            return self._preview(decision, ops).report()
+        if verb not in checks:
+            raise Refusal(f"a dry run must be of one of {', '.join(checks)}, abort, resume")
+        checks[verb](body)
         return {}
 
     # --- staging ----------------------------------------------------------------------------------
@@ -303,8 +308,10 @@ class ChangeHandler:
 
     def _plan(self, body: Body) -> reports.Plan:
         ops, stale, decision = self._decision()
-        preview = Preview(self._cluster, self._config, decision, ops, self.state, self._sample())
-        return preview.report(stale)
+        return self._preview(decision, ops).report(stale)
+
+    def _preview(self, decision: Decision, ops: list[MembershipOp]) -> Preview:
+        return Preview(self._cluster, self._config, decision, ops, self.state, self._sample())
 
     def _sample(self) -> SizeSample:
         replica = self._replica

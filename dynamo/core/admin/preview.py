@@ -72,6 +72,7 @@ class Preview:
         sites, scatter = self._sites(), self._scatter()
         stranded = stranded_write_warnings(self._cluster, config, decision)
         outages = filter(None, [self.outage()])
+        most_received = max(self._gains().values(), default=0)
         return {
             "plan": decision.id,
             "ring": self._cluster.table.version,
@@ -81,7 +82,7 @@ class Preview:
             "moves": decision.moves,
             "arcs": len(decision.partition_ids),
             "bytes": round(decision.moves * size),
-            "seconds": round(self._most_received() * size / config.transfer_bytes_per_s, 1),
+            "seconds": round(most_received * size / config.transfer_bytes_per_s, 1),
             "limit_bytes_per_s": config.transfer_bytes_per_s,
             "nodes": self._nodes(),
             "risks": _shortened(self._risks()),
@@ -148,14 +149,14 @@ class Preview:
             self._states[name] = self._peer_state(name)
         return self._states[name]
 
-    def _most_received(self) -> int:
-        taken = Counter(
+    def _gains(self) -> Counter[str]:
+        """Count the partitions that each node receives."""
+        return Counter(
             name
             for now, then in zip(self._decision.before, self._decision.owners, strict=True)
             for name in then
             if name not in now
         )
-        return max(taken.values(), default=0)
 
     def _nodes(self) -> list[reports.PlanNode]:
         cluster, decision = self._cluster, self._decision
@@ -171,6 +172,7 @@ class Preview:
                 )
             )
         )
+        gains = self._gains()
         nodes: list[reports.PlanNode] = []
         for name in names:
             desired = decision.desired_statuses.get(name) or cluster.desired_statuses.get(name)
@@ -187,6 +189,7 @@ class Preview:
                     "primary_after": then[1][name],
                     "replicas_now": now[0][name],
                     "replicas_after": then[0][name],
+                    "replicas_gained": gains[name],
                 }
             )
         return nodes

@@ -204,6 +204,7 @@ class Disk(TypedDict):
     growth_ms: int | None
     compaction_error: str  # "" unless there is still too little space to compact
     writes_paused: NotRequired[bool]  # the reserve is used up too; missing before 0.8.0
+    file_system: NotRequired[str]  # equal for nodes that share one; missing up to 0.9.0
 
 
 class ProcessStatus(TypedDict):
@@ -550,6 +551,15 @@ class PlanNode(TypedDict):
     primary_after: int
     replicas_now: int
     replicas_after: int
+    replicas_gained: NotRequired[int]  # missing up to 0.9.0
+
+
+class PlanSpace(TypedDict):
+    """The data that a planned change moves to one file system, and the room for it."""
+
+    nodes: list[str]
+    bytes: int
+    room_bytes: int | None  # None if the node did not report its disk
 
 
 class PlanSite(TypedDict):
@@ -593,6 +603,7 @@ class Plan(Staged):
     bytes_between_sites: NotRequired[int]
     lowered: NotRequired[list[str]]
     scatter: NotRequired[list[PlanScatter]]  # for the sites with a scatter width, now or after
+    space: NotRequired[list[PlanSpace]]  # added by the admin client
 
 
 class Committed(TypedDict):
@@ -899,7 +910,7 @@ CHECK = Query[StageResult]("check")
 CLEAR = Query[Staged]("clear")
 PLAN = Query[Plan]("plan")
 COMMIT = Query[Committed]("commit")
-DRY_RUN = Query[object]("dry run")
+DRY_RUN = Query[Plan]("dry run")  # {} except for an abort or resume, and always up to 0.9.0
 ABORT = Query[Committed]("abort")
 RESUME = Query[Committed]("resume")
 DRAIN = Query[Drained]("drain")

@@ -5,10 +5,12 @@ from __future__ import annotations
 import shutil
 from collections import deque
 from collections.abc import Callable
+from hashlib import blake2b
 from pathlib import Path
 
 from dynamo.core.base import reports
 from dynamo.core.node import Node
+from dynamo.server.backups.space import disk_id
 from dynamo.server.disk.forecast import DiskHistory, Sample
 from dynamo.server.disk.reclaim import StoreFiles
 from dynamo.storage.engines import SQLITE
@@ -47,6 +49,7 @@ class DiskMonitor:
         self._others = deque[int](maxlen=2)
         self._overhead = 0  # of the store's files over its contents, when it could last compact
         self._error = ""
+        self._file_system = ""
 
     def poll(self, now_ms: int) -> None:
         """Take a sample if one is due. Call this between steps."""
@@ -67,6 +70,8 @@ class DiskMonitor:
 
     def _measure(self, store: StoreFiles, now_ms: int) -> Sample:
         self._size, used, self._free = shutil.disk_usage(self._path)
+        if not self._file_system:
+            self._file_system = blake2b(disk_id(self._path).encode(), digest_size=8).hexdigest()
         other = self._other_bytes(store, used)
         files, replica = used - other, self._node.replica
         data = replica.net_bytes + ROW_OVERHEAD_BYTES * replica.keys
@@ -112,6 +117,7 @@ class DiskMonitor:
             "growth_ms": forecast.growth.ms if forecast else None,
             "compaction_error": self._error,
             "writes_paused": self._node.turn.is_paused,
+            "file_system": self._file_system,
         }
 
 

@@ -1,0 +1,183 @@
+"""Plans compare the data that nodes receive with their disks, and tasks report a lack of space."""
+
+import json
+import os
+import shutil
+import subprocess
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import dynamo
+from dynamo import admin
+from dynamo.admin.connection import AdminConnection
+from dynamo.admin.membership import Membership
+from dynamo.admin.progress import wait_until
+from dynamo.admin.transfer_space import (
+    check_space,
+    space_needed,
+    space_warnings,
+    transfer_shortage,
+)
+from dynamo.cli.common import exits
+from tests.support.operator_ring import run, succeed
+from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import ring as ring
+from tests.support.small_disks import small_disk
+
+pytestmark = pytest.mark.thorough
+
+MIB = 1 << 20
+HOSTS = dict.fromkeys(("n1", "n2", "n3"), "10.0.0.1")
+
+
+def status(data_mib=30, room_mib=500, other_mib=0, **fields):
+    """The status of a node on a disk of 1000 MiB, whose reserve is 50 MiB."""
+    used = {"data_bytes": data_mib * MIB, "other_bytes": other_mib * MIB, "keys": data_mib}
+    disk = {"size_bytes": 1000 * MIB, "free_bytes": (room_mib + 50) * MIB, "used": used}
+    disk |= {"room_bytes": room_mib * MIB} | fields
+    return {"writable": True, "durability": "fsync", "disk": disk, "hints": {}}
+
+
+def plan_of(**replicas):
+    """A plan whose own estimate is 2 MiB per partition. Each node has (now, after, gained)."""
+    fields = "replicas_now", "replicas_after", "replicas_gained"
+    nodes = [{"node": x, **dict(zip(fields, y, strict=True))} for x, y in replicas.items()]
+    moves = sum(node["replicas_gained"] for node in nodes)
+    return {"nodes": nodes, "moves": moves, "bytes": 2 * MIB * moves}
+
+
+def leave():
+    return plan_of(n1=(30, 40, 10), n2=(30, 40, 10), n3=(30, 0, 0))
+
+
+def needed(plan, hosts=HOSTS, **statuses):
+    spaces = space_needed(plan, statuses, hosts)
+    rooms = [x["room_bytes"] and x["room_bytes"] // MIB for x in spaces]
+    return [(x["nodes"], x["bytes"] // MIB, room) for x, room in zip(spaces, rooms, strict=True)]
+
+
+def test_each_node_is_compared_with_its_own_disk() -> None:
+    result = needed(leave(), n1=status(room_mib=5), n2=status(), n3=status(room_mib=0))
+    assert result == [(["n1"], 10, 5), (["n2"], 10, 500)]
+
+
+def test_a_joining_node_gets_the_partition_size_of_the_members() -> None:
+    plan = plan_of(n1=(30, 20, 0), n2=(30, 20, 0), n3=(0, 20, 20))
+    assert needed(plan, n1=status(), n2=status(), n3=status(0, 8)) == [(["n3"], 20, 8)]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_partitions_that_a_node_releases_make_no_room(is_old) -> None:
+    plan = plan_of(n1=(30, 30, 12), n2=(30, 30, 12))
+    for node in plan["nodes"] if is_old else ():
+        del node["replicas_gained"]
+    assert needed(plan, n1=status(), n2=status()) == [(["n1"], 12, 500), (["n2"], 12, 500)]
+
+
+def test_nodes_with_one_file_system_are_counted_together() -> None:
+    n1, n2, other = (status(other_mib=60, file_system=name) for name in "aab")
+    hosts = {"n1": "container1", "n2": "container2"}
+    assert needed(leave(), hosts, n1=n1, n2=n2) == [(["n1", "n2"], 20, 500)]
+    assert len(needed(leave(), n1=n1, n2=other)) == 2
+
+
+def test_old_nodes_share_a_file_system_if_host_and_usage_match() -> None:
+    shared = status(other_mib=60)
+    assert len(needed(leave(), n1=shared, n2=shared)) == 1
+    assert len(needed(leave(), {"n1": "a", "n2": "b"}, n1=shared, n2=shared)) == 2
+    assert len(needed(leave(), n1=status(), n2=status())) == 2
+
+
+def test_the_reserve_is_not_room_even_if_the_disk_has_just_shrunk() -> None:
+    assert needed(leave(), n1=status(free_bytes=54 * MIB))[0] == (["n1"], 10, 4)
+
+
+def test_an_unknown_disk_is_a_warning_but_no_risk(caplog) -> None:
+    spaces = space_needed(leave(), {"n2": {"durability": "memory", "disk": None}}, HOSTS)
+    assert spaces == [{"nodes": ["n1"], "bytes": 20 * MIB, "room_bytes": None}]
+    assert len(space_warnings(spaces)) == 1
+    check_space(AdminConnection(None, None), {"space": spaces}, True)
+    assert not caplog.records
+
+
+@pytest.mark.parametrize(("room", "count"), [(0, 1), (110, 1), (125, 0)])
+@pytest.mark.parametrize("can_abort", [False, True])
+def test_a_change_needs_a_margin(caplog, room, count, can_abort) -> None:
+    spaces = [{"nodes": ["n1"], "bytes": 100, "room_bytes": room}]
+    check_space(AdminConnection(None, None), {"space": spaces}, can_abort)
+    assert len(space_warnings(spaces)) == len(caplog.records) == count
+    assert ("--abort" in caplog.text) == bool(count and can_abort)
+
+
+@pytest.mark.parametrize(
+    ("change", "nodes", "can_abort"),
+    [
+        ("n3 leaves", {"n3": "leave"}, True),
+        ("the site us gets replication factor 2", {}, True),
+        ("n3 is removed", {"n3": "remove"}, False),
+        ("roll back c1-0000", {}, False),
+        ("rebalance partitions", {}, False),
+    ],
+)
+def test_a_transfer_to_a_full_node_names_the_abort_if_possible(change, nodes, can_abort) -> None:
+    task = {"task": "c2-0000", "state": "running", "changes": [change], "nodes": nodes}
+    table = {"goals": [["n1", "n2"]], "registers": [(1, 1, ["n2", "n3"], ["n1", "n2"])]}
+    membership, full = Membership({}, table, [task]), status(room_mib=0)
+    shortage = transfer_shortage({"n1": full, "n2": full}, membership)
+    assert (shortage.nodes, "--abort" in shortage.fix) == (("n1",), can_abort)
+    assert transfer_shortage({"n1": status(), "n2": full}, membership) is None
+
+
+def set_free_space(disk: Path, size: int) -> None:
+    option = f"remount,size={shutil.disk_usage(disk).used + size}"
+    subprocess.run(["mount", "-o", option, disk], check=True)
+
+
+@pytest.mark.heavy
+def test_a_join_that_does_not_fit_is_reported_at_every_step(ring: SecureRing, caplog) -> None:
+    ring.start("n1", "n2", "n3")
+    ring.await_health()
+    with dynamo.connect(timeout=30) as kv:
+        for number in range(200):
+            kv.put(f"key{number}", os.urandom(100_000), w=3)
+    succeed("config init --join ring/n1.toml", "keys admit ring/n4.key")
+    with ExitStack() as stack:
+        disk = stack.enter_context(small_disk(Path("n4").absolute(), 300))
+        for file in ("n4.toml", "n4.key", "cluster.secret"):
+            shutil.copy2(Path("ring", file), disk)
+        ring.start("n4")
+        stack.callback(ring.kill, "n4")
+        client = stack.enter_context(admin.connect())
+        succeed("cluster join n4 --timeout 60s")
+
+        def warnings() -> list[str]:
+            return [text for text in client.plan().warnings if "space" in text]
+
+        assert wait_until(lambda: not warnings(), 60, 0.1)
+        set_free_space(disk, 5 * MIB)
+        assert wait_until(warnings, 60, 0.1)
+        plan = json.loads(succeed("cluster plan --json").out)
+        (space,) = plan["space"]
+        assert space["nodes"] == ["n4"]
+        assert space["room_bytes"] < 5 * MIB < space["bytes"]
+        declined = run(f"cluster commit {plan['plan']}", typed="no")
+        assert declined.has_asked
+        assert declined.code == exits.REFUSED
+
+        task = client.commit(client.plan())
+        assert "disk space on n4" in caplog.text
+        abort = f"tasks {task.id} --abort"
+
+        def names_abort(command: str) -> bool:
+            _, out, err = run(command)
+            return abort in " ".join((out + err).split())
+
+        for command in ("tasks", "tasks --wait --timeout 1s", "health", "doctor", "transfers"):
+            assert wait_until(lambda: names_abort(command), 60, 0.1), command  # noqa: B023
+        succeed(f"{abort} --wait --timeout 60s")
+        assert run("tasks --resume", typed="no").has_asked
+        set_free_space(disk, 300 * MIB)
+        assert wait_until(lambda: "warn" not in run("tasks --resume --dry-run").err, 60, 0.1)
+        succeed("tasks --resume --wait --timeout 60s")
