@@ -7,7 +7,7 @@ quickly.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.consequences import Risk, log_risk
 from dynamo.client.errors import ClientClosed, ConfigurationError, ConnectionFailed, WrongRing
-from dynamo.client.formatting import natural_order
+from dynamo.client.formatting import join_words, natural_order
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 
@@ -30,11 +30,21 @@ if TYPE_CHECKING:
 QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
+PROBE_TIMEOUT_S = 0.5  # for each step in diagnosing a node that did not respond
 HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
 DNS_HINT = "DNS has no address for {}: check the host names and the name servers. "
 DROPPED_HINT = (
     "Connection attempts time out: the machine is down, a firewall drops them, or the node is "
     'short of file descriptors and has logged "too many connections". '
+)
+HUNG_HINT = (
+    "The port at {} is open, but even a small request gets no response: the process is starting, "
+    "paused or hung, or the port is that of a tunnel or proxy. "
+)
+SMALL_ONLY_CAUSE = "the path to this machine probably drops large packets, because of a wrong MTU"
+SMALL_ONLY_FIX = (
+    "lower the MTU of this machine's VPN, tunnel or network interface, or run this command on a "
+    "node's machine. On a slow link, retry with a longer --timeout"
 )
 
 
@@ -100,6 +110,7 @@ class AdminConnection:
         self._transport: AdminTransport | None = None
         self._pin: Pin | None = None
         self._ignored_by: set[Address] = set()  # shared with the transport
+        self._diagnosed: set[Address] = set()  # those that `small_only` has examined
         self._ring_id: RingId | None = None  # the first ring that responded
 
     def close(self) -> None:
@@ -229,14 +240,18 @@ class AdminConnection:
         """Build the error to raise when none of these nodes responded."""
         from dynamo.admin.node_advice import START, node_advice
         from dynamo.net.launch import Launch
-        from dynamo.net.tcp_probe import NO_RESPONSE, UNRESOLVED
+        from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, UNRESOLVED
 
         names = list(names)
         if rejection := self._rejection(names):
             return rejection
+        if error := self._small_only_error(self._addresses_of(names)):
+            return error
         silent = f"no response within {self.query_timeout:g} s"
         probes = self.transport.probe(self._addresses_of(names), self.first_timeout)
         causes = DROPPED_HINT if NO_RESPONSE in probes.values() else ""
+        if hung := [name for name in names if probes.get(name) == OPEN]:
+            causes += HUNG_HINT.format(", ".join(hung))
         if unresolved := [name for name in names if probes.get(name) == UNRESOLVED]:
             causes += DNS_HINT.format(", ".join(unresolved))
         return ConnectionFailed(
@@ -270,9 +285,34 @@ class AdminConnection:
         return self._rejection(suspects) if suspects else None
 
     def explained(self, name: str, text: str) -> str:
-        """Add the cause to a text about a member's silence, if that is a failed handshake."""
-        error = self.rejection([name])
-        return text if error is None else f"{text}: the handshake failed, as {error.seeds[name]}"
+        """Add the cause to a text about a member's silence, if that is the key or the path."""
+        if error := self.rejection([name]):
+            return f"{text}: the handshake failed, as {error.seeds[name]}"
+        if self.small_only(self._addresses_of([name])):
+            return f"{text}. {describe_small_only([name])}: {SMALL_ONLY_CAUSE}"
+        return text
+
+    def small_only(self, nodes: Mapping[str, Address]) -> list[str]:
+        """Of nodes that did not respond, return those whose small responses do arrive."""
+        running = {name: address for name, address in nodes.items() if address in self._ignored_by}
+        self._diagnosed.update(running.values())
+        timeout = min(PROBE_TIMEOUT_S, self.query_timeout)
+        return self.transport.small_only(running, timeout) if running else []
+
+    def unreported_cause(self) -> ConnectionFailed | None:
+        """Return why running members did not respond, for a command that has not said so."""
+        members = {name: at for name, at in self._known.items() if at not in self._diagnosed}
+        return self.rejection() or self._small_only_error(members)
+
+    def _small_only_error(self, nodes: Mapping[str, Address]) -> ConnectionFailed | None:
+        if not (names := self.small_only(nodes)):
+            return None
+        return ConnectionFailed(
+            f"{describe_small_only(names)}: {SMALL_ONLY_CAUSE}",
+            dict.fromkeys(nodes, "no response")
+            | dict.fromkeys(names, "responds only to small requests"),
+            hint=SMALL_ONLY_FIX[0].upper() + SMALL_ONLY_FIX[1:],
+        )
 
     def _failed_handshakes(self, nodes: Mapping[str, Address]) -> dict[str, tuple[str, str]]:
         """Return a reason and a hint for each node that fails the handshake."""
@@ -315,6 +355,10 @@ class AdminConnection:
         `silent` means that the default port is open but did not respond.
         """
         return False
+
+
+def describe_small_only(names: Sequence[str]) -> str:
+    return f"{join_words(names)} {'respond' if names[1:] else 'responds'} only to small requests"
 
 
 def _diagnosis(outcome: str, key_file: str) -> tuple[str, str]:

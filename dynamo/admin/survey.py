@@ -22,7 +22,7 @@ from dynamo.core.base.messages import RETIRING, SERVING
 from dynamo.core.quorum.levels import quorum, resolve_level
 from dynamo.core.version import FIRST_VERSION
 from dynamo.net.launch import Launch, latest_launch
-from dynamo.net.tcp_probe import REFUSED
+from dynamo.net.tcp_probe import OPEN, REFUSED, SMALL_ONLY
 
 if TYPE_CHECKING:
     from dynamo.net.addresses import Address
@@ -100,6 +100,8 @@ class Survey(NamedTuple):
     key_rejected: tuple[str, ...] = ()
     # If no member responds at its advertised address: those that do at an address in the URL.
     forwarded: tuple[str, ...] = ()
+    # Silent members that responded to a small request that another member forwarded.
+    relayed: tuple[str, ...] = ()
 
     @property
     def unavailable(self) -> list[str]:
@@ -117,9 +119,15 @@ class Survey(NamedTuple):
             name
             for name in self.silent
             if self.probes.get(name, REFUSED) != REFUSED
-            and self.is_up_for_peers(name)
+            and (self.is_up_for_peers(name) or name in self.small_only)
             and name not in self.locked_out
         )
+
+    @property
+    def small_only(self) -> list[str]:
+        """Members whose large responses do not arrive here, and that are not reported down."""
+        names = [name for name in self.silent if self.probes.get(name) == SMALL_ONLY]
+        return [name for name in names if self.state(name) == "up"]
 
     @property
     def silent(self) -> list[str]:
@@ -183,17 +191,24 @@ class Survey(NamedTuple):
         if self.forwarded:
             return "up" if name in self.forwarded else "suspect"
         votes = Counter(filter(None, self._views_of(name)))
-        responded = name in self.replies
+        responded = name in self.replies or self.probes.get(name) == SMALL_ONLY
         if not votes:
-            return "up" if responded else "down"
+            return "up" if responded else "suspect" if name in self.relayed else "down"
         majority = max(STATES, key=lambda state: votes[state])
         # It did not respond to this survey, although its peers consider it up.
         return "suspect" if majority == "up" and not responded else majority
 
     def is_up_for_peers(self, name: str) -> bool:
-        """Whether most responding nodes consider this node up."""
+        """Whether most responding nodes consider this node up, or one has just reached it."""
         votes = self._views_of(name)
-        return votes.count("up") >= quorum(len(votes))
+        return name in self.relayed or votes.count("up") >= quorum(len(votes))
+
+    def is_hung(self, name: str) -> bool:
+        """Whether a node's port is open, although it responds neither here nor to other nodes."""
+        if self.probes.get(name) != OPEN or name in self.relayed or "up" in self._views_of(name):
+            return False
+        # If no member responds, the fault may as well be on this side.
+        return bool(self.all_replies or self.replies) or SMALL_ONLY in self.probes.values()
 
     def silent_s(self, name: str) -> float | None:
         """Seconds since any member heard from the node; None if one considers it up."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -35,6 +35,7 @@ from dynamo.net.resolver import Lookup, is_name, shared_resolver
 from dynamo.net.tcp_probe import OPEN, PROBES_MAX, REJECTED, probe_ports, security_mechanism
 
 REQ = 1
+SMALL_QUERY = "ping"  # unknown to every release, so its response is {} and fits into one packet
 RETRY_TIMEOUT_S, RETRY_DELAY_S = 1.0, 0.05  # retry delays after a timeout and after a rejection
 # How often a pending host name lookup is polled, and the maximum age of a cached result.
 LOOKUP_POLL_MS, LOOKUP_MAX_AGE_MS = 10, 10_000
@@ -219,6 +220,30 @@ class AdminTransport:
         opened = {name: nodes[name] for name, outcome in outcomes.items() if outcome == OPEN}
         handshakes = self.handshakes(opened, timeout)
         return outcomes | {name: REJECTED for name, x in handshakes.items() if x != ACCEPTED}
+
+    def small_only(self, nodes: Mapping[str, Address], timeout: float) -> list[str]:
+        """Return the nodes that respond to a request with a small response, but not a large one.
+
+        The small request comes first, so that a node that has just recovered responds to both.
+        """
+        small = m.Status(req=REQ, timeout_ms=_ms(timeout), what=SMALL_QUERY)
+        running = self.request(nodes, small, timeout)
+        passing = {name: nodes[name] for name in running}
+        for large in (
+            m.Status(req=REQ, timeout_ms=_ms(2 * timeout), what=str(reports.STATUS)),
+            m.Ring(req=REQ, timeout_ms=_ms(2 * timeout), known_version=0, site=m.ALL_SITES),
+        ):
+            passing = {name: nodes[name] for name in self.request(passing, large, 2 * timeout)}
+        return [name for name in nodes if name in running and name not in passing]
+
+    def reached_through(self, relay: Address, names: Collection[str], timeout: float) -> list[str]:
+        """Return the members that respond to a small request that the node at `relay` forwards."""
+        messages = {
+            name: m.Status(req=REQ, timeout_ms=_ms(timeout), what=SMALL_QUERY, node=name)
+            for name in islice(names, PROBES_MAX)
+        }
+        replies = self.request_each(dict.fromkeys(messages, relay), messages, timeout)
+        return [name for name, x in replies.items() if isinstance(x, m.StatusIs) and x.node == name]
 
     def handshakes(
         self, nodes: Mapping[str, Address], timeout: float, of_peers: bool = False

@@ -18,6 +18,7 @@ from dynamo.net.resolver import is_name, shared_resolver
 
 OPEN, REFUSED, NO_RESPONSE, UNRESOLVED = "open", "refused", "silent", "nameless"
 REJECTED = "rejected"  # the port is open, but a ZeroMQ handshake fails (see `admin.transport`)
+SMALL_ONLY = "small only"  # the node responds, but its large responses do not arrive (likewise)
 
 PROBES_MAX = 64  # further addresses are not tried
 LOOKUP_AGE_MS = 10_000

@@ -75,7 +75,8 @@ def predict_availability(
     failed = {name for item in without for name in _selected_nodes(inputs, item)}
     reply = next(iter(query_responding(connection, survey, reports.BUCKETS).values()), None)
     if reply is None:
-        raise Unhealthy("no node returned the bucket properties")
+        text = "no node returned the bucket properties"
+        raise Unhealthy(connection.explained(next(iter(survey.ring.nodes)), text))
     serving = {name: site for name, site in survey.by_site().items() if site.serves_clients}
     remaining = {name: site for name, site in serving.items() if SITE + name not in without}
     if not any(site.site_state == SERVING for site in remaining.values()):

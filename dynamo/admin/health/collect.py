@@ -6,15 +6,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from dynamo.admin.buckets import bucket_info
-from dynamo.admin.connection import AdminConnection
+from dynamo.admin.connection import PROBE_TIMEOUT_S, AdminConnection
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.survey import Survey, collect_survey, query_responding
 from dynamo.client.errors import AccessDenied
 from dynamo.core.base import reports
-from dynamo.net.tcp_probe import NO_RESPONSE, OPEN
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, SMALL_ONLY
 
-PROBE_TIMEOUT_S = 0.5  # TCP probe timeout for a node that did not respond
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 
@@ -43,10 +42,20 @@ def collect_basic(connection: AdminConnection) -> CheckInput:
 
 
 def _with_probes(connection: AdminConnection, survey: Survey) -> Survey:
-    """Add the TCP probes of the members that did not respond."""
-    silent = {name: survey.ring.nodes[name] for name in survey.silent}
-    timeout = min(PROBE_TIMEOUT_S, connection.query_timeout)
-    return survey._replace(probes=connection.transport.probe(silent, timeout)) if silent else survey
+    """Add the probes of the members that did not respond."""
+    if not (silent := {name: survey.ring.nodes[name] for name in survey.silent}):
+        return survey
+    transport, timeout = connection.transport, min(PROBE_TIMEOUT_S, connection.query_timeout)
+    probes = transport.probe(silent, timeout)
+    opened = {name: address for name, address in silent.items() if probes.get(name, OPEN) == OPEN}
+    if not (small_only := connection.small_only(opened)):
+        return survey._replace(probes=probes)
+    # These nodes cannot report which peers they reach, but one can forward a small request.
+    others = [name for name in silent if name not in small_only]
+    relayed = transport.reached_through(silent[small_only[0]], others, 2 * timeout)
+    probes |= dict.fromkeys(small_only, SMALL_ONLY)
+    survey = survey._replace(probes=probes, relayed=tuple(relayed))
+    return survey._replace(presumed_up=tuple(survey.small_only))
 
 
 def _possibly_distant(survey: Survey) -> list[str]:

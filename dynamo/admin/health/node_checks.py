@@ -7,6 +7,7 @@ from itertools import chain, combinations
 from typing import Any
 
 from dynamo.admin import suggest
+from dynamo.admin.connection import SMALL_ONLY_CAUSE, SMALL_ONLY_FIX, describe_small_only
 from dynamo.admin.health.availability import bucket_availability
 from dynamo.admin.health.disk_checks import DiskDiagnosis
 from dynamo.admin.health.findings import (
@@ -34,7 +35,7 @@ from dynamo.admin.transfer_space import transfer_shortage
 from dynamo.client.formatting import duration_text, join_words, key_text, plural
 from dynamo.core.base.config import DEFAULT_SITE
 from dynamo.core.base.messages import FILLING, RETIRING
-from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
+from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, SMALL_ONLY, UNRESOLVED
 
 # Allowed skew beyond the measurement error. Clocks determine expiry and the order of siblings.
 SKEW_S = 0.5
@@ -42,6 +43,7 @@ PROBE_CAUSES = {
     REFUSED: "its machine is reachable, but the process is not running",
     NO_RESPONSE: "its machine is unreachable: it is off, disconnected or behind a firewall",
     OPEN: "its port is open, but the process is starting, paused or hung",
+    SMALL_ONLY: "it is running, but responds only to small requests, as with a wrong MTU",
     REJECTED: "its port is open, but the handshake failed: it may have an outdated secret",
     UNRESOLVED: "its host name does not resolve from here: it is unknown, or DNS is failing",
 }
@@ -57,11 +59,26 @@ def availability(inputs: CheckInput) -> Iterator[Finding]:
     """Whether reads and writes have the nodes that they need, in each site."""
     for name, site in inputs.survey.by_site().items():
         is_removed = all(inputs.membership.transition(node) in GONE for node in site.ring.nodes)
-        if name and site.serves_clients and not site.replies and not is_removed:
+        if site.small_only and not site.replies:
+            whose = f"site {name}" if name else "the ring"
+            yield _small_only(site.small_only, f"the health of {whose} is unknown")
+        elif name and site.serves_clients and not site.replies and not is_removed:
             yield _silent_site(inputs.survey, name, site)
         elif not name and site.ring.sites and not site.replies:  # only a non-member responded
             yield Finding("no member of the ring responds", _quorum_fix(site), level=CRITICAL)
     yield from per_site(site_availability)(inputs)
+
+
+def _small_only(names: list[str], effect: str) -> Finding:
+    """Report running nodes whose status does not arrive here."""
+    return Finding(
+        describe_small_only(names),
+        SMALL_ONLY_FIX,
+        effect,
+        DEGRADED,
+        why=SMALL_ONLY_CAUSE,
+        nodes=tuple(names),
+    )
 
 
 def only_forwarded(survey: Survey) -> Finding:
@@ -102,7 +119,8 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
     """Like `availability`, for the input of one site."""
     survey = inputs.survey._replace(presumed_up=inputs.survey.unreachable_from_here)
     inputs = inputs._replace(survey=survey)
-    if not survey.serves_clients or (survey.ring.sites and not survey.replies):
+    is_silent = not survey.replies and not survey.small_only
+    if not survey.serves_clients or (survey.ring.sites and is_silent):
         return
     away, live = survey.unavailable, len(survey.ring.nodes) - len(survey.unavailable)
     if len(sides := survey.sides()) > 1:
@@ -346,10 +364,21 @@ def _key_fix() -> str:
     )
 
 
+def _timeout_fix(names: list[str]) -> str:
+    return (
+        f"retry with a longer --timeout, or on a node's machine; check the load of "
+        f"{join_words(names)}, and the route and MTU to {'them' if names[1:] else 'it'}"
+    )
+
+
 def _down_node_fix(survey: Survey, name: str) -> str:
     """What to do about a node that is down and does not respond."""
     address = survey.ring.nodes[name]
-    action = RESTART if survey.probes.get(name) == OPEN else START
+    if survey.probes.get(name) == SMALL_ONLY:
+        return f"check the network of {name}, including the MTU of its interfaces and routes"
+    if survey.probes.get(name) == OPEN and not survey.is_hung(name):
+        return _timeout_fix([name])
+    action = RESTART if survey.is_hung(name) else START
     start = f"{survey.advice(action, [name])}, then {suggest.from_node(WAIT_COMMAND)}"
     lost = (
         f"If it will not come back: {suggest.command('cluster remove', name)}, or "
@@ -385,11 +414,14 @@ def _quorum_fix(survey: Survey) -> str:
     steps = []
     if off := [name for name in away if survey.probes.get(name) == NO_RESPONSE]:
         steps.append(f"restore the machines or network connections of {join_words(off)}")
-    if running := [name for name in away if name in survey.replies]:
+    if running := [x for x in away if x in survey.replies or survey.probes.get(x) == SMALL_ONLY]:
         steps.append(f"restore the network between {join_words(running)} and the other nodes")
-    if hang := [name for name in away if survey.probes.get(name) == OPEN]:
-        steps.append(survey.advice(RESTART, hang))
-    if stopped := [name for name in away if name not in (*running, *hang)]:
+    opened = [name for name in away if survey.probes.get(name) == OPEN]
+    if hung := list(filter(survey.is_hung, opened)):
+        steps.append(survey.advice(RESTART, hung))
+    if slow := [name for name in opened if name not in hung]:
+        steps.append(_timeout_fix(slow))
+    if stopped := [name for name in away if name not in (*running, *opened)]:
         steps.append(survey.advice(START, stopped))
     return f"{'; '.join(steps)}, then {suggest.from_node(WAIT_COMMAND)}"
 
@@ -416,9 +448,13 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
             DEGRADED,
             nodes=tuple(chain(*sides)),
         )
+    # `availability` reports the sites in which no node returned its status.
+    if names := [x for site in survey.by_site().values() if site.replies for x in site.small_only]:
+        yield _small_only(names, f"other nodes reach {'them' if names[1:] else 'it'}")
+    small_only = survey.small_only
     for name in survey.ring.nodes:
         state, responds = survey.state(name), name in survey.replies and name not in locked_out
-        if (state == "up" and responds) or (len(sides) > 1 and responds):
+        if (responds and (state == "up" or len(sides) > 1)) or name in small_only:
             continue
         level = DEGRADED if state == "down" or not responds else RECOVERING
         goes = inputs.membership.transition(name) in GONE  # expected once its partitions have moved
@@ -446,7 +482,7 @@ def nodes(inputs: CheckInput) -> Iterator[Finding]:
                 "close idle clients to free file descriptors"
             )
         elif survey.probes.get(name) == OPEN and survey.is_up_for_peers(name):
-            fix = f"retry with a longer --timeout; check the load of {name} and the route to it"
+            fix = _timeout_fix([name])
         elif survey.probes.get(name) == REJECTED and not responds:
             fix = _key_fix()
         elif state == "down":
@@ -556,6 +592,13 @@ def changes(inputs: CheckInput) -> Iterator[Finding]:
             if_serving=ALL_SERVED,
             nodes=inputs.membership.changing_nodes(),
         )
+    if shortage := transfer_shortage(inputs.survey.replies, inputs.membership):
+        yield Finding(
+            f"the ring change cannot finish: {shortage.what}",
+            shortage.fix,
+            nodes=shortage.nodes,
+            is_urgent=True,
+        )
 
 
 def authentication(inputs: CheckInput) -> Iterator[Finding]:
@@ -592,13 +635,6 @@ def versions(inputs: CheckInput) -> Iterator[Finding]:
             "finish the rolling upgrade one node at a time, running "
             f"{suggest.command('health', wait='60s')} after each",
             nodes=tuple(chain(*runs.values())),
-        )
-    if shortage := transfer_shortage(inputs.survey.replies, inputs.membership):
-        yield Finding(
-            f"the ring change cannot finish: {shortage.what}",
-            shortage.fix,
-            nodes=shortage.nodes,
-            is_urgent=True,
         )
 
 

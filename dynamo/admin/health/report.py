@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass, field
 
-from dynamo.admin.connection import AdminConnection, is_rejection
+from dynamo.admin.connection import SMALL_ONLY_CAUSE, AdminConnection, is_rejection
 from dynamo.admin.health.collect import collect_basic
 from dynamo.admin.health.findings import CHANGING, HEALTHY, RECOVERING, CheckInput
 from dynamo.admin.health.verdict import Verdict, verdict
@@ -76,7 +76,8 @@ def await_health(
         except ConnectionError as error:
             if is_last:
                 raise
-            reason = str(error) if is_rejection(error) else "no node can be reached yet"
+            has_cause = is_rejection(error) or SMALL_ONLY_CAUSE in str(error)
+            reason = str(error) if has_cause else "no node can be reached yet"
         else:
             health = verdict(inputs)
             if health.level == HEALTHY or is_last:

@@ -79,8 +79,8 @@ class Shell:
     ) -> None:
         try:
             is_explained = self.json or (error is not None and not isinstance(error, AdminError))
-            if not is_explained and (rejection := self.connection.rejection()):
-                self.notify(f"Warning: {suggest.error_message(rejection)}")
+            if not is_explained and (cause := self.connection.unreported_cause()):
+                self.notify(f"Warning: {suggest.error_message(cause)}")
         finally:
             self.connection.close()
 
