@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 QUERY_TIMEOUT_S = 2.0
 # The initial timeout. Only nodes that are not reported down are given longer.
 FIRST_ROUND_S = 0.4
-PROBE_TIMEOUT_S = 0.5  # for each step in diagnosing a node that did not respond
+SMALL_TIMEOUT_S = 0.5  # for a small request to a node that did not respond
 HANDSHAKE_WITH = "the handshake with"  # how the error for a rejected access key begins
 DNS_HINT = "DNS has no address for {}: check the host names and the name servers. "
 DROPPED_HINT = (
@@ -296,7 +296,7 @@ class AdminConnection:
         """Of nodes that did not respond, return those whose small responses do arrive."""
         running = {name: address for name, address in nodes.items() if address in self._ignored_by}
         self._diagnosed.update(running.values())
-        timeout = min(PROBE_TIMEOUT_S, self.query_timeout)
+        timeout = min(SMALL_TIMEOUT_S, self.query_timeout)
         return self.transport.small_only(running, timeout) if running else []
 
     def unreported_cause(self) -> ConnectionFailed | None:

@@ -25,6 +25,7 @@ from dynamo.admin.tasks import (
     task_nodes,
     task_progress,
 )
+from dynamo.admin.transfer_space import unchecked_notes
 from dynamo.client.errors import ConfigurationError
 from dynamo.client.options import Seconds, seconds_ms
 from dynamo.core.base import reports
@@ -244,7 +245,7 @@ class RingOperations:
                 partitions=plan["arcs"],
                 size=plan["bytes"],
                 duration=plan["seconds"],
-                warnings=(*risks, *plan["violations"]),
+                warnings=(*risks, *plan["violations"], *unchecked_notes(plan)),
                 data_loss=plan.get("loss", ""),
                 replicas={x["site"]: (x["n_now"], x["n_after"]) for x in plan.get("sites", ())},
                 lowered=tuple(plan.get("lowered", ())),

@@ -85,15 +85,12 @@ def _shortage(
     running: list[reports.Task],
 ) -> Shortage | None:
     """Find out whether these running tasks are waiting for disk space on any of `nodes`."""
-    from dynamo.admin.membership import Membership
-
     statuses = fetch_statuses(connection, nodes)
-    if not full_nodes(statuses) or contact.view is None:
+    if not full_nodes(statuses):
         return None
     source = {contact.name: contact.address}
     tables = connection.transport.status(source, reports.TABLE, connection.query_timeout)
-    membership = Membership({contact.name: contact.view}, tables.get(contact.name), running)
-    return transfer_shortage(statuses, membership)
+    return transfer_shortage(statuses, tables.get(contact.name), running)
 
 
 def await_contact(connection: AdminConnection) -> ContactNode:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from dynamo.admin import suggest
 from dynamo.admin.connection import QUERY_TIMEOUT_S, AdminConnection
@@ -19,9 +19,7 @@ from dynamo.client.formatting import join_words, natural_order, size_text
 from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 
-if TYPE_CHECKING:
-    from dynamo.admin.membership import Membership
-
+RESERVE_BYTES, RESERVE_SHARE = 1 << 30, 0.05  # as in `storage.space_policy`
 SHORTAGES_SHOWN = 12
 # Partitions differ in size, and a store keeps recent rows both in its log and in its tables.
 MARGIN = 1.25
@@ -107,13 +105,12 @@ def _partition_bytes(plan: reports.Plan, statuses: Statuses) -> float:
 
 def _room(status: reports.Status) -> int:
     """Return the bytes that a node can store before it rejects writes."""
-    from dynamo.storage.space_policy import default_reserve
-
     disk = status.get("disk")
-    if not disk or not status["writable"]:
+    if not disk or not status.get("writable", True):
         return 0
     # `room_bytes` follows a sudden fall of the free space only after some seconds.
-    return max(0, min(disk["room_bytes"], disk["free_bytes"] - default_reserve(disk["size_bytes"])))
+    reserve = min(RESERVE_BYTES, int(RESERVE_SHARE * disk["size_bytes"]))
+    return max(0, min(disk["room_bytes"], disk["free_bytes"] - reserve))
 
 
 def _by_file_system(
@@ -168,18 +165,23 @@ def _describe_shortage(space: reports.PlanSpace) -> str:
 
 
 def space_warnings(spaces: Sequence[reports.PlanSpace]) -> list[str]:
-    """Describe each shortage, and the nodes whose disks could not be checked."""
+    """Describe each shortage."""
     shortages = list(filter(_missing_bytes, spaces))
     warnings = list(map(_describe_shortage, shortages[:SHORTAGES_SHOWN]))
     if others := [name for x in shortages[SHORTAGES_SHOWN:] for name in x["nodes"]]:
         warnings.append(f"there is also too little disk space on {join_words(others)}")
-    if unknown := [x for x in spaces if x["room_bytes"] is None]:
-        warnings.append(
-            f"{join_words(x['nodes'][0] for x in unknown)} did not report any disk space: check "
-            f"that {'each' if unknown[1:] else 'it'} has room for about "
-            f"{size_text(max(map(_needed_bytes, unknown)))}"
-        )
     return warnings
+
+
+def unchecked_notes(plan: reports.Plan) -> list[str]:
+    """Name the receiving nodes whose disks are unknown, if there are any."""
+    if not (unknown := [x for x in plan.get("space", ()) if x["room_bytes"] is None]):
+        return []
+    return [
+        f"the disk space of {join_words(x['nodes'][0] for x in unknown)} is unknown: check that "
+        f"{'each' if unknown[1:] else 'it'} has room for about "
+        f"{size_text(max(map(_needed_bytes, unknown)))}"
+    ]
 
 
 def check_space(connection: AdminConnection, plan: reports.Plan, can_abort: bool) -> None:
@@ -225,17 +227,24 @@ def full_nodes(statuses: Statuses) -> list[str]:
     ]
 
 
-def transfer_shortage(statuses: Statuses, membership: Membership) -> Shortage | None:
+def transfer_shortage(
+    statuses: Statuses, table: reports.Table | None, running: Sequence[reports.Task]
+) -> Shortage | None:
     """Find the full nodes that have yet to receive partitions, or the hints of a leaving node."""
-    leaving = [x for name, x in statuses.items() if membership.transition(name) == "leaving"]
-    names = [
-        name
-        for name in sorted(full_nodes(statuses), key=natural_order)
-        if membership.pending_moves(name)[0] or any(x["hints"].get(name) for x in leaving)
-    ]
-    if not names or not membership.running:
+    if not running or not table or not (full := full_nodes(statuses)):
         return None
-    task = membership.running[0]
+    receivers = {
+        name
+        for (_, _, current, coming), goal in zip(table["registers"], table["goals"], strict=False)
+        for name in goal or coming
+        if name not in current
+    }
+    for name, status in statuses.items():
+        if any(task.get("nodes", {}).get(name) == "leave" for task in running):
+            receivers.update(target for target, count in status["hints"].items() if count)
+    if not (names := sorted(receivers.intersection(full), key=natural_order)):
+        return None
+    task = running[0]
     fix = f"free or add space on {join_words(names)}"
     if _can_abort(task):
         fix += f", or roll the change back: {suggest.command('tasks', task['task'], abort=True)}"

@@ -12,15 +12,18 @@ import pytest
 import dynamo
 from dynamo import admin
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.membership import Membership
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transfer_space import (
+    RESERVE_BYTES,
+    RESERVE_SHARE,
     check_space,
     space_needed,
     space_warnings,
     transfer_shortage,
+    unchecked_notes,
 )
 from dynamo.cli.common import exits
+from dynamo.storage import space_policy
 from tests.support.operator_ring import run, succeed
 from tests.support.secure_ring import SecureRing
 from tests.support.secure_ring import ring as ring
@@ -92,12 +95,16 @@ def test_old_nodes_share_a_file_system_if_host_and_usage_match() -> None:
 
 def test_the_reserve_is_not_room_even_if_the_disk_has_just_shrunk() -> None:
     assert needed(leave(), n1=status(free_bytes=54 * MIB))[0] == (["n1"], 10, 4)
+    assert (space_policy.RESERVE_BYTES, space_policy.RESERVE_SHARE) == (
+        RESERVE_BYTES,
+        RESERVE_SHARE,
+    )
 
 
-def test_an_unknown_disk_is_a_warning_but_no_risk(caplog) -> None:
+def test_an_unknown_disk_is_a_note_but_no_risk(caplog) -> None:
     spaces = space_needed(leave(), {"n2": {"durability": "memory", "disk": None}}, HOSTS)
     assert spaces == [{"nodes": ["n1"], "bytes": 20 * MIB, "room_bytes": None}]
-    assert len(space_warnings(spaces)) == 1
+    assert (space_warnings(spaces), len(unchecked_notes({"space": spaces}))) == ([], 1)
     check_space(AdminConnection(None, None), {"space": spaces}, True)
     assert not caplog.records
 
@@ -124,10 +131,18 @@ def test_a_change_needs_a_margin(caplog, room, count, can_abort) -> None:
 def test_a_transfer_to_a_full_node_names_the_abort_if_possible(change, nodes, can_abort) -> None:
     task = {"task": "c2-0000", "state": "running", "changes": [change], "nodes": nodes}
     table = {"goals": [["n1", "n2"]], "registers": [(1, 1, ["n2", "n3"], ["n1", "n2"])]}
-    membership, full = Membership({}, table, [task]), status(room_mib=0)
-    shortage = transfer_shortage({"n1": full, "n2": full}, membership)
+    full = status(room_mib=0)
+    shortage = transfer_shortage({"n1": full, "n2": full}, table, [task])
     assert (shortage.nodes, "--abort" in shortage.fix) == (("n1",), can_abort)
-    assert transfer_shortage({"n1": status(), "n2": full}, membership) is None
+    assert transfer_shortage({"n1": status(), "n2": full}, table, [task]) is None
+
+
+def test_a_leave_waits_for_a_full_node_that_is_to_receive_its_hints() -> None:
+    task = {"task": "c2-0000", "changes": ["n3 leaves"], "nodes": {"n3": "leave"}}
+    table = {"goals": [["n1", "n2"]], "registers": [(2, 0, ["n1", "n2"], [])]}
+    full, leaving = status(room_mib=0), status() | {"hints": {"n1": 0, "n2": 5}}
+    statuses = {"n1": full, "n2": full, "n3": leaving}
+    assert transfer_shortage(statuses, table, [task]).nodes == ("n2",)
 
 
 def set_free_space(disk: Path, size: int) -> None:

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from dynamo.admin.buckets import bucket_info
-from dynamo.admin.connection import PROBE_TIMEOUT_S, AdminConnection
+from dynamo.admin.connection import AdminConnection
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.membership import fetch_membership
 from dynamo.admin.survey import Survey, collect_survey, query_responding
@@ -14,6 +14,7 @@ from dynamo.client.errors import AccessDenied
 from dynamo.core.base import reports
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, SMALL_ONLY
 
+PROBE_TIMEOUT_S = 0.5  # TCP probe timeout for a node that did not respond
 SOCKETS_MAX = 256  # of parallel queries; each query opens one socket per node
 
 

@@ -592,7 +592,7 @@ def changes(inputs: CheckInput) -> Iterator[Finding]:
             if_serving=ALL_SERVED,
             nodes=inputs.membership.changing_nodes(),
         )
-    if shortage := transfer_shortage(inputs.survey.replies, inputs.membership):
+    if shortage := transfer_shortage(inputs.survey.replies, inputs.membership.table, running):
         yield Finding(
             f"the ring change cannot finish: {shortage.what}",
             shortage.fix,

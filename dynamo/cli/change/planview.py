@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from dynamo.admin import suggest
+from dynamo.admin.transfer_space import unchecked_notes
 from dynamo.cli.common import show
 from dynamo.cli.common.changing import print_staged
 from dynamo.cli.common.shared import Shell
@@ -78,6 +79,7 @@ def _notes(plan: reports.Plan) -> Iterator[tuple[tuple[str, str], str]]:
         yield ("LOSS", "bold red"), str(plan["loss"])
     elif not notes:
         yield ("ok", "green"), "No single node failure during the change would break a quorum."
+    yield from ((("note", "yellow"), text) for text in unchecked_notes(plan))
     yield from _second_site_notes(plan)
 
 

@@ -30,7 +30,7 @@ from dynamo.admin.tasks import (
     task_nodes,
     task_progress,
 )
-from dynamo.admin.transfer_space import check_space, space_warnings
+from dynamo.admin.transfer_space import check_space, space_warnings, unchecked_notes
 from dynamo.cli.common import exits, show
 from dynamo.cli.common.changing import DRY_RUN, YES, check_dry_run
 from dynamo.cli.common.progress import ProgressDisplay
@@ -197,7 +197,7 @@ def _abort_or_resume(
     """Abort or resume a task, and return the id of the new task that does so."""
     name, changes = task["task"], "; ".join(task["changes"])
     if plan := fetch_task_plan(shell.connection, contact, verb, name):
-        if warnings := space_warnings(plan["space"]):
+        if warnings := [*space_warnings(plan["space"]), *unchecked_notes(plan)]:
             shell.notify(show.notes((("warn", "yellow"), text) for text in warnings))
         if not dry_run:
             check_space(shell.connection, plan, can_abort(plan))

@@ -58,7 +58,7 @@ def transfers(shell: Shell) -> None:
             shell.print(show.notes(waits))
         for line in _rates(replies):
             shell.print(line)
-    if shortage := transfer_shortage(survey.replies, membership):
+    if shortage := transfer_shortage(survey.replies, membership.table, membership.running):
         shell.print(show.notes([(("waiting", "yellow"), str(shortage))]))
     shell.print(show.text(_transfer_summary(survey, membership, bool(rows))))
     if membership.running:
