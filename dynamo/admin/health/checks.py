@@ -459,7 +459,7 @@ class Check(NamedTuple):
     def unchecked(self, inputs: CheckInput) -> list[str]:
         """Return the members about which this check knows nothing."""
         if self.replies is None:
-            return []
+            return [] if inputs.survey.replies else list(inputs.survey.ring.nodes)
         return [name for name in inputs.survey.ring.nodes if name not in self.replies(inputs)]
 
     def passed_text(self, inputs: CheckInput) -> str:
