@@ -10,6 +10,9 @@ ignore, such as a moved partition or a revoked access key. The store keeps space
 the commit fails nevertheless, the node exits before it responds. The heartbeats of its peers would
 use up that space in time, so they stay in memory. A crash loses them, as if the node had been down.
 
+A store whose directory or write-ahead log was deleted pauses the node too. Its commits are then not
+durable, so the next start treats the disk as empty or unclean.
+
 An unsynced partition still compares roots, so that it counts in reads again if it lacks nothing.
 
 A quarantine is too large for that space. A node that needs one keeps its rows withdrawn until it

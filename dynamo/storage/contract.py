@@ -18,6 +18,8 @@ Invariants
       in META or RING.
   S4  An unreadable row is never silently missing: its range is reported as lost (`report_losses`)
       before any call returns without it, or the store fails.
+  S6  If another program has deleted or truncated the write-ahead log or the directory, then after
+      `check_files` all commits are durable again, or `can_write` is False.
 
 S3 is needed because after a failed fsync the kernel may mark the lost pages clean, so the next
 commit succeeds although earlier ones never reached the disk ("fsyncgate", 2018). Only a new process
@@ -113,7 +115,7 @@ class Store(CoreStore, Protocol):
         ...
 
     def check_files(self) -> None:
-        """Look for changes by other programs, and keep the ballast file. Raises StoreFailed.
+        """Look for changes by other programs (S6), and keep the ballast file. Raises StoreFailed.
 
         Call it between steps.
         """

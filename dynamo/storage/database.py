@@ -43,6 +43,7 @@ BLOCK_CACHE_BYTES = CACHE_BYTES
 OPEN_FILES_SHARE = 0.45
 OPEN_FILES_MAX = 1 << 19  # if there is no limit
 LEVELS = 7
+LOG_HEADER_BYTES = 7  # of a record in a write-ahead log; they are never all zero
 # The size of a table, and the input of one compaction job, with the largest reserve.
 TABLE_BYTES_MAX = 64 << 20
 COMPACTION_BYTES_MAX = 256 << 20
@@ -167,6 +168,12 @@ def disk_bytes(path: Path) -> int:
 def log_bytes(path: Path) -> int:
     """Return the size of the write-ahead logs, which a flush or a restart rewrites as tables."""
     return _size(path, (".log",))
+
+
+def log_files(path: Path) -> list[Path]:
+    """Return the write-ahead logs, oldest first. The directory can have other `*.log` files."""
+    logs = (file for file in path.glob("*.log") if file.stem.isdecimal())
+    return sorted(logs, key=lambda file: int(file.stem))
 
 
 def _size(path: Path, suffixes: tuple[str, ...]) -> int:

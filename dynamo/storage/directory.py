@@ -34,10 +34,12 @@ from dynamo.storage.contract import (
     StoreMismatch,
 )
 from dynamo.storage.database import (
+    LOG_HEADER_BYTES,
     POINT_IN_TIME,
     SKIP_CORRUPT,
     TOLERATE_TORN_TAIL,
     is_unlocked,
+    log_files,
     open_rocksdb,
 )
 from dynamo.storage.locking import locked_error, prepare_directory
@@ -75,7 +77,7 @@ def _recover(path: Path, log_may_be_torn: bool, cache_bytes: int | None) -> Open
     why = manifest.repair_reason(path)
     database = None
     if not why:
-        for log_file in sorted(path.glob("*.log"))[-1:]:
+        for log_file in log_files(path)[-1:]:
             if log_file.stat().st_size and is_unlocked(path):
                 repair_log(log_file, last_only=True)
         database, why = _open_normally(path, cache_bytes)
@@ -91,7 +93,7 @@ def _recover(path: Path, log_may_be_torn: bool, cache_bytes: int | None) -> Open
 def _open_normally(path: Path, cache_bytes: int | None) -> tuple[Rdict | None, str]:
     """Open the database, correcting flipped bits if needed. On failure, return the reason."""
     for _ in range(BLOCKS_MAX):
-        lacks_log = manifest.lacks_log(path)
+        lacks_log = manifest.lacks_log(path) or any(map(_lacks_beginning, log_files(path)))
         with manifest.tables_held(path) as held:
             try:
                 database = open_rocksdb(path, TOLERATE_TORN_TAIL, cache_bytes=cache_bytes)
@@ -101,7 +103,7 @@ def _open_normally(path: Path, cache_bytes: int | None) -> tuple[Rdict | None, s
                     raise opening_error(path, why) from error
             else:
                 if lacks_log:
-                    log.error("a write-ahead log is missing, or the manifest is truncated")
+                    log.error("a write-ahead log is missing or truncated, or the manifest is")
                     manifest.record_loss(path, "log")
                 unlisted = manifest.unlisted_tables(held, database)
                 if not unlisted:
@@ -116,6 +118,15 @@ def _open_normally(path: Path, cache_bytes: int | None) -> tuple[Rdict | None, s
         except OSError as error:
             raise opening_error(path, f"{why}; {error}") from error
     return None, why
+
+
+def _lacks_beginning(log_file: Path) -> bool:
+    """Whether a log was truncated and then appended to. RocksDB silently skips the zeros."""
+    try:
+        with log_file.open("rb") as file:
+            return not any(file.read(LOG_HEADER_BYTES)) and bool(file.read().strip(b"\0"))
+    except OSError:
+        return False  # opening reports it
 
 
 def reopen_database(path: Path, cache_bytes: int | None = None) -> Rdict:
@@ -145,7 +156,7 @@ def _open_skipping_corruption(
     kept = []
     try:
         manifest.record_loss(path, "log")
-        for log_file in path.glob("*.log"):
+        for log_file in log_files(path):
             kept.append(manifest.quarantine(path, log_file, "link"))
             if mode is SKIP_CORRUPT:
                 draft = path / f"{log_file.name}.part"

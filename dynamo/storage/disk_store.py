@@ -7,15 +7,19 @@ prefetched_rows  rows that threads have read from a slow disk
 space_policy     the free space that the store keeps
 runs             how the last run ended
 losses           key ranges lost to corruption
-displacement     whether another program has replaced the directory
+displacement     whether another program has deleted or replaced the directory
+lost_log         a write-ahead log that another program has deleted or truncated
+log_position     how much of that log the next start must find
 """
 
 from __future__ import annotations
 
 import json
+import logging
 import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from time import perf_counter
@@ -49,8 +53,11 @@ from dynamo.storage.disk_format import (
 from dynamo.storage.disk_waits import WAIT_S_MIN
 from dynamo.storage.displacement import DisplacementCheck
 from dynamo.storage.loader import Cursor, DiskLoader
+from dynamo.storage.locking import LOCK_FILE
+from dynamo.storage.log_position import LogPosition, expected_position
 from dynamo.storage.log_sync import LogSyncer, SyncState
 from dynamo.storage.losses import METADATA_SPACES, Losses, LossListener
+from dynamo.storage.lost_log import SAVED, SHORTENED, LostLog
 from dynamo.storage.obsolete import PARTITION_BYTES, ObsoleteBytes, partition_bytes
 from dynamo.storage.prefetched_rows import UNCACHED, PrefetchedRows, Uncached
 from dynamo.storage.read_speed import ReadSpeed
@@ -73,6 +80,8 @@ _stopped: dict[str, str] = {}
 # Stores whose directory was replaced. Closing one, even by garbage collection, would write there.
 _displaced: list[DiskStore] = []
 
+log = logging.getLogger("dynamo.storage")
+
 
 class DiskStore(ABC):
     """A store in a data directory. A subclass provides the database."""
@@ -80,14 +89,19 @@ class DiskStore(ABC):
     # CPython looks up attributes slowly in an object that has 30 or more without slots.
     __slots__ = (
         "_ballast", "_buffer", "_cache_bytes", "_disk_loader", "_displacement", "_failure",
-        "_log_truncated", "_losses", "_open", "_owner", "_path", "_repaired", "_reserve", "_run",
-        "_running", "_syncer", "_syncs", "durability", "fresh", "loader", "may_have_lost_unsynced",
-        "obsolete", "prefetched", "read_speed", "readers", "slow_syncs", "unclean", "undeleted",
+        "_log_truncated", "_losses", "_open", "_owner", "_path", "_position", "_repaired",
+        "_reserve", "_run", "_running", "_syncer", "_syncs", "durability", "fresh", "loader",
+        "lost_log", "may_have_lost_unsynced", "obsolete", "prefetched", "read_speed", "readers",
+        "slow_syncs", "unclean", "undeleted",
     )  # fmt: skip
 
     engine: str
+    database_file: str  # one that every database of the engine has
+    log_pattern: str  # the name of the write-ahead log, for messages
     has_range_tombstones = False
-    fixed_files: tuple[str, ...] = ()  # those that the engine never replaces while it is open
+    # The files that the engine never replaces while it is open. Without the lock, a second process
+    # could open the database and delete the log.
+    fixed_files: tuple[str, ...] = (LOCK_FILE,)
     keeps_cursors = False  # whether a `_cursor` may stay open across commits
 
     def __init__(
@@ -121,6 +135,7 @@ class DiskStore(ABC):
         self._running = False  # opening has finished, so the flags (see `Store`) are final
         self._log_truncated = False  # recovery may have dropped acknowledged writes
         self._repaired = False  # recovery may have restored deleted rows
+        self.lost_log: LostLog | None = None  # the latest one of this run
         self.loader: Loader | None = None
         self._disk_loader: DiskLoader | None = None
         self._ballast = Ballast(path)
@@ -141,8 +156,11 @@ class DiskStore(ABC):
             self._losses = Losses(path)
             for gap in self._losses.gaps:
                 self._buffer.delete_unless_written(gap.stale)
+            self._check_recovered_position()
             self._begin_run(cluster, node)
-            self._displacement = DisplacementCheck(path, self.fixed_files)
+            self._displacement = DisplacementCheck(path, self.fixed_files, self.database_file)
+            self._position = LogPosition(path)
+            self._record_position()
             self._running = True
         except Exception as error:
             self._release()
@@ -203,6 +221,18 @@ class DiskStore(ABC):
         """Return a function that syncs the changes applied so far. Any thread may call it."""
 
     @abstractmethod
+    def _log_position(self) -> int:
+        """Return a number that increases with every `_apply`, and that recovery restores."""
+
+    @abstractmethod
+    def _find_lost_log(self) -> LostLog | None:
+        """Return a write-ahead log that another program has changed. Raises OSError."""
+
+    @abstractmethod
+    def _replace_log(self) -> str:
+        """Copy a lost log's writes into the database, and start a new log. Return their state."""
+
+    @abstractmethod
     def _persist(self, what: str, write: Callable[[], None]) -> None:
         """Call `write`, and retry if the engine can recover. Otherwise stop the store (S3)."""
 
@@ -231,6 +261,13 @@ class DiskStore(ABC):
         """Close the database and unlock the directory. Safe to repeat."""
 
     # --- Opening ---------------------------------------------------------------------------------
+
+    def _check_recovered_position(self) -> None:
+        """Notice if recovery has ended before the writes that the last run had made."""
+        if not self._repaired and self._log_position() < expected_position(self._path):
+            self._log_truncated = True
+            self.lost_log = LostLog(self._path / self.log_pattern, SHORTENED)
+            log.error(f"this node has lost its latest writes: {self.lost_log}")
 
     def _begin_run(self, cluster: str, node: str) -> None:
         """Evaluate the last run, and durably record a new one that only `close` marks as clean."""
@@ -558,9 +595,40 @@ class DiskStore(ABC):
     # --- Changes by other programs ---------------------------------------------------------------
 
     def check_files(self) -> None:
-        if self._open:
-            self._check_displacement(thoroughly=True)
-            self._reserve.keep_ballast()
+        if not self._open:
+            return
+        self._check_displacement(thoroughly=True)
+        if reason := self._displacement.describe_missing():
+            if reason != self.directory_error():
+                log.error(f"this node is rejecting writes: {reason}")
+            self._reserve.pause(reason)
+            return
+        self._check_log()
+        self._reserve.pause(str(self._unsaved_log() or ""))
+        self._record_position()
+        self._reserve.keep_ballast()
+
+    def _check_log(self) -> None:
+        """Make the writes of a lost log durable again, if that is possible."""
+        lost = unsaved = self._unsaved_log()
+        with suppress(OSError):  # the next check tries again
+            lost = self._find_lost_log() or unsaved
+        if lost is None:
+            return
+        self._await_sync()
+        lost.state = self._replace_log()
+        self.lost_log = lost
+        if lost.state == SAVED:
+            log.warning(f"this node has saved its writes and started a new log, because {lost}")
+        elif unsaved is None:
+            log.error(f"this node is rejecting writes: {lost}")
+
+    def _unsaved_log(self) -> LostLog | None:
+        return self.lost_log if self.lost_log and self.lost_log.pauses_writes else None
+
+    def _record_position(self) -> None:
+        is_syncing = self._syncer is not None and self._syncer.is_running
+        self._position.record(self._log_position(), not (is_syncing or self._syncs.has_unsynced))
 
     def _check_displacement(self, thoroughly: bool) -> None:
         if self._displacement.is_displaced(thoroughly):
@@ -569,10 +637,12 @@ class DiskStore(ABC):
     def _abandon(self) -> StoreDisplaced:
         """Stop the store without touching its path again."""
         self._open = False
+        missing = self._displacement.missing
+        detail = f", or {missing} was deleted" if missing and not os.path.exists(missing) else ""
         self._failure = (
-            f"{self._path} was replaced or restored while its node was running. The node has "
-            "stopped, to leave both versions unchanged. Start it again to use the files that are "
-            "there now."
+            f"{self._path} was replaced or restored while its node was running{detail}. The node "
+            "has stopped, to leave both versions unchanged. Start it again to use the files that "
+            "are there now."
         )
         _displaced.append(self)
         return StoreDisplaced(self._failure)
@@ -583,6 +653,8 @@ class DiskStore(ABC):
         try:
             if self._open:
                 self._check_displacement(thoroughly=True)
+                if self._displacement.missing and self._path.is_dir():  # a restore may have begun
+                    raise self._abandon()
                 self._await_sync()
             if clean and self._open:
                 self._end_run()
@@ -599,6 +671,8 @@ class DiskStore(ABC):
             self._apply(deleted, changes, sync=True)
 
         self._persist_batch("the last commit", write)
+        self._syncs.record_sync()
+        self._record_position()
 
     def _release(self) -> None:
         self._open = False

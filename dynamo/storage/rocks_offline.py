@@ -15,6 +15,7 @@ from dynamo.storage.database import (
     TOLERATE_TORN_TAIL,
     database_options,
     log_bytes,
+    log_files,
     open_read_only,
     open_rocksdb,
 )
@@ -73,7 +74,7 @@ class RocksSalvageReader(SalvageReader):
         if self.path.exists():
             _link_copy(self.path, self.draft)
         # A log that was cut short looks like one whose last write was never acknowledged.
-        logs = [log for log in self.draft.glob("*.log") if log.stem.isdecimal()]
+        logs = log_files(self.draft)
         self.is_partial = any(log.stat().st_size and is_truncated(log) for log in logs)
         self._recover()
         self.is_repaired = (self.draft / QUARANTINE_DIR).exists()

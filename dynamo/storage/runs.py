@@ -102,10 +102,22 @@ class StoreRun:
 def may_have_torn_log(path: Path) -> bool:
     """Whether unsynced pages of the log may be missing. Call this before opening the database."""
     try:
-        known, _, about = (path / BOOT_ID_FILE).read_text().partition("\n")
-        return _may_have_lost_cache(path, known, json.loads(about or "{}"))
+        return _may_have_lost_cache(path, *_read_boot_file(path))
     except (OSError, ValueError):
         return True  # corrupt, or written by a version without this file
+
+
+def last_run_id(path: Path) -> str:
+    """The id of the latest run that has begun in a directory, or "" if it is unknown."""
+    try:
+        return str(_read_boot_file(path)[1].get("run", ""))
+    except (OSError, ValueError):
+        return ""
+
+
+def _read_boot_file(path: Path) -> tuple[str, dict[str, Any]]:
+    boot, _, identifiers = (path / BOOT_ID_FILE).read_text().partition("\n")
+    return boot, json.loads(identifiers or "{}")
 
 
 def may_have_lost_unsynced(path: Path, last: dict[str, Any]) -> bool:

@@ -44,6 +44,7 @@ class SpacePolicy:
         self._had_space = False  # the cached result of `has_space`
         self._checked_batch_bytes = 0  # the size of the batch at the last check of the space
         self.directory_error = ""
+        self._pause_reason = ""
         self._ballast = ballast
         self._ample_until_s = 0.0
         self.is_exhausted = False  # if so, each write may use the space of the ballast
@@ -66,8 +67,16 @@ class SpacePolicy:
         """Make the next `has_space` look at the disk."""
         self._had_space = False
 
+    def pause(self, reason: str) -> None:
+        """Allow no writes, whatever the free space, until this is called with an empty reason."""
+        if reason != self._pause_reason:
+            self.directory_error = self._pause_reason = reason
+            self._had_space, self._ample_until_s = False, 0
+
     def check_space(self, has_room: HasRoom) -> bool:
         """Like `has_space`, without the cache."""
+        if self._pause_reason:
+            return False
         try:
             disk = shutil.disk_usage(self._path_text)
         except OSError as error:
@@ -104,8 +113,10 @@ class SpacePolicy:
         try:
             disk = shutil.disk_usage(self._path)
         except OSError:
-            return True  # see `directory_error`
+            return not self._pause_reason  # see `directory_error`
         self.is_exhausted = must_pause(disk.free - _pause_bytes(disk.total))
+        if self._pause_reason:
+            return False
         if not self.is_exhausted and disk.free >= self._size(disk.total):
             self._ample_until_s = perf_counter() + SPACE_CHECK_S
         return not self.is_exhausted

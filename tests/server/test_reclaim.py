@@ -37,6 +37,7 @@ class FakeStore:
         self.obsolete, self.object_bytes = ObsoleteBytes(path), 0
         self.has_space, self.jobs, self.waits = True, [], 0
         self.size, self.cramped, self.low = 100 * MIB, False, False
+        self.error = ""
         self.reclaimer = Reclaimer(self, lambda: self.object_bytes)
 
     def record_object_growth(self, size):
@@ -50,6 +51,9 @@ class FakeStore:
 
     def compactions_paused(self):
         return self.cramped
+
+    def directory_error(self):
+        return self.error
 
     def has_free_space(self):
         return self.has_space
@@ -117,6 +121,11 @@ def test_the_wait_is_limited_only_while_a_compaction_runs(store):
     store.jobs[0].running = False
     store.started_by(2)
     assert store.reclaimer.wait_ms(2_010) is None
+
+
+def test_a_store_that_has_lost_a_file_is_not_compacted(store):
+    store.has_space, store.error = False, "its data directory is incomplete"
+    assert store.started_by(0) == 0
 
 
 def test_a_full_disk_is_compacted_once_and_then_after_any_delete(store):

@@ -147,7 +147,10 @@ class Store(Protocol):
         ...
 
     def can_write(self) -> bool:
-        """Return False if even the reserve is used up, so that only a few small commits fit."""
+        """Return False if even the reserve is used up, or if commits would not be durable.
+
+        A few small commits still succeed.
+        """
         ...
 
     def directory_error(self) -> str:

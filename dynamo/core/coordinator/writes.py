@@ -243,11 +243,11 @@ class Writes:
             raise Rejected(INVALID, "the put has an invalid id, ttl or attempt count")
         if flags & DURABLE and self._store.durability == "memory":
             raise Rejected(INVALID, f"durable=True, but {self._me} keeps nothing on disk")
-        if self._turn.is_paused:
-            raise Rejected(DISK_FULL, f"{self._me} has no disk space left; reads still work")
-        if not self._store.has_free_space():
+        if self._turn.is_paused or not self._store.has_free_space():
             if reason := self._store.directory_error():
                 raise Rejected(NOT_READY, f"{self._me} cannot write, because {reason}")
+            if self._turn.is_paused:
+                raise Rejected(DISK_FULL, f"{self._me} has no disk space left; reads still work")
             if not flags & DELETE:
                 raise self._short_of_space()
             stored = self._replica.obj(ring.storage_key(request.key, self._table.partitions))

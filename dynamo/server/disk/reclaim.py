@@ -66,6 +66,8 @@ class Compactable(StoreFiles, Protocol):
 
     def has_free_space(self) -> bool: ...
 
+    def directory_error(self) -> str: ...
+
     def compaction_bytes(self, space: int | None) -> int: ...
 
     def compact(self, space: int | None = None) -> Job: ...
@@ -117,6 +119,8 @@ class Reclaimer:
         if now_ms < self._sample_ms or (store := self._store) is None:
             return
         self._sample_ms = now_ms + SAMPLE_MS
+        if store.directory_error():  # a compaction could write into a directory being restored
+            return
         is_critical = False
         if self._sample(store):
             is_critical = store.is_reserve_low()

@@ -11,6 +11,7 @@ from dynamo.osutil.fsync import sync
 from dynamo.storage.contract import QUARANTINE_DIR, StoreDamaged, StoreError
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
 from dynamo.storage.locking import locked
+from dynamo.storage.log_position import POSITION_FILE
 from dynamo.storage.losses import LOSSES_FILE
 from dynamo.storage.sqlite import database
 
@@ -21,7 +22,10 @@ QUARANTINED_MAX = 3  # databases; beyond that, the disk is failing and needs an 
 
 _WRITE_VERSION_AT = 18  # in the header of the database
 # The counter is last: as long as it is present, a missing database is reported as corrupt.
-_FILES = (SQLITE_FILE, database.LOG_FILE, f"{SQLITE_FILE}-shm", LOSSES_FILE, database.COUNTER_FILE)
+_FILES = (
+    *(SQLITE_FILE, database.LOG_FILE, database.INDEX_FILE),
+    *(LOSSES_FILE, POSITION_FILE, database.COUNTER_FILE),
+)
 
 log = logging.getLogger("dynamo.storage")
 

@@ -32,6 +32,7 @@ from dynamo.storage.disk_format import Changes, KeyRange
 from dynamo.storage.engines import SQLITE_FILE
 
 LOG_FILE = f"{SQLITE_FILE}-wal"
+INDEX_FILE = f"{SQLITE_FILE}-shm"  # of the log
 COUNTER_FILE = "commits"
 COUNTER_KEY = b"\xffcommits"  # outside all spaces
 PAGE_BYTES = 4096

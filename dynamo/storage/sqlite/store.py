@@ -35,13 +35,16 @@ from dynamo.storage.contract import (
 from dynamo.storage.disk_format import PREFIX, Changes, KeyRange, upper_bound
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, record_engine
+from dynamo.storage.failures import SPARE_BYTES
 from dynamo.storage.loader import Cursor
-from dynamo.storage.locking import locked, prepare_directory
+from dynamo.storage.locking import LOCK_FILE, locked, prepare_directory
+from dynamo.storage.lost_log import IN_USE, NEEDS_SPACE, SAVED, UNREADABLE, LostLog
 from dynamo.storage.space_policy import BALLAST_BYTES
 from dynamo.storage.sqlite import corruption, database
 from dynamo.storage.sqlite.compaction import ANY_DENSITY, DENSITY_MIN, Vacuum, drop_padding
 from dynamo.storage.sqlite.connections import ReadConnections
 from dynamo.storage.sqlite.database import COUNTER_FILE, COUNTER_KEY, LOG_FILE
+from dynamo.storage.sqlite.log_check import SqliteLogCheck
 from dynamo.storage.sqlite.snapshot import Snapshot
 
 # The size at which the log is copied into the database. The share keeps the log, and the growth of
@@ -61,7 +64,9 @@ class SqliteStore(DiskStore):
     """A store in a SQLite database."""
 
     engine = SQLITE
-    fixed_files = (SQLITE_FILE, LOG_FILE)
+    database_file = SQLITE_FILE
+    log_pattern = LOG_FILE
+    fixed_files = (LOCK_FILE, SQLITE_FILE)
 
     # --- Opening ---------------------------------------------------------------------------------
 
@@ -76,18 +81,25 @@ class SqliteStore(DiskStore):
                 resources.enter_context(locked(self._path, exclusive=True))
                 corruption.check_directory(self._path)
                 record_engine(self._path, SQLITE)
+                self._log_files = resources.enter_context(ExitStack())  # closed after SQLite
                 self._db = database.open_read_write(self._path, self._cache_bytes)
                 resources.callback(self._db.close)
                 self._connections = resources.enter_context(closing(ReadConnections(self._path)))
+                self._open_log()
+                resources.callback(self._close_if_log_is_truncated)
                 self._start_log()
                 drop_padding(self._db)
                 self._db.execute("BEGIN")
-                self._log_file = self._open_file(resources, LOG_FILE)
                 self._counter_file = self._open_file(resources, COUNTER_FILE)
                 self._commits = database.stored_commits(self._db)
                 self._resources = resources.pop_all()
         except _ERRORS as error:
             raise self._opening_error(error) from error
+
+    def _open_log(self) -> None:
+        database.has_table(self._db)  # the first read creates the log and its index
+        self._log_check = self._log_files.enter_context(closing(SqliteLogCheck(self._path)))
+        self._log_file = self._log_check.log_descriptor
 
     def _start_log(self) -> None:
         # After a failed sync, parts of the log may exist only in the kernel's cache (S3). Copying
@@ -195,6 +207,8 @@ class SqliteStore(DiskStore):
 
     def _checkpoint(self, mode: str) -> None:
         """Run a checkpoint. If the disk is too full for it, `check_files` tries again."""
+        if self._log_check.has_lost_frames():
+            return
         if self._reserve.is_exhausted and not self._fits_checkpoint():
             self._checkpoint_error = os.strerror(errno.ENOSPC)
             return
@@ -229,6 +243,42 @@ class SqliteStore(DiskStore):
         sync_data(self._log_file)
         os.pwrite(self._counter_file, database.encode_counter(commits), 0)
 
+    def _log_position(self) -> int:
+        return self._commits
+
+    def _find_lost_log(self) -> LostLog | None:
+        return self._log_check.find_loss()
+
+    def _replace_log(self) -> str:
+        """Copy the log, which SQLite still has open, into the database, and create a new one."""
+        try:
+            if self._log_check.has_lost_frames():
+                return UNREADABLE
+            self._db.rollback()
+            self._copy_log()
+            state = NEEDS_SPACE if self._checkpoint_error else self._recreate_log()
+            self._db.execute("BEGIN")
+        except _ERRORS as error:
+            raise self._stop("a checkpoint", error) from error
+        return state
+
+    def _recreate_log(self) -> str:
+        if shutil.disk_usage(self._path).free < SPARE_BYTES:
+            return NEEDS_SPACE
+        self._connections.close()
+        try:  # this fails while any other connection could still use the old log
+            self._db.execute("PRAGMA journal_mode = DELETE").fetchall()
+        except sqlite3.Error as error:
+            if database.is_busy(error):
+                return IN_USE
+            raise
+        self._log_files.close()
+        self._db.executescript(f"PRAGMA busy_timeout = {BUSY_MS_MAX}; PRAGMA journal_mode = WAL")
+        self._open_log()
+        self._start_log()
+        sync(self._path)
+        return SAVED
+
     def _persist(self, what: str, write: Callable[[], None]) -> None:
         try:
             try:
@@ -260,7 +310,7 @@ class SqliteStore(DiskStore):
     def check_files(self) -> None:
         """Also renew the transaction, which would block another program's checkpoint."""
         super().check_files()
-        if self._open:
+        if self._open and not (self.lost_log and self.lost_log.state == UNREADABLE):
             try:
                 self._db.rollback()
                 if self._checkpoint_error:
@@ -337,11 +387,13 @@ class SqliteStore(DiskStore):
         return self.disk_bytes()
 
     def _maintain(self, step: Callable[[sqlite3.Connection], None]) -> str:
-        """Run `step` outside a transaction. Returns an error text if the disk is full."""
+        """Run `step` outside a transaction. Returns an error text if that is not possible."""
         if not self._open:
             self._raise_closed()
         self.readers.wait()  # they would keep it from truncating the files
         try:
+            if self._log_check.has_lost_frames():
+                return "the write-ahead log was truncated"
             try:
                 self._db.rollback()
                 step(self._db)
@@ -385,3 +437,12 @@ class SqliteStore(DiskStore):
         # Acknowledged writes are in the log, even if closing fails to copy it into the database.
         with suppress(*_ERRORS):
             self._resources.close()
+
+    def _close_if_log_is_truncated(self) -> None:
+        """Close without a checkpoint, which the last connection runs unless it is read-only."""
+        if not self._log_check.has_lost_frames():
+            return
+        with closing(database.connect(self._path, "mode=ro")) as last:
+            with suppress(*database.ERRORS):  # even a failed read locks the database
+                database.has_table(last)
+            self._db.close()
