@@ -103,7 +103,7 @@ def _open_normally(path: Path, cache_bytes: int | None) -> tuple[Rdict | None, s
                     raise opening_error(path, why) from error
             else:
                 if lacks_log:
-                    log.error("a write-ahead log is missing or truncated, or the manifest is")
+                    log.error("a write-ahead log or the manifest is missing some writes")
                     manifest.record_loss(path, "log")
                 unlisted = manifest.unlisted_tables(held, database)
                 if not unlisted:

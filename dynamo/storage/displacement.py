@@ -45,7 +45,6 @@ class DisplacementCheck:
 
         Unless `thoroughly` is set, this usually takes one system call.
         """
-        missing = ""
         try:
             if self._contents:
                 modified_ns = os.stat(self._marker).st_mtime_ns
@@ -56,10 +55,10 @@ class DisplacementCheck:
                 elif not thoroughly:
                     return False
         except FileNotFoundError:
-            missing = self._marker
+            return self._compare_files(missing=self._marker)
         except OSError:
             return False
-        return self._compare_files(missing)
+        return self._compare_files(missing="")
 
     def _compare_files(self, missing: str) -> bool:
         for file, inode in reversed(self._inodes.items()):  # a missing directory takes precedence

@@ -22,6 +22,7 @@ from dynamo.storage.database import (
 from dynamo.storage.directory import open_database, opening_error
 from dynamo.storage.disk_format import Changes
 from dynamo.storage.engines import ROCKSDB
+from dynamo.storage.log_position import expected_position
 from dynamo.storage.repair.bit_flips import is_truncated
 from dynamo.storage.repair.blocks import (
     Unrepairable,
@@ -90,7 +91,8 @@ class RocksSalvageReader(SalvageReader):
 
     def _recover(self) -> None:
         opened = open_database(self.draft, log_may_be_torn=False)
-        self.is_partial = self.is_partial or opened.repaired or opened.log_truncated
+        is_behind = opened.database.latest_sequence_number() < expected_position(self.path)
+        self.is_partial = self.is_partial or opened.repaired or opened.log_truncated or is_behind
         opened.database.close()
         self._attach()
 

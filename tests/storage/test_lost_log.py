@@ -21,6 +21,7 @@ from dynamo.storage import (
 from dynamo.storage.engines import SQLITE, SQLITE_FILE, engine_of
 from dynamo.storage.locking import LOCK_FILE
 from dynamo.storage.log_position import POSITION_FILE
+from dynamo.storage.offline import open_salvage_reader
 from dynamo.storage.sqlite import corruption
 from dynamo.storage.sqlite import store as sqlite_store
 from dynamo.storage.sqlite.database import COUNTER_FILE, INDEX_FILE, LOG_FILE
@@ -92,6 +93,10 @@ def empty(log):
 
 def shorten(log):
     os.truncate(log, log.stat().st_size - 150)
+
+
+def cut_after_first_frame(log):
+    os.truncate(log, 5_000)
 
 
 # --- While the store is open ----------------------------------------------------------------------
@@ -224,7 +229,7 @@ def test_sqlite_replaces_a_deleted_log_index(path):
 
 
 @pytest.mark.parametrize("is_appended", [False, True])
-@pytest.mark.parametrize("mistake", [empty, lambda log: os.truncate(log, 5_000)])
+@pytest.mark.parametrize("mistake", [empty, cut_after_first_frame])
 def test_a_truncated_sqlite_log_pauses_writes_and_never_reaches_the_database(
     path, monkeypatch, mistake, is_appended
 ):
@@ -370,6 +375,32 @@ def test_the_loss_is_reported_again_until_the_node_has_acted_on_it(path):
         write(store, b"new actors")
     with closing(open_n1(path)) as store:
         assert (store.unclean, store.lost_log) == (False, None)
+
+
+@on_each_engine
+def test_salvage_reports_an_emptied_log(path, tmp_path):
+    with closing(open_n1(path)) as store:
+        write(store, b"old")
+    store = open_n1(path)
+    write(store, b"a")
+    store.check_files()
+    crash(store, path)
+    empty(log_of(path))
+    with open_salvage_reader(path, tmp_path / "draft") as reader:
+        assert reader.is_partial
+
+
+@pytest.mark.rocksdb
+def test_the_audit_log_is_not_taken_for_the_latest_write_ahead_log(path):
+    store = open_n1(path)
+    write(store, b"a")
+    crash(store, path)
+    (path / "audit.log").write_text("a line\n")
+    content = bytearray(log_of(path).read_bytes())
+    content[5] ^= 64  # the first record now seems to be torn
+    log_of(path).write_bytes(content)
+    with closing(open_n1(path)) as store:
+        assert keys_of(store) == {b"a"}
 
 
 @on_each_engine

@@ -10,14 +10,27 @@ import os
 import struct
 from contextlib import ExitStack
 from pathlib import Path
+from typing import NamedTuple
 
 from dynamo.storage.lost_log import DELETED, REPLACED, TRUNCATED, LostLog
-from dynamo.storage.sqlite.database import INDEX_FILE, LOG_FILE, PAGE_BYTES
+from dynamo.storage.sqlite.database import INDEX_FILE, LOG_FILE
 
-# From the index: the number of frames, their salt, and how many have been copied to the database.
-_INDEX = struct.Struct("=16xI12x8s56xI")
+_INDEX = struct.Struct("=14xHI12x8s56xI")
 _LOG_HEADER_BYTES, _LOG_SALT_AT = 32, 16
-_FRAME_BYTES, _FRAME_SALT_AT = 24 + PAGE_BYTES, 8
+_FRAME_HEADER_BYTES, _FRAME_SALT_AT = 24, 8
+
+
+class _Index(NamedTuple):
+    """The fields of the index that describe the log."""
+
+    page_bytes: int = 0  # 1 stands for 64 KiB
+    frames: int = 0
+    salt: bytes = b""  # in the log's header and in each frame; it changes when the log restarts
+    copied_frames: int = 0  # into the database
+
+    def log_bytes(self, frames: int) -> int:
+        page_bytes = 1 << 16 if self.page_bytes == 1 else self.page_bytes
+        return _LOG_HEADER_BYTES + frames * (_FRAME_HEADER_BYTES + page_bytes)
 
 
 class SqliteLogCheck:
@@ -32,7 +45,7 @@ class SqliteLogCheck:
             self.log_descriptor = self._open(files, LOG_FILE, os.O_RDWR)
             self._index_descriptor = self._open(files, INDEX_FILE, os.O_RDONLY)
             self._files = files.pop_all()
-        self._checked = b"", 0  # the salt and the number of frames at the previous check
+        self._checked = _Index()  # at the previous check
         self._has_lost_frames = False
 
     def _open(self, files: ExitStack, name: str, flags: int) -> int:
@@ -63,25 +76,21 @@ class SqliteLogCheck:
         A checkpoint would then overwrite intact pages of the database with zeros.
         """
         if not self._has_lost_frames:
-            frames, salt, copied = index = self._read_index()
-            if copied < frames and not self._has_frames(frames, salt):
+            index = self._read_index()
+            if index.copied_frames < index.frames and not self._has_frames(index):
                 self._has_lost_frames = self._read_index() == index  # else the log was restarted
         return self._has_lost_frames
 
-    def _read_index(self) -> tuple[int, bytes, int]:
+    def _read_index(self) -> _Index:
         content = os.pread(self._index_descriptor, _INDEX.size, 0)
-        return _INDEX.unpack(content.ljust(_INDEX.size, b"\0"))
+        return _Index(*_INDEX.unpack(content.ljust(_INDEX.size, b"\0")))
 
-    def _has_frames(self, frames: int, salt: bytes) -> bool:
+    def _has_frames(self, index: _Index) -> bool:
         # SQLite writes at its own offset, so an append after a truncation leaves zeros.
-        salts_at = [_LOG_SALT_AT]
-        if self._checked[0] == salt:
-            salts_at.append(_end_of(self._checked[1] - 1) + _FRAME_SALT_AT)
+        salt, salts_at = index.salt, [_LOG_SALT_AT]
+        if self._checked.salt == salt:
+            salts_at.append(index.log_bytes(self._checked.frames - 1) + _FRAME_SALT_AT)
         if any(os.pread(self.log_descriptor, len(salt), at) != salt for at in salts_at):
             return False
-        self._checked = salt, frames
-        return os.fstat(self.log_descriptor).st_size >= _end_of(frames)
-
-
-def _end_of(frames: int) -> int:
-    return _LOG_HEADER_BYTES + frames * _FRAME_BYTES
+        self._checked = index
+        return os.fstat(self.log_descriptor).st_size >= index.log_bytes(index.frames)
