@@ -1,4 +1,4 @@
-"""The health check for disk space, and the search for what takes it (see `checks`)."""
+"""The health check for data directories and disk space, and what takes it (see `checks`)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import NamedTuple
 from dynamo.admin import suggest
 from dynamo.admin.health.findings import DEGRADED, CheckInput, Finding
 from dynamo.admin.health.purge_checks import PurgeState, bring_back
+from dynamo.admin.survey import Survey
 from dynamo.client.formatting import duration_text, join_words, size_text
 from dynamo.core.base import reports
 
@@ -17,6 +18,22 @@ DISK_ROOM_MIN = 0.05  # beyond the reserve, which can exceed DISK_FREE_MIN on a 
 CAUSE_SHARE_MIN = 0.2  # of the use or growth of a disk
 TOMBSTONE_BYTES = 200  # on disk, with a typical key and its index entries
 OTHER_FILES_FIX = "move or delete the other files on the disk, such as backups and logs"
+LOST_LOG_WARNING_MS = 24 * 3_600_000  # long enough to be seen after a nightly job
+LOG_JOBS_FIX = "exclude the data directory from jobs that delete or rotate log files"
+EXPORT_FIX = "if there is no intact replica, first export the keys that are still readable"
+# By the state of a lost log's writes: the remedy while the node is rejecting writes.
+UNSAVED_LOG_FIXES = {
+    "needs_space": "keep {name} running, and free space on its disk so that it can save its writes",
+    "in_use": "keep {name} running, and let its backup finish or close any other program that has "
+    "its database open",
+    "unreadable": "restart {name}, which then copies its data from the other replicas; "
+    + EXPORT_FIX,
+}
+# Likewise: the effect once the node is accepting writes.
+LOST_LOG_EFFECTS = {
+    "saved": "has saved its writes again",
+    "missing": "started without its latest writes, which are lost unless another replica has them",
+}
 
 
 class Cause(NamedTuple):
@@ -116,13 +133,9 @@ class DiskDiagnosis:
 def disks(inputs: CheckInput) -> Iterator[Finding]:
     survey, diagnosis = inputs.survey, DiskDiagnosis(inputs)
     for name, error in survey.directory_errors.items():
-        yield Finding(
-            f"{name} is rejecting writes: {error}",
-            f"make the directory available again and restart {name}; with an empty directory, it "
-            "copies its data from the other replicas",
-            level=DEGRADED,
-            nodes=(name,),
-        )
+        fix = directory_fix(survey, name)
+        yield Finding(f"{name} is rejecting writes: {error}", fix, level=DEGRADED, nodes=(name,))
+    yield from _lost_logs(survey)
     for name in survey.disk_full:
         contents = diagnosis.contents(name)
         writes = "writes, including deletes" if name in survey.writes_paused else "writes"
@@ -140,6 +153,36 @@ def disks(inputs: CheckInput) -> Iterator[Finding]:
             filling = _filling(diagnosis, name, reply.get("disk"))
             if finding := filling or _low_space(diagnosis, name, inputs):
                 yield finding
+
+
+def directory_fix(survey: Survey, name: str) -> str:
+    """Return the remedy for a node in `directory_errors`."""
+    lost = _lost_log(survey, name)
+    if lost and lost["what"] == survey.directory_errors[name]:
+        fix = UNSAVED_LOG_FIXES.get(lost["state"], "check the log of {name}")
+        return f"{fix.format(name=name)}. Then {LOG_JOBS_FIX}"
+    return (
+        f"make the directory available again and restart {name}; with an empty directory, it "
+        f"copies its data from the other replicas; {EXPORT_FIX}"
+    )
+
+
+def _lost_log(survey: Survey, name: str) -> reports.LostLog | None:
+    disk = survey.replies[name].get("disk")
+    return disk.get("lost_log") if disk else None
+
+
+def _lost_logs(survey: Survey) -> Iterator[Finding]:
+    for name in survey.replies:
+        lost = _lost_log(survey, name)
+        if lost and lost["state"] in LOST_LOG_EFFECTS and lost["ago_ms"] < LOST_LOG_WARNING_MS:
+            yield Finding(
+                f"{name} {LOST_LOG_EFFECTS[lost['state']]}",
+                f"on the machine of {name}, {LOG_JOBS_FIX}",
+                why=lost["what"],
+                nodes=(name,),
+                is_urgent=True,
+            )
 
 
 def _filling(diagnosis: DiskDiagnosis, name: str, disk: reports.Disk | None) -> Finding | None:
