@@ -9,7 +9,7 @@ from typing import Any
 from dynamo.admin import suggest
 from dynamo.admin.connection import SMALL_ONLY_CAUSE, SMALL_ONLY_FIX, describe_small_only
 from dynamo.admin.health.availability import bucket_availability
-from dynamo.admin.health.disk_checks import DiskDiagnosis
+from dynamo.admin.health.disk_checks import DiskDiagnosis, directory_fix
 from dynamo.admin.health.findings import (
     ALL_SERVED,
     CHANGING,
@@ -155,7 +155,7 @@ def site_availability(inputs: CheckInput) -> Iterator[Finding]:
         name, error = next(iter(survey.directory_errors.items()))
         yield Finding(
             f"no key can be written: {name} is rejecting writes because {error}",
-            f"make the directory available again and restart {name}",
+            directory_fix(survey, name),
             level=CRITICAL,
             nodes=(name,),
         )

@@ -192,6 +192,14 @@ class DiskUse(TypedDict):
     keys: int
 
 
+class LostLog(TypedDict):
+    """The latest write-ahead log that another program has deleted or truncated."""
+
+    what: str  # the file and the likely cause
+    state: str  # of its writes (see `storage/lost_log`)
+    ago_ms: int
+
+
 class Disk(TypedDict):
     """A node's disk. The forecast is None unless steady growth will soon use up `room_bytes`."""
 
@@ -205,6 +213,7 @@ class Disk(TypedDict):
     compaction_error: str  # "" unless there is still too little space to compact
     writes_paused: NotRequired[bool]  # the reserve is used up too; missing before 0.8.0
     file_system: NotRequired[str]  # equal for nodes that share one; missing up to 0.9.0
+    lost_log: NotRequired[LostLog | None]
 
 
 class ProcessStatus(TypedDict):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections import deque
 from collections.abc import Callable
 from hashlib import blake2b
@@ -13,6 +14,7 @@ from dynamo.core.node import Node
 from dynamo.server.backups.space import disk_id
 from dynamo.server.disk.forecast import DiskHistory, Sample
 from dynamo.server.disk.reclaim import StoreFiles
+from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.engines import SQLITE
 from dynamo.storage.space_policy import default_reserve
 
@@ -118,7 +120,15 @@ class DiskMonitor:
             "compaction_error": self._error,
             "writes_paused": self._node.turn.is_paused,
             "file_system": self._file_system,
+            "lost_log": self._lost_log(),
         }
+
+    def _lost_log(self) -> reports.LostLog | None:
+        lost = self._store.lost_log if isinstance(self._store, DiskStore) else None
+        if lost is None:
+            return None
+        ago_ms = int(1000 * (time.monotonic() - lost.found_s))
+        return {"what": str(lost), "state": lost.state, "ago_ms": ago_ms}
 
 
 def _by_kind(sample: Sample) -> reports.DiskUse:

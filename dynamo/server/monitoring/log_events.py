@@ -25,10 +25,10 @@ EVENT_MESSAGES: dict[str, tuple[int, str, str]] = {
     "ready": (INFO, "all partitions of this node are synced", ""),
     "writes paused": (
         logging.ERROR,
-        "the disk has no space left: serving only reads until some space is freed",
+        "serving only reads, because the disk has no space left or the store has lost a file",
         "",
     ),
-    "writes resumed": (INFO, "the disk has space again: resumed deletes and background work", ""),
+    "writes resumed": (INFO, "the store is writable: resumed deletes and background work", ""),
     "too old for groups": (
         WARNING,
         "ignoring a node that runs a version before 0.4.0, because this ring has key groups: "
