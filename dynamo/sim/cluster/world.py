@@ -192,9 +192,10 @@ class World:
 
     @property
     def is_clear(self) -> bool:
-        """Whether no frame is lost, corrupted or late, and no host is slow."""
+        """Whether no frame is lost, corrupted or late, and no host is slow or in a slow step."""
         capacities = [host.capacity for host in self.hosts.values() if host.capacity]
-        return self.network.is_clear() and not any(x.message_us or x.sync_ms for x in capacities)
+        is_slow = any(x.message_us or x.sync_ms or x.free_ms > self.now_ms for x in capacities)
+        return self.network.is_clear() and not is_slow
 
     @property
     def digest(self) -> str:

@@ -182,6 +182,8 @@ class Nemesis:
     def _set_impairment(self, fault: Fault, amount: int) -> None:
         network, host = self._world.network, self._world.hosts[fault.host]
         self._world.note_change()
+        if host.capacity is not None and host.capacity.free_ms > self._world.now_ms:
+            self._world.at(host.capacity.free_ms, self._world.note_change)  # a slow step ends then
         if fault.kind == "slow-cpu":
             host.limit(message_us=1_000 * amount)
         elif fault.kind == "slow-disk":
