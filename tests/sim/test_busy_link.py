@@ -50,7 +50,7 @@ def seconds_to_recover(
         elif trigger == "burst":
             await load(kv, 1, puts_per_s=(TRIGGER_S + 1) * rate)
         else:
-            await load(kv, TRIGGER_S, link_mbit=mbit / 10)
+            await load(kv, TRIGGER_S, link_mbit=mbit / 3)
         began, hosts = ring.now, ring.world.hosts.values()
         await load(kv, 2)
         assert any(host.node.hints.pending for host in hosts)
