@@ -407,6 +407,7 @@ class NodeState:
         "reached",
         "refused_ms",
         "responded_ms",
+        "responded_req",
         "round_trip_ms",
         "silent_ms",
         "unknown",
@@ -433,6 +434,7 @@ class NodeState:
         self.blocked_ms = 0  # no send is attempted before this time
         self.refused_ms = -1  # the first failed send since it was last reachable
         self.responded_ms = -1
+        self.responded_req = 0  # the request number of its latest response on the general path
         self.silent_ms = -1  # since when it has accepted requests without responding
         self.outside_ms = 0  # treated as a non-member until this time
         self.denied = False  # it rejected this client's access key

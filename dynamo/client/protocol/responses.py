@@ -65,6 +65,8 @@ class ResponseHandler:
         """Process responses from a node of the client's ring."""
         node.on_response(now_ms)
         self._outage.end()
+        if messages:
+            node.responded_req = messages[-1].req
         remaining = iter(messages)
         while (message := self._ordinary.accept(now_ms, node, remaining)) is not None:
             if type(message) is m.InProgress:

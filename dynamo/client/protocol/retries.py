@@ -3,7 +3,8 @@
 A request that was rejected for overload is retried until its deadline is near. To avoid adding to
 the overload, it first waits for the retry budget, which allows one failed retry per ten requests.
 The oldest calls go first. A retry after a timeout is skipped if the budget is empty and the node is
-serving other requests. Batches shrink their window instead (see `batch`).
+serving other requests, or if the client's link may be full (see `resends`). Batches shrink their
+window instead (see `batch`).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dynamo.client.protocol.degrading import Degradation
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.resends import ResendBudget
 from dynamo.client.protocol.router import RequestRouter
 from dynamo.client.protocol.selection import NodeSelector
 from dynamo.client.protocol.wheel import TimerQueue
@@ -52,6 +54,7 @@ class Retries:
         self._deadlines = deadlines
         self._rng = rng
         self.budget = Budget(*RETRIES)
+        self._resends = ResendBudget()
         self._refilled_ms = 0
         self._queue: list[tuple[int, int, Op]] = []  # a heap of those that wait for the budget
         self._queued: set[Op] = set()
@@ -127,7 +130,8 @@ class Retries:
             self._router.route(now_ms, op, direct=False)
             return
         is_waiting = op.sites and op.open[-1].node.responded_ms > op.open[-1].sent_ms
-        if len(op.asked) < op.tries and not (is_waiting or (alive and self._skips_retry())):
+        may_retry = len(op.asked) < op.tries and not (is_waiting or self._skips_resend(now_ms, op))
+        if may_retry and not (alive and self._skips_retry()):
             self._router.route(now_ms, op)
         else:
             self._timers.add(op, op.deadline_ms)
@@ -181,6 +185,18 @@ class Retries:
     def return_token(self) -> None:
         """Return the token of a retry that was served, because it did not add to an overload."""
         self.budget.refill(1)
+
+    def _skips_resend(self, now_ms: int, op: Op) -> bool:
+        """Whether to skip a retry that could lengthen a queue on the client's link.
+
+        A request is not in such a queue if it is alone, or its node has responded to a later one.
+        """
+        is_overtaken = all(item.node.responded_req > item.req for item in op.open)
+        if is_overtaken or self._operations.in_flight == 1:
+            return False
+        spared = not self._resends.spend(now_ms, op, self.budget.asked)
+        self._operations.stats["retries_spared"] += spared
+        return spared
 
     def _skips_retry(self) -> bool:
         """Whether to skip a retry because the retry budget is exhausted."""
