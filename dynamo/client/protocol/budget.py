@@ -10,7 +10,7 @@ HEDGES = (1 / 16, 32.0)
 RETRIES = (1 / 10, 512.0)
 RETRIES_PER_S = 10  # in addition, so that callers which all wait for a retry make progress
 RESENDS = (1 / 10, 8.0)  # see `resends`; a small burst, because each may carry a large value
-# Direct reads that failed because the replicas differed or one was overloaded.
+# Direct reads that failed because the replicas differed, or were rejected twice for overload.
 UNEQUAL = (1 / 8, 64.0)
 
 

@@ -5,8 +5,12 @@ checksum. That takes one round trip instead of a coordinator's two. If the check
 is complete. If they differ, or a replica cannot vouch for its data, a node coordinates the read.
 Nodes that predate direct reads coordinate every read they receive.
 
-While many direct reads fail, most reads go to a coordinator from the start. That includes overload:
-a direct read needs all R replicas to admit it, and one rejection wastes the work of the others.
+A coordinated read costs the nodes twice as much, so using it after each rejection would keep them
+overloaded. If a replica rejects its part, the read keeps the others, waits like any rejected
+request, and asks for that part again, preferably from another replica.
+
+While many direct reads fail, most reads go to a coordinator from the start. That includes a heavy
+overload, in which few reads would be admitted by R replicas.
 """
 
 from __future__ import annotations
@@ -72,7 +76,7 @@ class DirectReads:
         """Queue the requests of a direct read."""
         if op.tries < len(owners) + 2:
             op.tries = len(owners) + 2  # the direct read counts as one attempt
-        extra = m.DIRECT
+        extra = m.DIRECT if op.full_response is None else m.DIRECT | m.BRIEF
         for node in owners:
             self._attempts.add(now_ms, op, node, extra)
             extra = m.DIRECT | m.BRIEF
@@ -101,16 +105,39 @@ class DirectReads:
         elif whole is not None and len(parts) >= response.part & 0xFF:
             self._operations.end(now_ms, op, response=combine(whole, parts))
             return False
-        elif op.open:
+        elif op.open or op.lacks_parts:
             return False
         if not all(other.flags for other in op.open):
             return False  # a node is already coordinating it
         self._withdraw(op)
         return True
 
-    def rejected(self) -> None:
+    def rejected(self, op: Op) -> None:
         """Record that an overloaded replica rejected its part of a read."""
-        self.fallbacks.spend()
+        ring = self._discovery.ring
+        assert ring is not None, "operations wait until the ring is known"
+        if op.failure is not None:  # one rejection wastes nothing
+            self.fallbacks.spend()
+        # Only once, because a replica that keeps rejecting clients still responds to a coordinator.
+        op.lacks_parts = op.sent <= len(self.replicas(op, ring, ring.readers[op.partition]))
+
+    def ask_again(self, now_ms: int, op: Op) -> NodeState | None:
+        """Ask for the rejected parts. Return the first node, or None if too few are healthy."""
+        ring = self._discovery.ring
+        assert ring is not None, "operations wait until the ring is known"
+        op.lacks_parts = False
+        owners, responders = ring.readers[op.partition], [part.acked for part in op.parts]
+        missing = len(self.replicas(op, ring, owners)) - len(responders)
+        nodes = [
+            node
+            for node in sorted(owners, key=op.asked.count)
+            if [node.name] not in responders and not node.avoided and node.blocked_ms <= now_ms
+        ]
+        if not 0 < missing <= len(nodes):
+            return None
+        op.tries += missing
+        self.send(now_ms, op, tuple(nodes[:missing]))
+        return nodes[0]
 
     def _withdraw(self, op: Op) -> None:
         """Discard the attempts and responses of a direct read."""
@@ -118,6 +145,7 @@ class DirectReads:
         op.asked.clear()
         op.parts.clear()
         op.full_response = None
+        op.lacks_parts = False
         op.sent = 0
 
 

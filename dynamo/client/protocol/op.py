@@ -97,6 +97,7 @@ class Op:
         "has_token",
         "key",
         "kind",
+        "lacks_parts",
         "may_degrade",
         "mode",
         "needs_budget",
@@ -184,6 +185,7 @@ class Op:
         # For a direct read: the replicas' responses, and the one that has the values.
         self.parts: list[m.GetOk] = []
         self.full_response: m.GetOk | None = None
+        self.lacks_parts = False  # some were rejected for overload, and will be asked for again
         self.notes: list[tuple[int, str, str]] | None = None  # if its caller asked for a trace
         self.ticket: QueueTicket | None = None  # its call's place in the key's queue
         self.binding: RingConstraint | None = None  # restricts it to one ring
@@ -197,7 +199,7 @@ class Op:
     def begin_again(self) -> None:
         """Reset the routing state for a new engine, keeping the put id and attempt count."""
         self.uncertain = self.kind is m.Put and (self.uncertain or self.sent > 0)
-        self.done = self.needs_budget = False
+        self.done = self.needs_budget = self.lacks_parts = False
         self.partition = -1
         self.failure = self.blocked_on = None
         self.parts = []

@@ -10,7 +10,7 @@ from typing import Any
 from dynamo.client.protocol.attempts import Attempts
 from dynamo.client.protocol.direct_reads import DirectReads
 from dynamo.client.protocol.discovery import RingDiscovery
-from dynamo.client.protocol.op import RESPONSES, EarlyRead, NodeState, Op, Relayable
+from dynamo.client.protocol.op import RESPONSES, Attempt, EarlyRead, NodeState, Op, Relayable
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.other_rings import OtherRings
@@ -101,14 +101,11 @@ class ResponseHandler:
                 if message.code == m.OVERLOADED:
                     self._written.suspend(now_ms)
                     if item.flags:
-                        self._direct.rejected()
+                        self._direct.rejected(op)
                 self._retries.on_failed(now_ms, op, node, message)
             elif isinstance(message, RESPONSES[op.kind]):
                 if item.flags:
-                    if self._direct.on_response(now_ms, item, message):  # type: ignore[arg-type]
-                        self._router.route(now_ms, op, direct=False)
-                    elif op.due_ms == op.retry_at_ms and not op.done:
-                        self._resume_hedging(now_ms, op, message)
+                    self._on_part(now_ms, op, item, message)
                 else:
                     op.coordinator = node.name
                     if op.has_token:
@@ -121,6 +118,18 @@ class ResponseHandler:
                 op.uncertain = op.uncertain or op.kind is m.Put
                 self._retries.back_off(now_ms, op, 0)
 
+    def _on_part(self, now_ms: int, op: Op, item: Attempt, response: Any) -> None:
+        """Process a replica's response to a direct read."""
+        if self._direct.on_response(now_ms, item, response):
+            self._router.route(now_ms, op, direct=False)
+        elif op.done:
+            if op.has_token:
+                self._retries.return_token()
+        elif not op.open:
+            self._retries.on_parts_missing(now_ms, op)
+        elif op.due_ms == op.retry_at_ms:
+            self._resume_hedging(now_ms, op, response)
+
     def _on_progress(self, now_ms: int, node: NodeState, message: m.InProgress) -> None:
         item = node.waiting.get(message.req)
         if item is not None and item.op is not None and item.op.kind in (m.Put, m.Get):
@@ -128,7 +137,7 @@ class ResponseHandler:
 
     def _resume_hedging(self, now_ms: int, op: Op, response: m.Message) -> None:
         """After the large part of a direct read, time the other parts as usual."""
-        if op.open and value_bytes(response) > LARGE_BYTES:
+        if value_bytes(response) > LARGE_BYTES:
             self._attempts.start_timer(now_ms, op, op.open[-1].node)
 
     def _is_newer(self, op: Op) -> bool:

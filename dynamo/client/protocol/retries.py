@@ -116,6 +116,12 @@ class Retries:
         self._router.route(now_ms, op, direct=False)
         return True
 
+    def on_parts_missing(self, now_ms: int, op: Op) -> None:
+        """Retry a direct read after its last response, if an earlier one was a rejection."""
+        assert op.failure is not None, "the rejection has been recorded"
+        wait = self._wait_for_capacity if op.batch_entry is None else self.back_off
+        wait(now_ms, op, op.failure[1].retry_after_ms)
+
     def on_timeout(self, now_ms: int, op: Op) -> None:
         """Handle a timed-out attempt: avoid the node, and retry if attempts remain."""
         alive = all(item.node.responded_ms > item.sent_ms for item in op.open)

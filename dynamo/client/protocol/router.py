@@ -90,6 +90,9 @@ class RequestRouter:
             return
         if op.sent:
             self._operations.stats["retries"] += 1
+        if op.lacks_parts and not op.open and (replica := self._direct.ask_again(now_ms, op)):
+            self._attempts.start_timer(now_ms, op, replica)
+            return
         direct = direct and op.kind is m.Get and not (op.sent or self._discovery.via)
         if not (direct and self._direct.ask(now_ms, op)):
             self._attempts.add(now_ms, op, node)
