@@ -1,9 +1,9 @@
 """Limits the retries of requests that have timed out, but may only be queued on the client's link.
 
 Such a retry sends a second copy of the value over the same link. If every call did that, a link
-that is a third full would never drain its queue. A full link cannot be told from a hung node at
-first, because nodes do not respond to requests that have expired on the way. The difference is that
-later calls avoid a hung node, and no longer time out:
+that is over a third full would never drain its queue. At first, a full link looks like a hung node,
+because nodes do not respond to requests that have expired on the way. The difference is that later
+calls avoid a hung node, and no longer time out:
 
   * Ten calls that do not time out earn one retry.
   * When the budget runs out, the calls that are then in flight may all be retried, so any number of
