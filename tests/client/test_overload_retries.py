@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from dynamo.client.protocol.budget import RESENDS
 from dynamo.core.base import messages as m
 from tests.client.test_client_engine import A1, A2, A3, EngineHarness, directly, part
 
@@ -41,7 +40,7 @@ def retries_after_backoff(harness):
 
 def test_calls_are_not_resent_while_all_of_them_time_out():
     harness = EngineHarness()
-    assert resends_during_silence(harness, 200) <= RESENDS[1] + 2 * 45  # those then in flight
+    assert resends_during_silence(harness, 200) <= 100  # only the first calls
     assert resends_during_silence(harness, 500) == 0
     assert harness.session.stats["retries_spared"] >= 500
 
@@ -70,6 +69,31 @@ def test_occasional_timeouts_do_not_keep_many_calls_from_failing_over():
     harness.sent()
     harness.wait(300)
     assert {put.put_id for _, put in puts_sent(harness)} >= {op.put_id for op in ops}
+
+
+def test_all_calls_are_resent_from_a_slow_node_while_their_retries_succeed():
+    harness, late = EngineHarness(), []
+    for number in range(300):
+        harness.put()
+        harness.wait(10)
+        for address, put in puts_sent(harness):
+            if address == A1:
+                late.append(put)
+            else:
+                harness.answer(address, harness.ok(put))
+        if number % 2:  # at half the rate of the calls
+            harness.answer(A1, harness.ok(late.pop(0)))
+    assert harness.session.stats["retries"] > 100
+    assert not [op.error for op in harness.ended() if op.error]
+
+
+def test_many_calls_can_fail_over_from_two_nodes():
+    harness = EngineHarness()
+    for _ in range(1_000):
+        harness.put()
+    for address in (A1, A2, A3):
+        assert [to for to, _ in puts_sent(harness)] == [address] * 1_000
+        harness.wait(300)
 
 
 def test_a_request_is_resent_despite_an_empty_budget_if_a_later_one_has_had_a_response():

@@ -39,7 +39,7 @@ from dynamo.sim.hardware.network import FRAME_HEAD_BYTES, Network, NetworkCondit
 READS = {"puts": 0.0, "gets": 1.0, "mix": 0.5}
 ROW_BYTES = 100  # what a disk moves for a row, besides its value
 PRELOADED_KEYS = 200
-WARM_UP_CALLS = 200
+WARM_UP_CALLS, WARM_UP_S = 200, 4  # for hedging and outlier detection to adapt
 BEFORE_S = 5  # of load before the trigger
 STEADY_S = 5  # a trial has recovered when this many seconds in a row are as before
 BURST_TIMES = 4
@@ -341,7 +341,7 @@ def run(trial):
     capacity = _capacity_per_s(replace(trial, trigger="none", timeout_ms=5_000))
     rate = trial.load * capacity
     ring = LoadedRing(trial)
-    for _ in range(1 + int(WARM_UP_CALLS / rate)):
+    for _ in range(max(WARM_UP_S, int(WARM_UP_CALLS / rate))):
         ring.run_second(rate)
     before = [ring.run_second(rate) for _ in range(BEFORE_S)]
     ring.disturb(rate)

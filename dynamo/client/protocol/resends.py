@@ -1,20 +1,22 @@
 """Limits the retries of requests that have timed out, but may only be queued on the client's link.
 
 Such a retry sends a second copy of the value over the same link. If every call did that, a link
-that is over a third full would never drain its queue. At first, a full link looks like a hung node,
-because nodes do not respond to requests that have expired on the way. The difference is that later
-calls avoid a hung node, and no longer time out:
+that is over a third full would never drain its queue. At first, a full link looks like a slow or
+hung node. The difference is that asking another node does not help:
 
-  * Ten calls that do not time out earn one retry.
-  * When the budget runs out, the calls that are then in flight may all be retried, so any number of
-    them can fail over. That happens again only after the budget has been full.
-  * The budget is full again once no attempt has timed out for the length of a call's timeout.
+  * Retries are free until one of them times out as well. That empties the budget.
+  * The calls that were in flight when that retry was sent may still be retried, so any number of
+    them can fail over from two nodes. For later calls, ten that do not time out earn one retry.
+  * Retries are free again when the budget is full, or when no attempt has timed out for the length
+    of a call's timeout.
 """
 
 from __future__ import annotations
 
 from dynamo.client.protocol.budget import RESENDS, Budget
 from dynamo.client.protocol.op import Op
+
+RETRY_SHARE = 3  # a first attempt usually times out after this part of the timeout
 
 
 class ResendBudget:
@@ -24,21 +26,19 @@ class ResendBudget:
         self._budget = Budget(*RESENDS)
         self._timeouts = 0
         self._timed_out_ms = 0  # the time of the latest
-        self._was_full = True  # since it last ran out
-        self._ran_out_ms = -1
+        self._exempt_ms = 0  # calls that have started by then need no token
 
     def spend(self, now_ms: int, op: Op, calls: int) -> bool:
         """Record a timeout, and return whether to retry. `calls` counts all calls so far."""
-        budget = self._budget
-        if now_ms - self._timed_out_ms > op.deadline_ms - op.started_ms:
+        budget, timeout_ms = self._budget, op.deadline_ms - op.started_ms
+        if now_ms - self._timed_out_ms > timeout_ms:
             budget.refill(budget.owed)
         self._timeouts += 1
         self._timed_out_ms = now_ms
         budget.asked = calls - self._timeouts
-        if budget.allows() and not budget.owed:
-            self._was_full = True
-        if budget.spend():
-            return True
-        if self._was_full:
-            self._was_full, self._ran_out_ms = False, now_ms
-        return op.started_ms <= self._ran_out_ms
+        if not budget.allows() or budget.owed:
+            return op.started_ms <= self._exempt_ms or budget.spend()
+        if op.open[-1].sent_ms > op.open[0].sent_ms:  # a retry or a hedged read has timed out
+            budget.owed = RESENDS[1]
+            self._exempt_ms = max(op.open[-1].sent_ms, op.started_ms + timeout_ms // RETRY_SHARE)
+        return True
