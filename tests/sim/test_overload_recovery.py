@@ -23,9 +23,9 @@ MARGINS = {
 }
 
 
-def assert_recovers(trial):
+def assert_recovers(trial, tolerance=0.07):
     outcome = run(trial)
-    assert mean_share(outcome.before) == pytest.approx(trial.load, abs=0.07)
+    assert mean_share(outcome.before) == pytest.approx(trial.load, abs=tolerance)
     assert outcome.recovery_s is not None, outcome.events
 
 
@@ -67,7 +67,8 @@ def test_a_ring_recovers_at_70_percent_of_a_resource(resource, calls, trigger):
     ("resource", "calls", "trigger"), list(product(RESOURCES, READS, TRIGGERS))
 )
 def test_a_ring_recovers_with_other_loads_timeouts_and_sizes(resource, calls, trigger, margin):
-    assert_recovers(replace(Trial(resource, calls, trigger), **MARGINS[margin]))
+    """The share varies more here, because reads move away from a slow node and back."""
+    assert_recovers(replace(Trial(resource, calls, trigger), **MARGINS[margin]), tolerance=0.12)
 
 
 @pytest.mark.slow
