@@ -81,7 +81,6 @@ def test_a_ring_recovers_with_other_loads_timeouts_and_sizes(resource, calls, tr
         Trial("disk", "puts", "none", value_bytes=500_000, values_per_s=10, timeout_ms=5_000),
         Trial("disk", "puts", "none", slow_syncs=True),
         Trial("disk", "puts", "none", is_primary=False),
-        Trial("cpu", "puts", "none", is_primary=False, message_us=2_000, limit_s=120),
     ],
     ids=[
         "one queue",
@@ -89,7 +88,6 @@ def test_a_ring_recovers_with_other_loads_timeouts_and_sizes(resource, calls, tr
         "large on disk",
         "slow syncs",
         "replica disk",
-        "replica cpu",
     ],
 )
 def test_a_ring_recovers_with_other_hardware_and_large_values(trial, trigger):

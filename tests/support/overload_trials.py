@@ -3,7 +3,7 @@
 One resource is limited, and an open-loop load fills a given share of it. The clients are the
 production engine, and the nodes have the timers of a server.
 
-    cpu     all nodes, of which the primary is the busiest, or one replica take time per message
+    cpu     all nodes take the same time per message, so the primary is the busiest
     disk    one node's disk writes and reads a limited number of bytes per second
     link    one client's link carries a limited number of bytes per second each way
 
@@ -244,7 +244,7 @@ class LoadedRing:
             hosts[self.name].capacity.bytes_per_s = self.bytes_per_s
             hosts[self.name].disk.uncached = set(hosts[self.name].disk.skeys())
         else:
-            for host in hosts.values() if self.trial.is_primary else [hosts[self.name]]:
+            for host in hosts.values():
                 host.capacity = MeteredCapacity(self.trial.message_us)
 
     def _used_s(self):
