@@ -241,6 +241,16 @@ def test_an_overloaded_ring_serves_every_call_and_avoids_no_node():
         assert done[0] > 0.8 * 4 / (3 * 0.0005), "a put costs its primary three messages"
 
 
+def test_a_put_that_has_timed_out_in_another_site_is_not_retried_at_the_last_moment():
+    with server_ring(sites={"eu": 3, "us": 3}) as ring:
+        kv = ring.client(site="eu")
+        kv.put("first", 1)
+        ring.cut_off("us")
+        with pytest.raises(dynamo.QuorumTimeout):
+            kv.put("k", 1, sites=2)
+        assert kv.metrics()["retries"] == 0
+
+
 # --- background transfers -------------------------------------------------------------------------
 
 

@@ -217,8 +217,11 @@ def _step_ms(op: Op) -> int:
 def _response_margin_ms(op: Op) -> int:
     """The time that a retry needs before the deadline.
 
-    Without a response to its last retry, a write that was only rejected has an unknown outcome.
+    Without a response to its last retry, a write that was only rejected has an unknown outcome. A
+    late retry with `sites` would cross the link to the other sites again, but in vain.
     """
+    if op.sites:
+        return (op.deadline_ms - op.started_ms) // LAST_SHARE
     if op.kind is not m.Put or op.maybe_applied:
         return 0
     return min((op.deadline_ms - op.started_ms) // LAST_SHARE, BACKOFF_MS_MAX)
