@@ -34,6 +34,7 @@ NOT_SEEN = {
     r"(CorruptKey|UnreadableRange|StoredKey)\..*": "they need a corrupt disk",
     r"Loss\.estimate": "it needs a corrupt disk",
     r"Duplicate\..*": "they need a duplicate process",
+    r"LostLog\..*": "they need a deleted log; see tests/embedded/test_lost_log.py",
     r"ReturnedNode\..*": "they need a removed node that is running",
     r"(TimeSeries|OperationSeries)\..*|Measurement\.(series|log)": "plots take too long",
     r"ImportSummary\.(resume|not_restored)": "they need an interrupted or outdated import",
