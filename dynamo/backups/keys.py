@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from dynamo.admin.progress import Advance
+from dynamo.backups.ring_identity import secret_of
 from dynamo.core.base import spaces
 from dynamo.core.base.messages import Malformed
 from dynamo.core.base.storage_keys import full_key_of
@@ -31,7 +32,6 @@ if TYPE_CHECKING:
     from dynamo.storage.salvage import SalvageReader
 
 CORRECTED_BYTES_MAX = 16_384  # above this, the search for a flipped bit takes over a second
-_SECRET = "cluster.secret"
 KEY_SPACES = (spaces.OBJECTS, spaces.HINTS, spaces.CORRUPT, spaces.ASIDE)
 
 ClockRow = tuple[bytes, dvv.Clock]  # a storage key and the clock of one of its rows
@@ -76,7 +76,8 @@ def merged_keys(
 ) -> Iterator[tuple[bytes, list[dvv.Value], bytes]]:
     """Yield each full key with its context and the values that are live at `at_ms`, or now."""
     view = OfflineView(readers.values())
-    secret = next(filter(None, map(_secret_of, readers.values())), b"")
+    ring_secret = next(filter(None, map(secret_of, readers.values())), None)
+    secret = ring_secret.sealing_key() if ring_secret else b""
     rows = heapq.merge(
         *(
             _rows(store, space, totals, aside, advance)
@@ -156,17 +157,3 @@ def _bucket_properties(stores: list[SalvageReader]) -> dict[str, Properties]:
                     name = key[2:].decode()
                     known[name] = max(item, known.get(name, item))
     return known
-
-
-def _secret_of(store: SalvageReader) -> bytes:
-    """The secret that seals contexts of a store's ring, if its file is next to the data."""
-    from dynamo.net.key_files import SecretFileError
-    from dynamo.server.security.keyring import read_ring_file
-
-    for folder in store.path.resolve().parents[:2]:
-        with suppress(SecretFileError, OSError):
-            if (folder / _SECRET).exists():
-                secret = read_ring_file(folder / _SECRET)
-                if f"/{secret.id}," in store.identity.get("cluster", ""):
-                    return secret.sealing_key()
-    return b""

@@ -13,6 +13,7 @@ from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.check import check_files, check_rows, why_unchecked
 from dynamo.backups.coverage import NodeState, absent_members, find_gaps
 from dynamo.backups.keys import SalvageTotals, merged_keys
+from dynamo.backups.ring_identity import RingIdentity, stored_ring
 from dynamo.backups.stores import find_stores, open_stores, time_of_stores
 from dynamo.client.formatting import join_words
 from dynamo.core.base import groups, reports
@@ -43,6 +44,7 @@ class BackupReader:
         self.gaps: list[str] = []
         self.unchecked: list[str] = []  # what this machine could not check
         self.is_damaged = False
+        self.ring: RingIdentity | None = None  # set by `read`
         self.notes: dict[Path, reports.BackupNote] = {}  # by the node's directory
         for path in self.stores.values():
             with suppress(BackupError):  # a stopped node's directory has no note
@@ -75,6 +77,7 @@ class BackupReader:
                 raise Refused(
                     f"{self._directory} holds the data of more than one ring: specify one"
                 )
+            self.ring = stored_ring(readers.values())
             for store in readers.values():
                 self.add_damage(check_rows(store, 0, advance)[1])
             self.gaps += find_gaps([*self.notes.values()], _states(readers))

@@ -20,7 +20,10 @@ from typing import IO, Any, NamedTuple
 
 import msgspec
 
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Refused
+from dynamo.admin.output_files import EXPORT_START, refuse_protected, replacement_risk
+from dynamo.bulk.export_markers import ExportOrigin, read_origins
 from dynamo.bulk.records import BadLine, Record, parse_line
 from dynamo.bulk.streams import GZIP_LEVEL
 from dynamo.client.calls.scan import Position
@@ -82,6 +85,9 @@ class ExportFile:
         self.partial = path.with_name(path.name + ".partial")
         self._info = path.with_name(path.name + ".partial.info")
         self._sums_path = path.with_name(path.name + ".partial.sums")
+        self._compressed = path.with_name(path.name + ".partial.gz")
+        for file in (path, self.partial, self._info, self._sums_path, self._compressed):
+            refuse_protected(file)
         self._scope = scope
         self._totals = totals
         self._file: IO[bytes]
@@ -202,13 +208,12 @@ class ExportFile:
 
     def finish(self) -> None:
         """Sync the completed file, read it back, and rename it."""
-        compressed = self.partial.with_name(f"{self.partial.name}.gz")
         with self._open:
             self._file.close()
             finished = self.partial
             if self._compresses:
-                self._open.callback(compressed.unlink, missing_ok=True)
-                self._compress(finished := compressed)
+                self._open.callback(self._compressed.unlink, missing_ok=True)
+                self._compress(finished := self._compressed)
             sync(finished)
             if not self._reads_back(finished):
                 raise DynamoError(
@@ -243,8 +248,23 @@ class ExportFile:
     @property
     def replaces_keys(self) -> bool:
         """Whether `finish` would replace a file that is not empty."""
-        empty_bytes = EMPTY_GZIP_BYTES if self._compresses else 0
-        return self.path.exists() and self.path.stat().st_size > empty_bytes
+        size = self.path.stat().st_size if self.path.exists() else 0
+        return size > 0 and not (self._compresses and size == EMPTY_GZIP_BYTES)
+
+    def replacement_risk(self, new: ExportOrigin) -> Risk | None:
+        """Return the risk of replacing the output, unless it is an export that `new` supersedes."""
+        if not self.replaces_keys:
+            return None
+        origins: set[ExportOrigin] = set()
+        with (
+            suppress(OSError, EOFError, zlib.error),
+            gzip.open(self.path) if self._compresses else self.path.open("rb") as lines,
+        ):
+            if lines.read(len(EXPORT_START)) == EXPORT_START:
+                lines.seek(0)
+                origins = read_origins(lines)
+        reasons = {_difference(old, new) for old in origins} or {"is not a complete export"}
+        return replacement_risk(self.path, max(reasons)) if any(reasons) else None
 
     def discard(self) -> None:
         """Remove the partial file, and leave the output as it was."""
@@ -255,6 +275,17 @@ class ExportFile:
     def close(self) -> None:
         """Close the partial file so that a later run can resume it."""
         self._open.close()
+
+
+def _difference(old: ExportOrigin, new: ExportOrigin) -> str:
+    """Say why one export does not supersede another, or return ""."""
+    if old.ring is None or new.ring is None:
+        return "is an export that does not name its ring"
+    if old.ring.differs_from(new.ring):
+        return "is an export of another ring"
+    if old.bucket != new.bucket:
+        return "is an export of other buckets"
+    return "" if old.prefix.startswith(new.prefix) else "has keys outside this prefix"
 
 
 def _sum(line: bytes) -> bytes:

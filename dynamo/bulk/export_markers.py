@@ -1,24 +1,43 @@
 """The fields that show whether an export is whole.
 
     {"bucket": "shop", "key": "a", ..., "export_start": true}
-    {"bucket": "shop", "key": "z", ..., "export_end": {"keys": 600}}
+    {"bucket": "shop", "key": "z", ..., "export_end": {"keys": 600, "ring": {"name": "shop", ...}}}
 
 They are part of the first and last key's line, so that every line remains a key. "export_end" also
-has "prefix" if the export was limited to one, and "incomplete" if its source may have lacked keys.
-Files without these fields, such as those of releases before 0.7.0, cannot be checked.
+has "bucket" and "prefix" if the export was limited to one, and "incomplete" if its source may have
+lacked keys. Files without these fields, such as those of releases before 0.7.0, cannot be checked.
+Up to 0.9.0, "ring" and "bucket" were not written, and are ignored.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
+import msgspec
+
+from dynamo.backups.ring_identity import RingIdentity
 from dynamo.bulk.records import parse_name
 from dynamo.client.formatting import key_json
+from dynamo.core.base import groups
 
 START, END = "export_start", "export_end"
+
+
+class ExportOrigin(NamedTuple):
+    """What an export has. `ring` is None if it is unknown, and `bucket` is b"" for all buckets."""
+
+    ring: RingIdentity | None
+    bucket: bytes = b""
+    prefix: bytes = b""
+
+    @classmethod
+    def of(cls, ring: RingIdentity, match: bytes) -> ExportOrigin:
+        """Return the origin of an export of the full keys that start with `match`."""
+        selected = groups.split(match)
+        return cls(ring, selected.bucket, selected.key)
 
 
 def _with_field(line: bytes, name: str, value: object) -> bytes:
@@ -49,11 +68,15 @@ class MarkedOutput:
         self._write(lines[:last])
         self._held = lines[last:]
 
-    def finish(self, keys: int, is_incomplete: bool, prefix: bytes = b"") -> None:
+    def finish(self, keys: int, is_incomplete: bool, origin: ExportOrigin) -> None:
         """Write the last line."""
         summary: dict[str, object] = {"keys": keys}
-        if prefix:
-            summary["prefix"] = key_json(prefix)
+        if origin.ring:
+            summary["ring"] = msgspec.to_builtins(origin.ring)
+        if origin.bucket:
+            summary["bucket"] = key_json(origin.bucket)
+        if origin.prefix:
+            summary["prefix"] = key_json(origin.prefix)
         if is_incomplete:
             summary["incomplete"] = True
         if self._held:
@@ -73,6 +96,7 @@ class MarkerCheck:
         self._is_incomplete = False
         self.prefixes: set[bytes] = set()  # of each finished export; b"" if it has all keys
         self.prefixes_by_bucket: dict[bytes, set[bytes]] = {}  # the same, by its last key's bucket
+        self.origins: set[ExportOrigin] = set()  # of each finished export
 
     def add(self, fields: Any) -> None:
         """Count a decoded line."""
@@ -90,6 +114,12 @@ class MarkerCheck:
                 self.prefixes_by_bucket.setdefault(bucket, set()).add(prefix)
                 self._unfinished -= 1
                 self._is_incomplete |= "incomplete" in summary
+                self.origins.add(_origin_in(summary))
+
+    @property
+    def has_unmarked_lines(self) -> bool:
+        """Whether some lines belong to no finished export, so that their prefix is unknown."""
+        return self._lines > self._expected
 
     @property
     def gap(self) -> str:
@@ -99,3 +129,20 @@ class MarkerCheck:
         if self._lines < self._expected:
             return f"the export has only {self._lines:,} of its {self._expected:,} keys"
         return "keys were unavailable when the export was written" if self._is_incomplete else ""
+
+
+def read_origins(lines: Iterable[bytes]) -> set[ExportOrigin]:
+    """Return the origin of each finished export among lines, without decoding the other lines."""
+    markers, marker = MarkerCheck(), f'"{END}"'.encode()
+    for line in lines:
+        if marker in line:
+            with suppress(ValueError, RecursionError):
+                markers.add(json.loads(line))
+    return markers.origins
+
+
+def _origin_in(summary: dict[str, Any]) -> ExportOrigin:
+    ring = None
+    with suppress(msgspec.ValidationError):
+        ring = msgspec.convert(summary.get("ring"), RingIdentity)
+    return ExportOrigin(ring, *(parse_name(summary.get(x, "")) for x in ("bucket", "prefix")))

@@ -18,16 +18,17 @@ from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, ProgressReport
 from dynamo.admin.repair import corrupt_keys, permanent_losses
 from dynamo.admin.survey import describe_loss, query_responding, survey_live_nodes
+from dynamo.backups.ring_identity import running_ring
 from dynamo.bulk.export_file import ExportFile, ExportScope, ExportTotals
-from dynamo.bulk.export_markers import MarkedOutput
+from dynamo.bulk.export_markers import ExportOrigin, MarkedOutput
 from dynamo.bulk.records import format_line
 from dynamo.client.api.raw import Raw
 from dynamo.client.calls.scan import Position, ScanWalk
 from dynamo.client.errors import AccessDenied, DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.client.options import Level, bucket_name
-from dynamo.core.base import groups, reports
 from dynamo.core.base import messages as m
+from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.values.context import peek
 
@@ -55,12 +56,12 @@ class ExportJob:
         match = _match(connection, bucket, prefix)
         self._raw = Raw(connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES))
         self._connection = connection
-        self._prefix = groups.split(match).key
         self._r = r
         self._file: ExportFile | None = None
         self._position: Position | None = None
         self._complete = False
         tag = self._raw.tag()
+        self._origin = ExportOrigin.of(running_ring(connection, ring.cluster, tag), match)
         self.scope = ExportScope(ring.cluster, tag, ring.partitions, match, r in (1, "one"))
         self.totals = ExportTotals()
         self.gaps: list[str] = []
@@ -69,21 +70,32 @@ class ExportJob:
     def open_file(self, path: Path, restart: bool) -> Iterator[ExportFile]:
         """Open or resume an output file. It is renamed only if `run` completes in the block."""
         file = self._file = ExportFile(path, self.scope, self.totals)
+        risk = file.replacement_risk(self._origin)
+        if risk and self._may_have_keys():  # otherwise, `_finish` reports an empty export
+            self._connection.accept_risk(risk)
+            risk = None
         self._position = file.open(restart)
         try:
             yield file
         finally:
             if self._complete:
-                self._finish(file)
+                self._finish(file, risk)
             else:
                 file.close()
 
-    def _finish(self, file: ExportFile) -> None:
+    def _may_have_keys(self) -> bool:
+        with suppress(DynamoError):  # `run` retries or reports it
+            return bool(self._raw.fetch(self._raw.walk(self.scope.match, None, self._r)))
+        return True
+
+    def _finish(self, file: ExportFile, risk: Risk | None) -> None:
         if not self.totals.keys and file.replaces_keys:
             effect = f"no key was found, so this replaces {file.path} with an empty export"
             way_back = "If the ring, bucket or prefix is wrong, export again with the right one"
+            risk = Risk(effect, way_back)
+        if risk:
             try:
-                self._connection.accept_risk(Risk(effect, way_back))
+                self._connection.accept_risk(risk)
             except BaseException:
                 file.discard()
                 raise
@@ -109,7 +121,7 @@ class ExportJob:
         export_keys(self._raw, walk, output.write, self.totals, advance, on_stall)
         self.gaps = [*dict.fromkeys(gaps + _ring_gaps(self._connection))]  # it may find corruption
         may_have_skipped = walk.lost or (self.scope.allows_partial and self.totals.resumed)
-        output.finish(self.totals.keys, bool(self.gaps or may_have_skipped), self._prefix)
+        output.finish(self.totals.keys, bool(self.gaps or may_have_skipped), self._origin)
         self.totals.bytes += output.added_bytes
         self._complete = True
         return walk

@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, islice
 from typing import NamedTuple
 
 from dynamo.admin import suggest
@@ -18,6 +18,8 @@ from dynamo.admin.repair import LossRecovery
 from dynamo.bulk.export_markers import MarkerCheck
 from dynamo.bulk.import_items import ImportItem, ItemReader, RecordPosition, RecordProblems
 from dynamo.bulk.importing import (
+    BATCH_BYTES,
+    BATCH_LINES,
     CALL_S,
     CALL_TRIES,
     NOT_RESTORED,
@@ -29,9 +31,11 @@ from dynamo.bulk.importing import (
 )
 from dynamo.bulk.mapping import FieldOptions, RecordMapper, field_list
 from dynamo.bulk.records import EXPIRED
+from dynamo.bulk.redis_changes import any_differs, has_keys, reimport_risk
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
 from dynamo.client.formatting import key_text
+from dynamo.core.cluster.ring import split_key
 from dynamo.datafiles import (
     DataFileError,
     ReadOptions,
@@ -134,12 +138,15 @@ class ImportJob:
     def store(self, connection: AdminConnection, progress: ProgressCallback) -> ImportResult:
         """Store the records. An interrupt, a read error or a stall is part of the result."""
         client = connection.client(timeout=connection.timeout or CALL_S, tries=CALL_TRIES)
-        importer = Importer(Raw(client))
+        raw = Raw(client)
+        importer = Importer(raw)
         importer.skips, importer.warnings = self.skips, self.warnings
         interrupted, failure = False, ""
         recovery, is_copy = LossRecovery(connection), self._mapper.ignores_buckets
         try:
-            self._store_items(connection, importer, self._reader.items(self._rows(progress)))
+            items = self._reader.items(self._rows(progress))
+            items = chain(self._check_redis_dump(connection, raw, items), items)
+            self._store_items(connection, importer, items)
             is_backup = bool(importer.same_cluster or importer.outcomes[PRESENT]) and not is_copy
             recovery.finish(is_backup, not self._markers.gap and not any(self._markers.prefixes))
         except KeyboardInterrupt:
@@ -157,6 +164,27 @@ class ImportJob:
             error=failure,
             resume_at=importer.resume_at or self.start,
         )
+
+    def _check_redis_dump(
+        self, connection: AdminConnection, raw: Raw, items: Iterator[ImportItem]
+    ) -> list[ImportItem]:
+        """Report the risk of importing a Redis dump again, and return the items that were read.
+
+        The input cannot be read twice, so a dump that does not fit in one batch is not compared.
+        """
+        held = [*islice(items, 1)]
+        if not held or self.redis_database is None:
+            return held
+        bucket = split_key(held[0].record.full)[0]
+        if not has_keys(raw, bucket):
+            return held
+        size = held[0].size
+        while len(held) < BATCH_LINES and size < BATCH_BYTES and (item := next(items, None)):
+            held.append(item)
+            size += item.size
+        if len(held) == BATCH_LINES or size >= BATCH_BYTES or any_differs(raw, held):
+            connection.accept_risk(reimport_risk(bucket))
+        return held
 
     def _store_items(
         self, connection: AdminConnection, importer: Importer, items: Iterator[ImportItem]

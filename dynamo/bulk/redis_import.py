@@ -12,10 +12,11 @@ from itertools import count
 from typing import Any
 
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.progress import Advance
+from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.bulk.import_items import LINES_LISTED, ImportItem, RecordPosition
 from dynamo.bulk.importing import CALL_S, CALL_TRIES, PRESENT, WRITTEN, Importer, ImportStalled
 from dynamo.bulk.records import EXPIRED, Record
+from dynamo.bulk.redis_changes import EXPIRY_SLACK_MS, any_differs, has_keys, reimport_risk
 from dynamo.bulk.redis_source import ErrorReply, RedisSource
 from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.client.calls.batch import Flow
@@ -24,7 +25,6 @@ from dynamo.client.errors import AccessDenied
 from dynamo.core.cluster.ring import full_key, split_key
 
 FETCH_BYTES = 4 << 20  # of the values that one pipeline requests, unless a single one is larger
-EXPIRY_SLACK_MS = 1_000  # two readings of one expiry differ by their round trips
 END_MS_MAX = 2**53
 COPYABLE, GONE = "copyable", "gone"
 _RAW = bytes([codec.RAW])
@@ -46,7 +46,7 @@ class SkippedKeys:
 
 
 class RedisImport:
-    """Call either `check` or `store`. `outcomes` and `skipped` are valid after an error too.
+    """Call one method only. `outcomes` and `skipped` are valid after an error too.
 
     A key is GONE if it expired or was deleted between the scan and its write.
     """
@@ -65,6 +65,12 @@ class RedisImport:
         """Count the keys that `store` would copy, without reading their values."""
         for keys in self._fetches(advance):
             self.outcomes[COPYABLE] += len(keys)
+
+    def changes_bucket(self, progress: ProgressCallback) -> bool:
+        """Whether the bucket has keys, and `store` would change it."""
+        if not has_keys(self._raw, self._bucket):
+            return False
+        return any_differs(self._raw, self._items(start_step(progress, "keys compared")))
 
     def store(self, advance: Advance) -> None:
         """Raises ImportStalled or RedisSourceError."""
@@ -131,6 +137,14 @@ class RedisImport:
         else:
             return True
         return False
+
+
+def check_bucket(
+    source: RedisSource, connection: AdminConnection, bucket: str, progress: ProgressCallback
+) -> None:
+    """Report the risk of an import into a bucket that differs from Redis."""
+    if RedisImport(source, connection, bucket).changes_bucket(progress):
+        connection.accept_risk(reimport_risk(bucket.encode()))
 
 
 class _StringImporter(Importer):

@@ -10,9 +10,10 @@ from statistics import median_low
 from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.connection import AdminConnection
-from dynamo.admin.consequences import unsafe
+from dynamo.admin.consequences import Risk, unsafe
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
+from dynamo.backups.ring_identity import RingIdentity, running_ring
 from dynamo.bulk.importing import CALL_S, CALL_TRIES
 from dynamo.bulk.records import key_label
 from dynamo.bulk.rollback import (
@@ -30,7 +31,7 @@ from dynamo.bulk.rollback_source import RollbackSource
 from dynamo.bulk.scratch import scratch_database
 from dynamo.client.api.raw import Raw
 from dynamo.client.errors import AccessDenied, DynamoError
-from dynamo.client.formatting import key_text
+from dynamo.client.formatting import join_words, key_text
 from dynamo.core.base import reports
 from dynamo.core.base.sort_keys import SortKey
 
@@ -79,8 +80,10 @@ def open_rollback(
         replies = connection.transport.status(reachable, reports.STATUS, connection.query_timeout)
         if clocks := [reply["wall_ms"] for reply in replies.values() if reply.get("wall_ms")]:
             raw.set_ring_time(median_low(clocks))
+    identity = running_ring(connection, ring.cluster, raw.tag())
     with scratch_database() as scratch:
-        yield RollbackJob(Reverter(raw, scratch, source.selection, all_up), source, delete_new)
+        reverter = Reverter(raw, scratch, source.selection, all_up)
+        yield RollbackJob(reverter, source, delete_new, identity, connection.accept_risk)
 
 
 class RollbackJob:
@@ -89,7 +92,16 @@ class RollbackJob:
     `differing` is the number of keys that need a change, as of the last comparison.
     """
 
-    def __init__(self, reverter: Reverter, source: RollbackSource, delete_new: bool) -> None:
+    def __init__(
+        self,
+        reverter: Reverter,
+        source: RollbackSource,
+        delete_new: bool,
+        ring: RingIdentity,
+        accept_risk: Callable[[Risk], None],
+    ) -> None:
+        self._ring = ring
+        self._accept_risk = accept_risk
         self._reverter = reverter
         self._source = source
         self._delete_new = delete_new
@@ -133,6 +145,25 @@ class RollbackJob:
                 f"{source.prefix_limit}, so --delete-new would delete the other selected keys",
                 "Select that prefix with --prefix",
             )
+        for risk in self._risks():
+            self._accept_risk(risk)
+
+    def _risks(self) -> Iterator[Risk]:
+        way_back = "Only a backup or export of this ring can undo that, so take one first"
+        if names := sorted({x.name for x in self._source.rings if x.differs_from(self._ring)}):
+            named = "also named" if names == [self._ring.name] else "named"
+            deletes = ", and deletes the keys that it lacks" if self._delete_new else ""
+            effect = (
+                f"the source is from another ring, {named} {join_words(names)}. A rollback "
+                f"overwrites keys with that ring's values{deletes}"
+            )
+            yield Risk(effect, way_back)
+        if self._source.is_prefix_unknown and self._delete_new:
+            effect = (
+                "the export does not record its prefix. If it had one, --delete-new deletes every "
+                "selected key outside it, unless you pass the same --prefix"
+            )
+            yield Risk(effect, way_back)
 
     def plan(self, progress: ProgressCallback) -> dict[str, int]:
         """Compare the ring with the source, and return the number of keys for each action."""

@@ -8,6 +8,7 @@ from pathlib import Path
 from dynamo.admin.errors import Refused
 from dynamo.admin.progress import Advance
 from dynamo.backups.coverage import absent_members
+from dynamo.backups.ring_identity import RingIdentity
 from dynamo.backups.sets import BackupReader
 from dynamo.bulk import records
 from dynamo.bulk.crdt_states import content
@@ -39,6 +40,8 @@ class RollbackSource:
         self.gaps: list[str] = []
         self.warnings: list[str] = []  # limits of the source that do not make it incomplete
         self.prefix_limit = ""  # the warning for an export that covers less than the selection
+        self.is_prefix_unknown = False  # it is an export that may cover less than the selection
+        self.rings: set[RingIdentity] = set()  # those that it names as its origin
         self.buckets: set[bytes] = set()
         self.more_buckets = self.is_subset = False
         self.taken_ms: int | None = None
@@ -82,6 +85,8 @@ class RollbackSource:
                         "nothing was changed",
                         hint=row.warning or "Use a backup, or a file from `dynamo export`",
                     ) from None
+        self.rings = {origin.ring for origin in markers.origins if origin.ring}
+        self.is_prefix_unknown = markers.has_unmarked_lines
         if markers.gap or self._name.endswith(".partial"):
             self.gaps.append(markers.gap or "the export did not finish")
             return
@@ -102,6 +107,7 @@ class RollbackSource:
             if self._selects(full):
                 stored = [Stored(x[dvv.PAYLOAD], x[dvv.EXPIRES_MS]) for x in values]
                 yield full, SavedKey(stored, dvv.are_identical(values))
+        self.rings = {backup.ring} if backup.ring else set()
         notes = [*backup.notes.values()]
         absent = absent_members(notes)
         if len(absent) > 1 and not self.gaps:  # a replica and a fallback node can acknowledge

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from dynamo.admin.progress import Advance, ProgressCallback, start_step
 from dynamo.backups.keys import SalvageTotals, merged_keys
+from dynamo.backups.ring_identity import RingIdentity, stored_ring
 from dynamo.backups.salvage import UnreadableData
 from dynamo.backups.stores import find_stores, open_stores, time_of_stores
-from dynamo.bulk.export_markers import MarkedOutput
+from dynamo.bulk.export_markers import ExportOrigin, MarkedOutput
 from dynamo.bulk.records import format_line
 from dynamo.core.values import dvv
 
@@ -33,7 +34,10 @@ def salvage_keys(
         for line in export_lines(readers, totals, aside, advance):
             output.write(line)
         missing = UnreadableData.of(readers, progress)
-        output.finish(totals.keys, missing.any or bool(totals.corrupt_keys))
+        ring = stored_ring(readers.values())
+        # The last line is then that of an export without an access key.
+        origin = ExportOrigin(RingIdentity(ring.name, ring.tag) if ring and ring.tag else ring)
+        output.finish(totals.keys, missing.any or bool(totals.corrupt_keys), origin)
         totals.bytes += output.added_bytes
         return totals, missing
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -14,6 +13,7 @@ import click
 import dynamo
 from dynamo.admin import suggest
 from dynamo.admin.connection import AdminConnection, Topology
+from dynamo.admin.output_files import check_output
 from dynamo.admin.survey import Survey
 from dynamo.bench import goal
 from dynamo.bench.engine.loops import OPS_MAX
@@ -27,10 +27,10 @@ from dynamo.bench.workloads import files
 from dynamo.bench.workloads.definition import Workload
 from dynamo.bench.workloads.values import CorruptValue
 from dynamo.cli import benchview
-from dynamo.cli.common import exits, show
+from dynamo.cli.common import exits
 from dynamo.cli.common.changing import confirm
 from dynamo.cli.common.shared import DURATION, Shell, command
-from dynamo.client.formatting import duration_text, escaped, escaped_lines, plural
+from dynamo.client.formatting import duration_text, escaped, plural
 from dynamo.core.base import reports
 from dynamo.core.quorum.levels import resolve_level
 from dynamo.datafiles import DataFileError, ReadOptions
@@ -75,7 +75,7 @@ _UNITS = {None: 1, "k": 1 << 10, "m": 1 << 20}
     metavar="DIR",
     help="Save the result and a report with plots. Requires dynamo-ring[bench].",
 )
-@click.option("--yes", "-y", is_flag=True, help="Do not ask before loading an existing ring.")
+@click.option("--yes", "-y", is_flag=True, help="Skip the confirmation prompts.")
 def bench(
     shell: Shell, name: str, rate: float | None, p99: str, seconds: float | None,
     keys: int | None, size: str | None, records: str | None, processes: int | None,
@@ -110,7 +110,9 @@ def bench(
     except (ValueError, OSError, DataFileError) as error:
         raise click.UsageError(str(error)) from None
     for warning in workload.warnings:
-        shell.notify(escaped(warning))
+        shell.warn(warning)
+    for file in [out / page.RESULT_FILE, out / page.REPORT_FILE] if out else ():
+        check_output(file, shell.accept_risk)
     settings = replace(settings, log=str(out / oplog.FOLDER) if out else "")
     try:
         if url := shell.connection.resolved_url() or os.environ.get("DYNAMO_URL"):
@@ -200,7 +202,7 @@ def _on_existing_ring(
     plan = f"This will {first} the new bucket {benchmark.bucket} of {about}, then {then}."
     shell.notify(escaped(plan))
     if workload.groups:
-        shell.notify(
+        shell.warn(
             "This workload writes to ordered groups. After a ring's first write to a group, it "
             "cannot be downgraded below 0.4.0, even once the keys are deleted."
         )
@@ -214,11 +216,10 @@ def _on_existing_ring(
                 problem = benchmark.clean_up(progress)
             if problem:
                 clear = suggest.command("bucket clear", benchmark.bucket)
-                text = (
-                    f"Cleanup is incomplete: {problem}.\nThe remaining keys expire within "
+                shell.warn(
+                    f"Cleanup is incomplete: {problem}. The remaining keys expire within "
                     f"{duration_text(benchmark.ttl_s)}. To delete them sooner: {clear}"
                 )
-                print(show.wrapped(escaped_lines(text), sys.stderr), file=sys.stderr)
     notes = [] if problem else [f"Cleanup: deleted all keys in bucket {benchmark.bucket}."]
     return result | {"ring": conditions, "cleaned_up": not problem, "notes": notes}
 

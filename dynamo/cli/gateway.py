@@ -196,7 +196,7 @@ def gateway(
 
 def _announce(shell: Shell, urls: dict[str, str], workers: int, is_exposed: bool) -> None:
     if is_exposed:
-        shell.notify("Warning: tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
+        shell.warn("tokens and data are not encrypted. Use --tls-cert or a TLS proxy.")
     shell.notify(f"The API is described at {urls['url']}/openapi.json. Press Ctrl-C to stop.")
     if shell.json:
         shell.emit({**urls, "workers": workers})
@@ -295,9 +295,7 @@ def _check_ring(shell: Shell, tokens: Tokens | None) -> None:
             with shell.connection.client(key=key) as client:
                 client.ping()
         except AccessDenied as error:
-            shell.notify(f"Warning: {key or 'the access key'}: {error}")
+            shell.warn(f"{key or 'the access key'}: {error}")
         except (ConnectionFailed, OperationError) as error:
-            shell.notify(
-                f"Warning: {error}. Requests fail with status 503 until the ring responds."
-            )
+            shell.warn(f"{error}. Requests fail with status 503 until the ring responds.")
             return

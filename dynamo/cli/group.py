@@ -15,7 +15,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.cli.command_table import COMMANDS, COMPLETE, POSIX_ONLY, SECTIONS
 from dynamo.cli.common import exits, show
-from dynamo.cli.common.shared import CONTEXT, CommandGroup, error_json, error_text
+from dynamo.cli.common.shared import CONTEXT, CommandGroup, Shell, error_json, error_text
 from dynamo.client.formatting import escaped_lines
 
 
@@ -126,7 +126,9 @@ def is_expected(error: Exception) -> bool:
 def print_error(error: Exception, as_json: bool) -> None:
     """Print an error to stderr, as text or as a JSON object."""
     if as_json:
-        print(show.json_line(error_json(error), sys.stderr), file=sys.stderr)
+        shell, fields = suggest.running.get(), error_json(error)
+        fields = shell.with_warnings(fields) if isinstance(shell, Shell) else fields
+        print(show.json_line(fields, sys.stderr), file=sys.stderr)
         return
     message = error_text(error)
     ctx = getattr(error, "ctx", None)

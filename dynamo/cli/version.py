@@ -64,9 +64,9 @@ def _ring(shell: Shell) -> Survey | None:
         replies = shell.connection.query(reports.STATUS, ring.nodes)
     except ConnectionFailed as error:
         if is_rejection(error):
-            shell.notify(f"Could not read the node versions: {error}")
+            shell.warn(f"Could not read the node versions: {error}")
         return None
     except Denied as error:
-        shell.notify(f"Could not read the node versions: {error}")
+        shell.warn(f"Could not read the node versions: {error}")
         return None
     return Survey(ring, {name: replies[name] for name in ring.nodes if name in replies})

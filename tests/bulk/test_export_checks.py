@@ -116,7 +116,8 @@ class TestCommands:
         ]
         for content in (sorted(lines), old):
             Path("f").write_text("\n".join(content))
-            assert not run_json(capsys, "rollback", "f", "--delete-new")["source_gaps"]
+            result = json.loads(run_text(capsys, "rollback", "f", "--delete-new", "--json")[0])
+            assert (result["source_gaps"], "warnings" in result) == ([], content is old)
             assert "warnings" not in run_json(capsys, "import", "f")
 
     def test_a_rollback_beyond_the_prefix_of_its_export_warns(self, capsys):

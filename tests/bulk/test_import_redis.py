@@ -21,6 +21,7 @@ from tests.gateway.test_command import secure  # noqa: F401
 from tests.support import json_fields
 from tests.support.commands import run_json, run_text
 from tests.support.gateway import until
+from tests.support.operator_ring import run, succeed
 from tests.support.redis_client import RedisClient, redis_listener
 from tests.support.redis_server import redis_server
 
@@ -71,7 +72,9 @@ def copy(port, kv, capsys):
     """Import into the bucket `kv`, and return the JSON result."""
 
     def copy(*options, url=f"redis://127.0.0.1:{port}", code=exits.OK):
-        result = run_json(capsys, "import", url, "-b", kv.name, *options, code=code)
+        out, err = run_text(capsys, "import", url, "-b", kv.name, *options, "--json", code=code)
+        assert not err or "already has keys" in json.loads(err)["warning"]
+        result = json.loads(out)
         json_fields.check(result, "RedisImport")
         assert PASSWORD not in str(result)
         return result
@@ -367,3 +370,32 @@ def test_a_dump_says_where_clients_look_and_warns_of_replacement_characters(tmp_
     assert "replacement characters (U+FFFD): 2 (line 2, 3)" in report
     assert "database 2 in the bucket redis2, not in other" in report
     assert "see redis2 as database 2" in run_text(capsys, "import", str(dump), "-b", "redis2")[1]
+
+
+@pytest.mark.parametrize("is_dump", [False, True])
+@pytest.mark.parametrize("change", ["none", "new key", "cleared", "deleted", "overwritten", "ttl"])
+def test_a_second_import_asks_before_it_undoes_a_change(redis, port, kv, tmp_path, is_dump, change):
+    redis.pipeline(("SET", "a", "1"), ("SET", "b", "1", "EX", 1000))
+    dump = tmp_path / "dump.jsonl"
+    rows = [{"db": 0, "key": x, "ttl": -1, "type": "string", "value": "1", "size": 1} for x in "ab"]
+    dump.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    line = f"import {dump if is_dump else f'redis://127.0.0.1:{port}'} -b {kv.name}"
+    assert "Warning" not in succeed(line).err
+    match change:
+        case "new key":
+            kv.put("c", b"1")
+        case "cleared":
+            kv.delete_all()
+        case "deleted":
+            kv.delete("a")
+        case "ttl":
+            kv.touch("a", 1000)
+        case "overwritten":
+            kv.put("a", b"2", context=kv.read("a").context)
+    changed, is_risk = contents(kv), change in ("deleted", "overwritten", "ttl")
+    outcome = run(line, typed="no")
+    assert (outcome.has_asked, outcome.code) == (is_risk, exits.REFUSED if is_risk else exits.OK)
+    if is_risk:
+        assert contents(kv) == changed
+        assert succeed(line).err.startswith(f"Warning: the bucket {kv.name} already has keys")
+    assert kv["a"] == ("1" if is_dump else b"1")

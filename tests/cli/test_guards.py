@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import socket
 from pathlib import Path
 
@@ -175,6 +176,23 @@ class TestConfigInit:
         assert_asks(f"{init} 3 --name other", "changes the settings of n1")
         assert run(f"{init} 3", typed="no").code == OK
         assert files() == before
+
+    @pytest.mark.parametrize("other", ["", "--secure"])
+    def test_another_list_is_refused_only_if_the_ring_that_responds_is_this_one(
+        self, ring, other, monkeypatch
+    ):
+        init = f"--force {ring.ports} --nodes"
+        succeed(f"config init ring {init} 2 {other}")
+        if not other:
+            monkeypatch.delenv("DYNAMO_KEY")
+        ring.start("n1", "n2")
+        succeed("health --wait 60s")
+        for secure in "", "--secure":
+            succeed(f"config init new{secure} {init} 2 {secure}")
+            outcome = run(f"config init new{secure} {init} 3 --secure", typed="no")
+            assert (outcome.code, outcome.has_asked) == (OK, False), outcome
+        shutil.copytree("ring", "copy", ignore=shutil.ignore_patterns("n1", "n2"))
+        assert_refused(f"config init copy {init} 3 {other}", "responds")
 
     @pytest.mark.parametrize("name", ["''", "'a\"b'"])
     def test_invalid_arguments_leave_the_files_as_they_were(self, ring, name):

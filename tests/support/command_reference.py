@@ -40,6 +40,7 @@ JSON_HEAD = f"""\
 
 This page describes every field that a command prints with `--json`. Find the command in the table
 below, and follow the link to its result. Later releases may add fields, so ignore unknown ones.
+Any result can also have [`warnings`](#result).
 
 An *optional* field can be absent. A *map* is an object whose field names are data, such as node
 names. A *key* is a string, an integer or an [EncodedKey](#encodedkey). Stored values have the type

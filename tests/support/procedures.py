@@ -26,9 +26,10 @@ STEP = re.compile(r"^([^#\n].*(?:\n  .*)*(?:\ndone)?)\n(?:# (.*)\n)?", re.MULTIL
 # The reader confirms this command at a terminal.
 ASKS = re.compile(r"(?m)^dynamo cluster commit --wait$")
 AT_TERMINAL = (
-    "python -c 'import os, pty, subprocess, sys; typed, stdin = pty.openpty(); "
+    "python -c 'import fcntl, os, pty, subprocess, sys, termios; typed, stdin = pty.openpty(); "
     'os.write(typed, b"yes" + os.linesep.encode()); '
-    "sys.exit(subprocess.call(sys.argv[1:], stdin=stdin))'"
+    "sys.exit(subprocess.call(sys.argv[1:], stdin=stdin, start_new_session=True, "
+    "preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)))'"
 )
 
 

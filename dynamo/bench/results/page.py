@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from html import escape
 from pathlib import Path
 
+from dynamo.admin.output_files import write_output
 from dynamo.bench.results.plots import Plot
 from dynamo.bench.results.report import Report, Table
 from dynamo.bench.results.summary import Json
@@ -28,14 +29,15 @@ pre { background: #f6f6f6; padding: .8rem; overflow-x: auto; font-size: 12.5px }
 """
 
 
+RESULT_FILE, REPORT_FILE = "result.json", "report.html"
 CLASSES = {True: "good", False: "bad", None: "warning"}
 Section = tuple[Json, Report, list[Plot]]
 
 
 def save(result: Json, folder: Path) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
-    (folder / "result.json").write_text(json.dumps(result), "utf-8")
-    return folder / "result.json"
+    write_output(folder / RESULT_FILE, json.dumps(result))
+    return folder / RESULT_FILE
 
 
 def write(sections: Sequence[Section], folder: Path, png: bool = False) -> list[Path]:
@@ -49,8 +51,8 @@ def write(sections: Sequence[Section], folder: Path, png: bool = False) -> list[
         *(part for section in sections for part in _section(*section)),
         "</body></html>\n",
     ]
-    written = [folder / "report.html"]
-    written[0].write_text("\n".join(parts), "utf-8")
+    written = [folder / REPORT_FILE]
+    write_output(written[0], "\n".join(parts))
     for number, (_, _, pictures) in enumerate(sections if png else (), 1):
         for picture in pictures:
             prefix = f"{number}-" if len(sections) > 1 else ""

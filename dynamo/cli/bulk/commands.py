@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -118,6 +118,8 @@ def _end_scan(
     r: int | str | None,
 ) -> None:
     complete = walk.complete
+    if text := _describe_skipped(walk.missing):
+        shell.warn(text)
     if shell.json:
         shell.emit(
             {
@@ -130,8 +132,6 @@ def _end_scan(
             | ({"missing": sorted(walk.missing, key=natural_order)} if walk.missing else {})
         )
         return
-    if text := _describe_skipped(walk.missing):
-        shell.notify(text)
     if complete:
         shell.notify(f"{plural(listing.count, 'key')}, scan complete.")
     else:
@@ -189,8 +189,12 @@ def export(
     complete; run the same command to resume an interrupted export. A name ending in .gz is
     compressed, and a pipe or device is written directly. Values that JSON cannot represent are
     wrapped losslessly: {"b64": ...} for bytes and {"raw": ...} for other types.
-    Bucket properties are not exported. An empty export asks at a terminal before it replaces FILE.
+    Bucket properties are not exported.
+
+    FILE is never an access key, a secret or a node's file. At a terminal, the command asks before
+    it replaces anything but an export of the same ring and buckets, or if the new export is empty.
     """
+    from dynamo.admin.output_files import refuse_protected
     from dynamo.bulk.exporting import ExportJob
     from dynamo.bulk.streams import is_stream, open_stdout, open_stream
 
@@ -204,6 +208,8 @@ def export(
     if file != STDIO and Path(file).is_dir():
         raise click.UsageError(f"{escaped(file)} is a directory: specify a file")
     if file == STDIO or is_stream(Path(file)):
+        if file != STDIO:  # it may lead to a regular file, as /dev/fd/3 can
+            refuse_protected(Path(file))
         with open_stdout() if file == STDIO else open_stream(Path(file)) as write:
             walk = _run_export(shell, job, write, partial_command)
         _end_export(shell, job, "", walk)
@@ -224,10 +230,6 @@ def export(
                 return exits.INTERRUPTED
             raise
     _end_export(shell, job, file, walk)
-    if job.scope.allows_partial and totals.resumed:
-        shell.notify(
-            "Part of this file comes from an earlier run, which may have skipped other nodes."
-        )
     return exits.OK
 
 
@@ -258,9 +260,9 @@ def _run_export(
 
 def _end_export(shell: Shell, job: ExportJob, file: str, walk: ScanWalk) -> None:
     totals = job.totals
+    for warning in _export_warnings(job, walk):
+        shell.warn(warning, at_end=True)
     if shell.json:
-        import json
-
         summary: dict[str, Any] = {
             "file": file or None,
             "keys": totals.keys,
@@ -276,19 +278,24 @@ def _end_export(shell: Shell, job: ExportJob, file: str, walk: ScanWalk) -> None
         if file:
             shell.emit(summary)
         else:
-            print(json.dumps(summary), file=sys.stderr)
+            shell.emit_summary(summary)
         return
     siblings = f" with {totals.siblings:,} values" if totals.siblings != totals.keys else ""
     where = f" in {escaped(file)}" if file else ""
     shell.notify(f"{plural(totals.keys, 'key')}{siblings}, {size_text(totals.bytes)}{where}.")
+
+
+def _export_warnings(job: ExportJob, walk: ScanWalk) -> Iterator[str]:
     if text := _describe_skipped(walk.missing, walk.lost):
-        shell.notify(text)
+        yield text
     if walk.lost:
-        shell.notify(
+        yield (
             f"INCOMPLETE: {walk.lost:,} of {walk.partitions:,} partitions could not be read. "
             "Repeat the export if a skipped node returns."
         )
-    if not totals.keys:
-        shell.notify("Warning: the export is empty.")
+    if not job.totals.keys:
+        yield "the export is empty."
     for gap in job.gaps:
-        shell.notify(f"Warning: keys may be missing, because {gap}.")
+        yield f"keys may be missing, because {gap}."
+    if job.scope.allows_partial and job.totals.resumed:
+        yield "Part of this file comes from an earlier run, which may have skipped other nodes."

@@ -139,7 +139,8 @@ def import_(
 
     If FILE is a URL of the form redis://[USER@]HOST[:PORT][/DB], or rediss:// for TLS, copies the
     strings of that Redis database with their TTLs. The password is read from REDISCLI_AUTH or the
-    URL. Requires dynamo-ring[redis]; see `dynamo docs import#moving-from-redis`.
+    URL. It warns first if the bucket has changed since an earlier import. Requires
+    dynamo-ring[redis]; see `dynamo docs import#moving-from-redis`.
     """
     tls = TlsFiles(redis_ca, redis_cert, redis_key)
     if is_redis_url(file):
@@ -249,7 +250,9 @@ def _report(shell: Shell, file: str, job: ImportJob, fields: dict[str, Any], sum
     if shell.json:
         head = {"file": None if file == "-" else file, "lines": job.records_read}
         warnings = {"warnings": job.warnings.as_json()} if job.warnings.counts else {}
-        shell.emit(head | fields | {"skipped": job.skips.as_json()} | warnings)
+        shell.emit(
+            head | fields | {"skipped": job.skips.as_json()} | warnings, has_own_warnings=True
+        )
         return
     origin = f" from {job.dialect}" if job.dialect not in ("", dialects.PLAIN) else ""
     unit = "line" if job.source.format == "jsonl" else "record"

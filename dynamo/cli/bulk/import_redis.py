@@ -8,7 +8,7 @@ import click
 
 from dynamo.admin.progress import start_step
 from dynamo.bulk.importing import PRESENT, WRITTEN, ImportStalled
-from dynamo.bulk.redis_import import COPYABLE, GONE, RedisImport
+from dynamo.bulk.redis_import import COPYABLE, GONE, RedisImport, check_bucket
 from dynamo.bulk.redis_source import (
     PASSWORD_VARIABLE,
     RedisSource,
@@ -38,10 +38,13 @@ def import_redis(shell: Shell, url: str, bucket: str | None, tls: TlsFiles, dry_
     name = REDIS_BUCKETS[address.database] if bucket is None else bucket_name("--bucket", bucket)
     with open_redis(address, tls) as source:
         shell.connection.ring()
+        if source.is_replica:
+            shell.warn("this server is a replica, so it may lack keys or have old values.")
         job = RedisImport(source, shell.connection, name)
         stopped, code = None, exits.OK
         try:
             with shell.progress_callback() as progress:
+                check_bucket(source, shell.connection, name, progress)
                 advance = start_step(progress, "keys", source.key_counts.get(address.database))
                 (job.check if dry_run else job.store)(advance)
         except KeyboardInterrupt:
@@ -126,13 +129,6 @@ def _report(
     if others := _other_databases(source):
         listed = ", ".join(map(str, others))
         shell.notify(f"Other databases have keys too, and each needs its own import: {listed}.")
-    if source.is_replica:
-        shell.notify("Warning: this server is a replica, so it may lack keys or have old values.")
     shell.notify(where_clients_look(source.address.database, bucket))
     if dry_run:
         shell.notify("Dry run: nothing was written.")
-    else:
-        shell.notify(
-            "An import never deletes keys, and one after the switch to the gateway would undo "
-            "logouts. See `dynamo docs import#moving-from-redis`."
-        )

@@ -369,7 +369,7 @@ def _contact_for_join(shell: Shell, nodes: Sequence[str], dry_run: bool) -> Cont
     if not dry_run and (unknown := [x for x in names if not contact.knows(x)]):
         shell.notify(f"Waiting for the ring to discover {escaped(join_words(unknown))}.")
         if timeout and (refusal := missing_admission(connection, contact, names)):
-            shell.notify(f"Warning: {refusal}. In another terminal, run: {refusal.then}")
+            shell.warn(f"{refusal}. In another terminal, run: {refusal.then}")
         with shell.progress_callback() as display:
             progress = display if timeout else ignore_progress
             contact = await_discovery(connection, contact, names, timeout, progress)
@@ -483,12 +483,13 @@ def plan(shell: Shell) -> None:
         if contact.staged:
             raise
         text = f"There is nothing to plan: {refusal}."
-        warnings = _host_warnings(shell, contact)
-        result = {"plan": "", "staged": []} | ({"warnings": warnings} if warnings else {})
-        text = "\n".join([text, *(f"Warning: {warning}" for warning in warnings)])
-        shell.print_result(result, text, "dynamo cluster --help")
+        for warning in _host_warnings(shell, contact):
+            shell.warn(warning)
+        shell.print_result({"plan": "", "staged": []}, text, "dynamo cluster --help")
         return
     if shell.json:
+        notes = planview.commit_notes(report)  # the report has fields for the other labels
+        shell.add_warnings(text for (label, _), text in notes if label == "note")
         shell.emit(report)
         return
     planview.draw(shell, report)
@@ -555,6 +556,7 @@ def commit(
             return follow_task(shell, task)
         shell.print_result({"plan": "", "staged": []}, "Nothing is staged.", "")
         return None
+    shell.add_warnings(text for _, text in planview.commit_notes(report))
     is_risky = report.get("loss") or report.get("lowered")
     if not shell.json and (dry_run or (not yes and (not plan or is_risky))):
         planview.draw(shell, report)
@@ -568,8 +570,7 @@ def commit(
         return None
     _confirm_plan(shell, report, plan, yes)
     check_plan(shell.connection, report)
-    warnings = [text for _, text in planview.commit_notes(report)]
-    return _print_committed(shell, commit_plan(shell.connection, contact, report), wait, warnings)
+    return _print_committed(shell, commit_plan(shell.connection, contact, report), wait)
 
 
 def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) -> None:
@@ -582,21 +583,19 @@ def _confirm_plan(shell: Shell, report: reports.Plan, given_id: str, yes: bool) 
         confirm(shell, "yes", yes, "The plan above will be applied")
 
 
-def _print_committed(
-    shell: Shell, committed: reports.Committed, wait: bool, warnings: Sequence[str] = ()
-) -> int | None:
+def _print_committed(shell: Shell, committed: reports.Committed, wait: bool) -> int | None:
     from dynamo.cli.change.tasks import follow_task
 
-    task, fields = committed["task"], {"warnings": warnings} if warnings else {}
+    task = committed["task"]
     if wait:
         shell.notify(f"Committed as task {task}.")
-        return follow_task(shell, task, fields)
+        return follow_task(shell, task)
     text = (
         f"Committed as task {task}: {plural(committed['arcs'], 'partition')} will be reassigned, "
         f"{plural(committed['moves'], 'replica')} will move."
     )
     shell.print_result(
-        {**committed, **fields},
+        committed,
         text,
         f"{suggest.command('tasks', task, wait=True)}, or {suggest.command('transfers')}",
     )

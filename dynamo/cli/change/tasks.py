@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 from contextlib import ExitStack
 
 import click
@@ -198,6 +197,7 @@ def _abort_or_resume(
     name, changes = task["task"], "; ".join(task["changes"])
     if plan := fetch_task_plan(shell.connection, contact, verb, name):
         if warnings := [*space_warnings(plan["space"]), *unchecked_notes(plan)]:
+            shell.add_warnings(warnings)
             shell.notify(show.notes((("warn", "yellow"), text) for text in warnings))
         if not dry_run:
             check_space(shell.connection, plan, can_abort(plan))
@@ -240,10 +240,10 @@ def _effect(task: Task, verb: str) -> str:
 # --- following ------------------------------------------------------------------------------------
 
 
-def follow_task(shell: Shell, name: str, fields: Mapping[str, object] = {}) -> int:
+def follow_task(shell: Shell, name: str) -> int:
     """Show a task's progress until it ends, and return the exit code.
 
-    Ctrl-C detaches without stopping the task. `fields` are added to the JSON result.
+    Ctrl-C detaches without stopping the task.
     """
     try:
         ended = _await_with_progress(shell, name)
@@ -255,7 +255,7 @@ def follow_task(shell: Shell, name: str, fields: Mapping[str, object] = {}) -> i
         )
         return exits.INTERRUPTED
     if shell.json:
-        shell.emit({**ended, **fields})
+        shell.emit(ended)
     check_done(ended)
     if not shell.json:
         took = duration_text(time.time() - ended["started_wall_ms"] / 1000)

@@ -30,12 +30,11 @@ _ADVICE = (
 class _Shell(Protocol):
     """The members of `shared.Shell` that the warnings use. `shared` imports this module."""
 
-    json: bool
     bucket_name: str | None
 
     def bucket(self, name: str | None) -> Bucket[Any]: ...
 
-    def notify(self, what: object) -> None: ...
+    def warn(self, warning: str) -> None: ...
 
 
 def warn_of_keys(shell: _Shell) -> None:
@@ -46,9 +45,8 @@ def warn_of_keys(shell: _Shell) -> None:
         if isinstance(parameter.type, show.KeyText) and parameter.name != "key_group":
             given = context.params[parameter.name or ""]
             keys += filter(resembles_number, given if isinstance(given, tuple) else [given])
-    if not shell.json:
-        bucket = shell.bucket_name or context.params.get("name")  # as in `bucket clear NAME`
-        warn(shell, bucket, keys)
+    bucket = shell.bucket_name or context.params.get("name")  # as in `bucket clear NAME`
+    warn(shell, bucket, keys)
 
 
 def warn(shell: _Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
@@ -72,6 +70,6 @@ def warn(shell: _Shell, bucket: str | None, keys: Iterable[SortKey]) -> str:
                 f"{NAMES[lowest]} keys. {_ADVICE[lowest]}"
                 f"{'' if lowest == TEXT else '; a prefix selects only text keys'}"
             )
-            shell.notify(f"Warning: {text}.")
+            shell.warn(f"{text}.")
             return text
     return ""

@@ -5,6 +5,7 @@
 
 A command receives `shell`, then its own parameters by name, and returns the exit code (None means
 0). Data goes to stdout and messages to stderr. With --json, stdout carries exactly one object.
+Warnings go through `Shell.warn` or `Shell.accept_risk`, which also put them into that object.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import os
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from inspect import cleandoc
@@ -29,6 +30,8 @@ from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import AdminError, Refused
 from dynamo.cli.common import empty_arguments, key_types, show
 from dynamo.cli.common.guesses import unknown_command
+from dynamo.cli.common.repeated_options import repeated_options
+from dynamo.cli.common.terminal import open_terminal
 from dynamo.client.errors import ConfigurationError, QuorumUnavailable
 from dynamo.client.formatting import escaped, escaped_output
 from dynamo.client.parsing import parse_duration, parse_level, parse_sites
@@ -53,6 +56,10 @@ class Shell:
         self.always_available: bool | None = None  # from --always-available; None: as in the URL
         self.degraded = False  # a result lacked a quorum
         self.is_confirmed = False  # by --yes, --dry-run or an earlier confirmation
+        self._warnings: list[str] = []  # those that no JSON object or question has included yet
+        self._risks: set[str] = set()  # the warnings that were printed as JSON objects of their own
+        self._closing_warnings: list[str] = []
+        self._has_checked_members = False
 
     @property
     def url(self) -> str | None:
@@ -78,18 +85,29 @@ class Shell:
         trace: TracebackType | None,
     ) -> None:
         try:
-            is_explained = self.json or (error is not None and not isinstance(error, AdminError))
-            if not is_explained and (cause := self.connection.unreported_cause()):
-                self.notify(f"Warning: {suggest.error_message(cause)}")
+            if error is None or isinstance(error, AdminError):
+                self._warn_of_silent_members()
+            if not isinstance(error, Exception):  # otherwise, the error object has them
+                self._print_remaining_warnings()
         finally:
             self.connection.close()
 
     # --- output -------------------------------------------------------------------------------
 
-    def emit(self, obj: object) -> None:
-        """Print the command's JSON result."""
-        sys.stdout.write(show.json_line(obj, sys.stdout) + "\n")
+    def emit(self, result: object, has_own_warnings: bool = False) -> None:
+        """Print the command's JSON result, with its warnings.
+
+        If it `has_own_warnings`, of another type, ours are printed to stderr instead.
+        """
+        if isinstance(result, Mapping) and not has_own_warnings:
+            self._warn_of_silent_members()
+            result = self.with_warnings(result)
+        sys.stdout.write(show.json_line(result, sys.stdout) + "\n")
         sys.stdout.flush()
+
+    def emit_summary(self, summary: Mapping[str, Any]) -> None:
+        """Like `emit`, but to stderr, for a command whose stdout carries an export."""
+        print(show.json_line(self.with_warnings(summary), sys.stderr), file=sys.stderr, flush=True)
 
     def print(self, what: object = "") -> None:
         """Print a string or a rich renderable to stdout."""
@@ -121,15 +139,15 @@ class Shell:
         """Record whether a result lacked a quorum, and warn about the first that did."""
         if degraded and not self.degraded:
             self.degraded = True
-            self.notify(
-                "Warning: this result is degraded, because too few nodes responded for a quorum. "
+            self.warn(
+                "this result is degraded, because too few nodes responded for a quorum. "
                 "A read may be stale, and a write may be stored on only one node."
             )
 
     def fail(self, error: Exception, more: dict[str, Any]) -> None:
         """With --json, print an error object with additional fields to stderr."""
         if self.json:
-            print(show.json_line(error_json(error) | more, sys.stderr), file=sys.stderr)
+            self.emit_summary(error_json(error) | more)
 
     def progress(self, total: int | None, what: str) -> ProgressDisplay:
         """Return a progress context manager, silent with --json. `total` is None if unknown."""
@@ -143,25 +161,69 @@ class Shell:
 
         return progress_callback(silent=self.json)
 
+    # --- warnings -----------------------------------------------------------------------------
+
+    def warn(self, warning: Risk | str, at_end: bool = False) -> None:
+        """Print a warning to stderr, now or `at_end`. With --json, add it to the result instead.
+
+        A risk precedes a change, so with --json it is also printed at once.
+        """
+        text = str(warning)
+        self.add_warnings([text])
+        if self.json and isinstance(warning, Risk):
+            self._risks.add(text)
+            _print_json_warning(warning)
+        elif at_end:
+            self._closing_warnings.append(text)
+        else:
+            self.notify(f"Warning: {escaped(text)}")
+
+    def add_warnings(self, warnings: Iterable[str]) -> None:
+        """Like `warn`, for warnings that the text output shows in a layout of its own."""
+        self._warnings += warnings
+
+    def with_warnings(self, result: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a JSON object with the warnings that no earlier object has included."""
+        own = [*result.get("warnings", ())]
+        added = [x for x in self._take_warnings() if not any(map(x.startswith, own))]
+        return {**result, "warnings": own + added} if added else {**result}
+
+    def _take_warnings(self) -> list[str]:
+        warnings, self._warnings = self._warnings, []
+        return [*dict.fromkeys(warnings)]
+
+    def _warn_of_silent_members(self) -> None:
+        """Report why running members did not respond, unless the command has done so."""
+        if not self._has_checked_members and (cause := self.connection.unreported_cause()):
+            self.warn(suggest.error_message(cause))
+        self._has_checked_members = True
+
+    def _print_remaining_warnings(self) -> None:
+        for text in self._closing_warnings:
+            self.notify(f"\nWarning: {escaped(text)}")
+        for text in self._take_warnings() if self.json else ():
+            if text not in self._risks:
+                _print_json_warning(Risk(text, ""))
+
     # --- questions ----------------------------------------------------------------------------
 
     @property
     def can_ask(self) -> bool:
-        return not self.json and sys.stdin is not None and sys.stdin.isatty()
+        with open_terminal() as terminal:
+            return terminal is not None and not self.json
 
     def ask(self, word: str, what: str = "") -> bool:
         """Return whether the user types `word`."""
         sys.stdout.flush()
         question = f"{what and f'{what}. '}To continue, type {escaped(word)}: "
-        print(question, end="", file=sys.stderr, flush=True)
-        return sys.stdin.readline().strip() == word
-
-    def warn(self, risk: Risk) -> None:
-        """Print a warning to stderr, also if --json was given."""
-        if self.json:
-            warning = {"warning": risk.effect, "try": risk.way_back}
-            print(show.json_line(warning, sys.stderr), file=sys.stderr, flush=True)
-        self.notify(f"Warning: {escaped(str(risk))}")
+        with open_terminal() as terminal:
+            if terminal is None:
+                return False
+            screen = terminal.questions
+            for text in self._take_warnings() if screen is not sys.stderr else ():
+                print(show.wrapped(f"Warning: {escaped(text)}", screen), file=screen)
+            print(question, end="", file=screen, flush=True)
+            return terminal.answers.readline().strip() == word
 
     def accept_risk(self, risk: Risk) -> None:
         """Warn of a risk. At a terminal, raise Refused unless the user confirms it."""
@@ -179,6 +241,11 @@ class Shell:
         kv = self.connection.client(always_available=self.always_available, **options)
         bucket = kv.bucket(name) if name is not None else kv
         return bucket if self.group is None else bucket.group(self.group)
+
+
+def _print_json_warning(risk: Risk) -> None:
+    warning = {"warning": risk.effect, "try": risk.way_back}
+    print(show.json_line(warning, sys.stderr), file=sys.stderr, flush=True)
 
 
 class _DiscoveringConnection(AdminConnection):
@@ -404,6 +471,16 @@ def _with_help(option: click.Option, text: str | None) -> click.Option:
     return option
 
 
+def _warn_of_repeated_options(shell: Shell, context: click.Context) -> None:
+    """Ask only if a command that has questions would otherwise act on other data than intended."""
+    has_questions = "yes" in context.params and shell.command not in suggest.READ_ONLY
+    for name, risk in repeated_options(context):
+        if has_questions and name in empty_arguments.SELECTORS:
+            shell.accept_risk(risk)
+        else:
+            shell.warn(str(risk))
+
+
 def command(
     name: str | None = None,
     *,
@@ -433,6 +510,7 @@ def command(
                 option = "--always-available" if "always_available" in given else ""
                 shell.always_available = given.pop("always_available", None)
                 token = suggest.running.set(shell)
+                _warn_of_repeated_options(shell, context)
                 if shell.group is not None:
                     key_types.warn_of_keys(shell)
                 try:

@@ -68,7 +68,10 @@ def health(shell: Shell, wait: float | None, watch: bool, without: tuple[str, ..
     if shell.json:
         status = status_json(inputs.survey, inputs.membership, result, lag)
         status = {"healthy": is_healthy} | status
-        shell.emit(status if report is None else status | {"availability": _as_json(report)})
+        shell.emit(
+            status if report is None else status | {"availability": _as_json(report)},
+            has_own_warnings=True,
+        )
     elif report is None:
         print_verdict(shell, result, result.fix)
     else:

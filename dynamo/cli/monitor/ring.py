@@ -14,6 +14,7 @@ from dynamo.admin.placement import encode_key, key_placement
 from dynamo.admin.status import site_statuses
 from dynamo.admin.survey import Survey, collect_survey
 from dynamo.cli.common import show
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.shared import BUCKET, GROUP, Shell, command
 from dynamo.cli.monitor import ringpicture
 from dynamo.client.formatting import escaped
@@ -41,7 +42,10 @@ from dynamo.core.base.sort_keys import SortKey
 )
 @BUCKET
 @GROUP
-def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None) -> None:
+@YES
+def ring(
+    shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None, yes: bool = False
+) -> None:
     """Show how partitions are distributed across the nodes.
 
     PRIMARY is the share of keys for which a node is the first replica, and REPLICA the share that
@@ -60,10 +64,11 @@ def ring(shell: Shell, key: SortKey | None, svg: Path | None, bucket: str | None
         return
     membership = fetch_membership(shell.connection, survey)
     if svg is not None:
+        from dynamo.admin.output_files import check_output, write_output
         from dynamo.cli.monitor.ringsvg import svg as drawn
-        from dynamo.osutil.fsync import write_user_file
 
-        write_user_file(svg, drawn(*ringpicture.build_diagrams(survey, membership)))
+        check_output(svg, shell.accept_risk)
+        write_output(svg, drawn(*ringpicture.build_diagrams(survey, membership)))
     if shell.json:
         shell.emit(_as_json(survey, membership) | ({"svg": str(svg)} if svg else {}))
     elif svg is not None:

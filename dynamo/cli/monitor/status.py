@@ -79,7 +79,7 @@ def status(shell: Shell) -> None:
     survey, membership, health = inputs.survey, inputs.membership, verdict(inputs)
     lag = measure_lag(shell.connection, survey)
     if shell.json:
-        shell.emit(status_json(survey, membership, health, lag))
+        shell.emit(status_json(survey, membership, health, lag), has_own_warnings=True)
         return
     _print_duplicates(shell, survey)
     _print_head(shell, survey, membership)

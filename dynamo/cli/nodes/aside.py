@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from base64 import b64decode
 
@@ -105,7 +104,7 @@ def quarantine(
     else:
         has_keys = _export(shell, survey, holders, outdated)
         if shell.json and unexamined:
-            print(json.dumps({"unexamined": unexamined}), file=sys.stderr, flush=True)
+            shell.emit_summary({"unexamined": unexamined})
     if not has_keys:
         shell.notify(f"No keys are quarantined{' on the examined nodes' if unexamined else ''}.")
     for paragraph in describe_unexamined(unexamined):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -98,6 +98,7 @@ def backup(
             result = fetch_backups(shell.connection, into, node, timeout, progress, options)
         else:
             result = FetchResult(*back_up_nodes(shell.connection, into, node, timeout, progress))
+    shell.add_warnings(_warnings(result))
     if shell.json:
         shell.emit(_backup_json(into, result))
         return exits.UNHEALTHY if result.errors else exits.OK
@@ -136,19 +137,24 @@ def _backup_json(into: Path, result: FetchResult) -> dict[str, Any]:
     }
 
 
-def _print_details(shell: Shell, result: FetchResult) -> None:
-    """Print what could not be checked, and what has become of earlier backups."""
+def _warnings(result: FetchResult) -> Iterator[str]:
     for why in dict.fromkeys(result.unchecked.values()):
         names = join_words(name for name, x in result.unchecked.items() if x == why)
-        shell.print(f"WARNING: the rows of {names} were not checked: {why}.")
-    if result.displaced:
-        shell.print(f"The parts of an earlier, incomplete run were moved to {result.displaced}.")
+        yield f"the rows of {names} were not checked: {why}."
     if result.damaged:
         backups = sorted({str(table.parents[2]) for table in result.damaged})
-        shell.print(
-            f"WARNING: a table has a wrong checksum, and was not reused, in {join_words(backups)}. "
+        yield (
+            f"a table has a wrong checksum, and was not reused, in {join_words(backups)}. "
             "Check that disk. `dynamo verify` lists the damage in each backup."
         )
+
+
+def _print_details(shell: Shell, result: FetchResult) -> None:
+    """Print what could not be checked, and what has become of earlier backups."""
+    for warning in _warnings(result):
+        shell.print(f"WARNING: {warning}")
+    if result.displaced:
+        shell.print(f"The parts of an earlier, incomplete run were moved to {result.displaced}.")
     for path in result.retention.deleted:
         shell.print(f"Deleted {path}.")
     for path, why in result.retention.kept.items():

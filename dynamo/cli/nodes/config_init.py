@@ -37,8 +37,8 @@ def write(
         )
     width = SCATTER_WIDTH if limits_width and len(hosts) > SCATTER_WIDTH + 1 else 0
     warnings = layout_warnings(settings.members, new_ring.COPIES)
-    config_steps.print_new_ring(shell, directory, files, bool(settings.key), width, warnings)
     _warn_of_ports(shell, files)
+    config_steps.print_new_ring(shell, directory, files, bool(settings.key), width, warnings)
 
 
 def write_copy(shell: Shell, directory: Path, backup: Path, **options: Any) -> None:
@@ -47,8 +47,8 @@ def write_copy(shell: Shell, directory: Path, backup: Path, **options: Any) -> N
 
     with _usage_errors():
         copy = from_backup.write_copy(shell.connection, directory, backup, **options)
-    config_steps.print_copy(shell, copy.files, copy.layout, copy.has_keys, copy.notes)
     _warn_of_ports(shell, copy.files)
+    config_steps.print_copy(shell, copy.files, copy.layout, copy.has_keys, copy.notes)
 
 
 def write_joiners(
@@ -57,13 +57,14 @@ def write_joiners(
     """Configure new nodes for the ring of `join`, then print how to add them."""
     with _usage_errors():
         new = joining.write_joiners(shell.connection, directory, join, force, hosts, **options)
-    config_steps.print_joiners(shell, new.files, new.has_keys, new.changes, new.url, new.notes)
     if new.is_remote_site:
-        shell.notify(
-            "\nThen run `dynamo doctor`, and change the first site's files as it shows. Otherwise, "
-            "that site may start as an empty ring after losing its machines."
+        shell.warn(
+            "Then run `dynamo doctor`, and change the first site's files as it shows. Otherwise, "
+            "that site may start as an empty ring after losing its machines.",
+            at_end=True,
         )
     _warn_of_ports(shell, new.files)
+    config_steps.print_joiners(shell, new.files, new.has_keys, new.changes, new.url, new.notes)
 
 
 def write_members(shell: Shell, join: Path, listed: str, hosts: list[str], **options: Any) -> None:
@@ -92,8 +93,8 @@ def _warn_of_ports(shell: Shell, files: Files) -> None:
     taken = [port for port in ports if not is_free(port)]
     if taken:
         several = len(taken) > 1
-        shell.notify(
-            "\n"
+        shell.warn(
             f"Already in use: port{'s' if several else ''} {join_words(map(str, taken))}. If "
-            "another ring is running, choose different ports with --client-port and --peer-port."
+            "another ring is running, choose different ports with --client-port and --peer-port.",
+            at_end=True,
         )

@@ -86,6 +86,9 @@ def rollback(
     Stop other writers of the selected keys first. If keys still differ afterwards, lists them and
     exits with 6. If SOURCE is corrupt or incomplete, restores what it has and exits with 5, but
     refuses --delete-new. To replace a node's data directory instead, use `dynamo restore`.
+
+    It warns first, and asks at a terminal, if SOURCE is from another ring, or if --delete-new is
+    given for an export that does not record its prefix.
     """
     if prefix is not None and keys:
         raise click.UsageError("--prefix cannot be used with --key")
@@ -102,7 +105,7 @@ def rollback(
         with shell.progress_callback() as progress:
             job.load(progress)
         for gap in (*saved.gaps, *saved.warnings):
-            shell.notify(f"Warning: {gap}.")
+            shell.warn(f"{gap}.")
         with shell.progress_callback() as progress:
             plan = job.plan(progress)
         if not shell.json:
@@ -119,15 +122,15 @@ def rollback(
         head["skipped_buckets"] = [*map(key_json, saved.skipped_buckets)]
         head["all_replicas"] = job.compared_all_replicas
         _report(shell, job, head, _scope(selection))
-        _warn_of_skipped_buckets(shell, saved)
+        _list_skipped_buckets(shell, saved)
     if job.differing and not dry_run:
         return exits.CONFLICT
     return exits.UNHEALTHY if saved.gaps and not saved.is_subset else exits.OK
 
 
 def _warn_of_unreachable(shell: Shell, nodes: list[str]) -> None:
-    shell.notify(
-        f"Warning: no response from {join_words(nodes)}. Writes that are stored only there "
+    shell.warn(
+        f"no response from {join_words(nodes)}. Writes that are stored only there "
         "will reappear; run the rollback again when all nodes are up."
     )
 
@@ -163,7 +166,7 @@ def _scope(selection: KeySelection) -> str:
     return f"{which} keys of bucket {key_text(selection.bucket)}"
 
 
-def _warn_of_skipped_buckets(shell: Shell, source: RollbackSource) -> None:
+def _list_skipped_buckets(shell: Shell, source: RollbackSource) -> None:
     if names := [*map(key_text, source.skipped_buckets)]:
         shell.notify(
             f"Skipped other buckets in the source: {', '.join(names)}"

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -90,19 +88,19 @@ def salvage(
                 totals, missing = salvage_keys(directory, write, older, quarantined, progress)
         else:
             totals, missing = salvage_store(directory, into, older, progress, engine)
+    if into is None and (absent := absent_members(directory)):
+        shell.warn(
+            f"{directory} has no directory named after the ring's "
+            f"{'members' if absent[1:] else 'member'} {join_words(absent)}. Keys that only "
+            "the absent nodes have are missing.",
+            at_end=True,
+        )
     if shell.json:
-        summary = json.dumps(_as_json(totals, missing, into))
-        print(summary, file=sys.stdout if into else sys.stderr, flush=True)
+        (shell.emit if into else shell.emit_summary)(_as_json(totals, missing, into))
     else:
         _print_summary(shell, totals, missing, into)
         if into is not None:
             _print_next_step(shell, directory)
-        elif absent := absent_members(directory):
-            shell.notify(
-                f"Warning: {directory} has no directory named after the ring's "
-                f"{'members' if absent[1:] else 'member'} {join_words(absent)}. Keys that only "
-                "the absent nodes have are missing."
-            )
     return exits.UNHEALTHY if missing.any or totals.corrupt_keys else exits.OK
 
 

@@ -288,7 +288,7 @@ class _Rotation:
             reason = f"{self._file} was written by a release before 0.7.0"
         else:
             return secret
-        self._shell.notify(f"This rotation invalidates contexts and etags, because {reason}.")
+        self._shell.warn(f"This rotation invalidates contexts and etags, because {reason}.")
         return secret._replace(context_key="") if old else secret  # they would omit it
 
     def _verify(self, at_most: str) -> None:
@@ -371,17 +371,17 @@ class _Rotation:
         phases = {name: self.phase(name) for name in self.ring.nodes}
         phases |= {name: WRONG_FILE for name in wrong if phases[name] != UNKNOWN}
         clients = [*map(str, self._clients)] if text else []
+        if wrong:
+            self._shell.warn(
+                f"A restart would fail with the secret file on {join_words(wrong)}: see "
+                f"`{suggest.command('doctor')}`."
+            )
+        if not text and (unknown := self._members_in(UNKNOWN)):
+            lacks = f"{self._file} lacks the secret of {join_words(unknown)}"
+            self._shell.warn(f"{lacks}. {self._remedy(unknown)}.", at_end=True)
         if not self._shell.json:
-            if wrong:
-                self._shell.notify(
-                    f"A restart would fail with the secret file on {join_words(wrong)}: see "
-                    f"`{suggest.command('doctor')}`."
-                )
             if not text:
                 self._shell.print(show.table(("NODE", "SECRET"), list(phases.items())))
-                if unknown := self._members_in(UNKNOWN):
-                    lacks = f"{self._file} lacks the secret of {join_words(unknown)}"
-                    self._shell.notify(f"{lacks}. {self._remedy(unknown)}.")
                 return
             text += f" Updated {join_words(clients)}."
             if down := self._members_in(DOWN, UNKNOWN):

@@ -123,14 +123,14 @@ def _check(shell: Shell, settings: Settings) -> None:
         survey = collect_survey(shell.connection)
     except ConnectionError as error:
         if is_rejection(error):
-            shell.notify(f"Warning: cannot check whether stopping is safe, because {error}")
+            shell.warn(f"cannot check whether stopping is safe, because {error}")
         return
     if rejection := shell.connection.rejection([settings.name]):
-        shell.notify(f"Warning: cannot check whether stopping is safe, because {rejection}")
+        shell.warn(f"cannot check whether stopping is safe, because {rejection}")
     if len(survey.ring.nodes) > 1 and settings.name in survey.replies:
         check_safe_to_stop(survey, settings.name)
         if warning := last_node_warning(survey, settings.name):
-            shell.notify(f"Warning: {warning}")
+            shell.warn(warning)
 
 
 # --- the process ----------------------------------------------------------------------------------

@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dynamo.admin import suggest
+from dynamo.admin.output_files import check_output, write_output
 from dynamo.cli.common import exits, show
+from dynamo.cli.common.changing import YES
 from dynamo.cli.common.shared import DURATION, Shell, command
 from dynamo.cli.simulator.shared import (
     LIMIT,
@@ -230,6 +232,7 @@ def _show_replay(shell: Shell, report: Report, job: Job, key: bytes, story: list
 @PROFILE
 @PLANT
 @LIMIT
+@YES
 def shrink(
     shell: Shell,
     what: int | Path,
@@ -240,6 +243,7 @@ def shrink(
     profile: str | None,
     plant: str,
     limit: float,
+    yes: bool = False,
 ) -> int:
     """Minimise a failing seed and save a regression file.
 
@@ -252,6 +256,8 @@ def shrink(
     from dynamo.sim.campaigns.worker_pool import SeedPool
 
     job = job_for(what, profile, plant)
+    if out:
+        check_output(out, shell.accept_risk)
     with SeedPool(1, limit_s=limit) as pool:
         first = pool.one(_twice(job, True))
         if first.failure not in (BROKEN, DIFFERS):
@@ -265,7 +271,9 @@ def shrink(
     path = out or (SEEDS if SEEDS.is_dir() else Path()) / f"{number}-{job.seed}.json"
     from dynamo.sim.runs import regressions
 
-    path.write_text(regressions.write(regression), "utf-8")
+    if not out:
+        check_output(path, shell.accept_risk)
+    write_output(path, regressions.write(regression))
     summary = {
         "file": str(path),
         "number": number,

@@ -136,6 +136,8 @@ def check(value: Any, annotation: str, path: str = "") -> set[str]:
         parts = [(item, arguments[1], f"{path}.{key}") for key, item in value.items()]
     elif name in objects() and isinstance(value, dict):
         fields = all_fields(name)
+        if not path and "warnings" in value:  # any result can have them
+            fields = all_fields("Result") | fields
         if unknown := sorted(value.keys() - fields.keys()):
             raise ValueError(f"{path}: {name} does not document {unknown}")
         if absent := [x for x in fields if x not in value and not fields[x][1].is_optional]:
