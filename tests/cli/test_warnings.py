@@ -102,14 +102,12 @@ def test_the_json_of_every_command_has_its_warnings(ending, monkeypatch):
         "rollback carts.jsonl --dry-run",
         "rollback carts.jsonl --delete-new --prefix a --prefix user: --yes",
         "config init ring --force --client-port PORT",
-        "keys renew keys/cluster.secret",
-        "keys update keys/cluster.secret keys/admin.key",
         "status --timeout 5 --timeout 6",
         "import carts.jsonl -b a -b default",
     ],
 )
 def test_the_json_has_the_same_warnings_as_the_text(line):
-    succeed("export carts.jsonl --prefix cart:", "keys init keys")
+    succeed("export carts.jsonl --prefix cart:")
     with socket.create_server(("127.0.0.1", 0)) as taken:
         line = line.replace("PORT", str(taken.getsockname()[1]))
         text, as_json = run(line), run(f"{line} --json")
@@ -125,9 +123,15 @@ def test_the_removal_of_a_running_site_warns_in_its_result():
     with dynamo.local(sites={"eu": 1, "us": 1}, n=1, partitions=4) as ring:
         ring.partition(["n1"], ["n2"])
         url = ring.url.partition("?")[0].split(",")[0]
-        line = f"cluster remove --site us --force --yes --dry-run --json --url {url}"
-        assert wait_until(lambda: run(line).code == OK, 60, 0.5)
-        result = json.loads(succeed(line.replace("--dry-run", "")).out)
+        line = f"cluster remove --site us --force --yes --json --url {url}"
+        outcomes = []
+
+        def is_staged() -> bool:
+            outcomes.append(run(line))
+            return outcomes[-1].code == OK
+
+        assert wait_until(is_staged, 60, 0.5)
+    result = json.loads(outcomes[-1].out)
     assert "The site is cut off but running: n2 responded." in result["warnings"]
 
 

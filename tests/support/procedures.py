@@ -26,10 +26,12 @@ STEP = re.compile(r"^([^#\n].*(?:\n  .*)*(?:\ndone)?)\n(?:# (.*)\n)?", re.MULTIL
 # The reader confirms this command at a terminal.
 ASKS = re.compile(r"(?m)^dynamo cluster commit --wait$")
 AT_TERMINAL = (
-    "python -c 'import fcntl, os, pty, subprocess, sys, termios; typed, stdin = pty.openpty(); "
-    'os.write(typed, b"yes" + os.linesep.encode()); '
-    "sys.exit(subprocess.call(sys.argv[1:], stdin=stdin, start_new_session=True, "
-    "preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)))'"
+    "python -c 'import fcntl, os, pty, signal, subprocess, sys, termios; "
+    'typed, stdin = pty.openpty(); os.write(typed, b"yes" + os.linesep.encode()); '
+    "command = subprocess.Popen(sys.argv[1:], stdin=stdin, start_new_session=True, "
+    "preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)); "
+    "signal.signal(signal.SIGINT, lambda number, _: command.send_signal(number)); "
+    "sys.exit(command.wait())'"
 )
 
 

@@ -312,13 +312,12 @@ def update(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     ring_secret = read_ring_file(secret)
     check_same_ring(clients, ring_secret)
     updated = update_client_keys(clients, ring_secret)
-    unchecked = f"{secret} was not compared with the nodes. If it is outdated, so are these keys."
-    shell.warn(unchecked, at_end=True)
     if shell.json:
         shell.emit({"updated": [str(file) for file in updated]})
         return
     for file in clients:
         shell.print(f"Updated {file}." if file in updated else f"{file} already matches {secret}.")
+    shell.notify(f"{secret} was not compared with the nodes. If it is outdated, so are these keys.")
 
 
 @command(
@@ -342,16 +341,14 @@ def renew(shell: Shell, secret: Path, clients: tuple[Path, ...]) -> None:
     from dynamo.server.security.keyring import replace_ring_secret
 
     replace_ring_secret(secret, clients)
-    update_others = suggest.command("keys update", secret, "KEY")
-    shell.warn(
-        f"Any other client key file stops working until you run: {update_others}", at_end=True
-    )
     if shell.json:
         shell.emit({"secret": str(secret), "clients": [str(file) for file in clients]})
         return
     shell.print(f"Replaced {secret}: copy it to every node, then start the nodes.")
     for file in clients:
         shell.print(f"Updated {file}: redeploy it to its client.")
+    update_others = suggest.command("keys update", secret, "KEY")
+    shell.notify(f"Any other client key file stops working until you run: {update_others}")
 
 
 list_.name = "list"
