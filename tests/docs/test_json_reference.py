@@ -186,7 +186,7 @@ def use_keys(run: Any) -> None:
         *("scan --values", "scan --limit 1", "range g --values", "range g --start 1"),
         *("watch -g g --count 2", "top", "top --by siblings", "bucket set x --r all"),
         *("bucket show x", "bucket list", "bucket list --all", "export", "export saved.jsonl"),
-        *("import saved.jsonl --dry-run", "import saved.jsonl"),
+        *("import saved.jsonl --dry-run", "import saved.jsonl", "export -b default"),
     ):
         run(line)
     run("put c 3", exits.CONFLICT)

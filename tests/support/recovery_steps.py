@@ -19,9 +19,10 @@ MEASUREMENT = re.compile(
 )
 # Types its first argument at a terminal, for the command in its other arguments.
 TYPIST = (
-    "import os, pty, subprocess, sys; typed, stdin = pty.openpty(); "
+    "import fcntl, os, pty, subprocess, sys, termios; typed, stdin = pty.openpty(); "
     "os.write(typed, (sys.argv[1] + os.linesep).encode()); "
-    "sys.exit(subprocess.call(sys.argv[2:], stdin=stdin))"
+    "sys.exit(subprocess.call(sys.argv[2:], stdin=stdin, start_new_session=True, "
+    "preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0)))"
 )
 
 
