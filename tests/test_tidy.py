@@ -52,7 +52,7 @@ PICKLES = {"pickle", "cPickle", "_pickle", "shelve", "marshal", "dill", "cloudpi
 BELOW = {
     "__main__": "cli",
     "_compat": "cli",
-    "cli": "demo gateway bench testing integrations configfiles",
+    "cli": "demo gateway bench testing integrations configfiles hosts",
     "demo": "console dynamo",
     "console": "admin web",
     "gateway": "web",
@@ -64,6 +64,7 @@ BELOW = {
     "collector": "client server",
     "bulk": "backups datafiles",
     "configfiles": "backups",
+    "hosts": "backups",
     "backups": "admin server",
     "embedded": "admin server",
     "admin": "client",

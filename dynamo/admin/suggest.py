@@ -27,10 +27,10 @@ from dynamo.client.formatting import BASE64, escaped, is_encodable, key_arg
 if TYPE_CHECKING:
     from dynamo.core.base.sort_keys import SortKey
 
-# Commands that do not use --url.
+# Commands that do not use --url, or whose files determine the ring.
 OFFLINE = (
     *("completion", "config", "demo", "docs", "node start", "node stop", "restore", "salvage"),
-    *("keys init", "keys renew", "keys update", "sim", "verify"),
+    *("hosts restore", "hosts start", "keys init", "keys renew", "keys update", "sim", "verify"),
 )
 # Commands that inherit --group, and those that inherit --bucket.
 IN_GROUP = frozenset({

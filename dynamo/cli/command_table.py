@@ -31,6 +31,7 @@ COMMANDS = {
     "gossip": "dynamo.cli.change.transfers:gossip",
     "repair": "dynamo.cli.monitor.repair:repair",
     "cluster": "dynamo.cli.change.cluster:cluster",
+    "hosts": "dynamo.cli.change.hosts:hosts",
     "tasks": "dynamo.cli.change.tasks:tasks",
     "transfers": "dynamo.cli.change.transfers:transfers",
     "doctor": "dynamo.cli.monitor.doctor:doctor",
@@ -52,8 +53,10 @@ COMMANDS = {
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
-# Commands that run nodes or worker processes, or open data directories.
-POSIX_ONLY = ("demo", "bench", "gateway", "node", "restore", "rollback", "salvage", "verify")
+# Commands that run nodes or worker processes, open data directories, or share SSH connections.
+POSIX_ONLY = (
+    *("demo", "bench", "gateway", "hosts", "node", "restore", "rollback", "salvage", "verify"),
+)
 # The sections of `dynamo --help`, defined here so that help does not import the commands. They list
 # every command except hidden aliases.
 SECTIONS = {
@@ -95,6 +98,7 @@ SECTIONS = {
     },
     "Administration": {
         "cluster": "Change the ring's nodes, sites and replication factor",
+        "hosts": "Start, restart, upgrade or restore nodes over SSH",
         "tasks": "Show committed ring changes; follow, abort or resume one",
         "transfers": "Show partition transfers between nodes",
         "repair": "Run anti-entropy repair now, or show its progress",

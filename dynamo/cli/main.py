@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from dynamo.cli.command_table import COMPLETE
 
 # Commands whose exit code 0 says that data was saved, restored or checked.
-_MUST_FINISH = ("backup", "export", "import", "restore", "rollback", "salvage", "verify")
+_MUST_FINISH = ("backup", "export", "hosts", "import", "restore", "rollback", "salvage", "verify")
 
 
 def main(argv: Sequence[str] | None = None) -> int:

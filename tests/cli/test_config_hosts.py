@@ -21,7 +21,7 @@ def _workstation(tmp_path, monkeypatch, capsys):
     assert main(["config", "init", "prod", "--hosts", "10.0.0.1,10.0.0.2,10.0.0.3"]) == 0
     printed = capsys.readouterr().out
     assert "dynamo docs deploy" in printed
-    assert "dynamo-hosts.sh start prod/n1.toml prod/n2.toml prod/n3.toml" in printed
+    assert "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml" in printed
     assert "node start" not in printed
 
 

@@ -49,7 +49,7 @@ ssh root@10.0.0.2 "sed -i '/^\[node\]/a engine = \"sqlite\"' /var/lib/dynamo/n2.
 """
 ADD_N4 = """\
 dynamo config init --join prod/n1.toml --hosts 10.0.0.4
-dynamo-hosts.sh add prod/n4.toml
+dynamo hosts add prod/n4.toml
 """
 REUSE_N4_TO_REPLACE_N3 = f"""\
 dynamo put tea 3 --bucket prices

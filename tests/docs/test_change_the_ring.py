@@ -159,7 +159,7 @@ class Workstation(Terminal):
         self.run(start)
         self.do(ADD, 2, 2)
         self.run("dynamo cluster commit --yes")
-        self.run("cp fast.toml prod/n4.toml; dynamo-hosts.sh start prod/n4.toml")
+        self.run("cp fast.toml prod/n4.toml; dynamo hosts start prod/n4.toml")
 
 
 @pytest.fixture

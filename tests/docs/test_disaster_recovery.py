@@ -533,7 +533,7 @@ def test_every_machine_is_restored(ring: Deployment) -> None:
     lose_every_machine(ring, *FIRST)
     Reader(ring).follow(MACHINES)
     ring.verify(*FIRST)
-    assert ring.run("dynamo-hosts.sh restore saved prod").count("was already running") == 3
+    assert ring.run("dynamo hosts restore saved prod", code=8).count("since it was restored") == 3
     ring.verify(*FIRST)
 
 
@@ -544,7 +544,7 @@ def test_nodes_that_restarted_with_empty_disks_are_restored_once_stopped(ring: D
     ring.destroy(*FIRST)
     ring.start("n2", "n3")  # as systemd does
     for name in ("n2", "n3"):
-        refusal = ring.run("dynamo-hosts.sh restore saved prod", code=1)
+        refusal = ring.run("dynamo hosts restore saved prod", code=8)
         assert not (ring.home("n1") / "n1").exists()
         ring.run(re.search(f"ssh .*@{name} .*", refusal)[0])
     Reader(ring, skip=["have new addresses"], changes=AT_SAME_ADDRESSES).follow(MACHINES)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from tests.docs.test_disaster_recovery import (
@@ -19,7 +21,7 @@ from tests.support.recovery_steps import Reader, quoted
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.slow]
 
-RESTORE = "dynamo-hosts.sh restore saved prod"
+RESTORE = "dynamo hosts restore saved prod"
 
 
 def test_a_node_that_is_still_running(ring: Deployment) -> None:
@@ -39,7 +41,7 @@ def test_a_restore_with_the_secret_of_another_ring(ring: Deployment) -> None:
     assert "now belongs to a separate ring" in ring.run(RESTORE)
 
     ring.run("cp saved/n1/cluster.secret prod")
-    assert "10.0.0.1 has the files of another ring" in ring.run(RESTORE, code=1)
+    assert "10.0.0.1 has the files of another ring" in ring.run(RESTORE, code=8)
     for name in FIRST:
         clear = f"systemctl stop dynamo@{name}; mkdir old; mv /var/lib/dynamo/* old"
         ring.run(f"ssh root@{address(name)} '{clear}'")
@@ -53,7 +55,7 @@ def test_a_corrupt_backup(ring: Deployment) -> None:
     table = max((ring.folder / "saved/n2").rglob("*.sst"), key=lambda file: file.stat().st_size)
     table.write_bytes(bytes(64) + table.read_bytes()[64:])
     Reader(ring).follow(MACHINES, last=1)
-    assert "nothing was restored" in ring.run(RESTORE, code=1)
+    assert "nothing was restored" in ring.run(RESTORE, code=8)
     assert "no node was started" in ring.run(f"{RESTORE} --skip verify", code=1)
     Reader(ring, changes={RESTORE: f"{RESTORE} --skip verify"}).follow(MACHINES, first=2)
     ring.verify(*FIRST)
@@ -63,7 +65,7 @@ def test_a_backup_without_the_part_of_a_member(ring: Deployment) -> None:
     ring.create()
     lose_every_machine(ring, *FIRST)
     ring.run("rm -r saved/n3")
-    assert "nothing was restored" in ring.run(RESTORE, code=1)
+    assert "nothing was restored" in ring.run(RESTORE, code=8)
     ring.run(f"{RESTORE} --skip verify")
     ring.await_down("n3")
     Reader(ring, changes=in_place()).follow(NODE)
@@ -90,9 +92,9 @@ def test_a_secret_that_was_rotated_after_the_backup_and_is_lost(ring: Deployment
     ring.destroy_hosts(*FIRST)
     ring.run("cp saved/n1/cluster.secret prod")
     assert "if the ring's secret was rotated" in Reader(ring).follow(MACHINES, last=2)
-    for number, name in enumerate(FIRST, 4):
-        ring.run(f"ssh root@10.0.0.{number} systemctl stop dynamo@{name}")
     ring.run(quoted("dynamo keys renew"))
+    for command in re.findall("ssh .*", ring.run(RESTORE, code=8)):
+        ring.run(command)
     Reader(ring).follow(MACHINES, first=2)
     ring.verify(*FIRST)
     assert ring.run("DYNAMO_KEY=shop.key dynamo get key9") == "9\n"

@@ -30,9 +30,8 @@ from tests.support.upgrade_runbook import (
 pytestmark = pytest.mark.thorough
 
 BREAKING_PIP = """#!/bin/sh -e
-case $0 in *-trial/*) exit ;; esac
 "$0.real" "$@"
-case "$*" in *-{release}-*) echo '{broken}' > "$HOST/installed" ;; esac
+case "$*" in *-{release}-*--force-reinstall) echo '{broken}' > "$HOST/installed" ;; esac
 """
 
 

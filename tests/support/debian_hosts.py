@@ -18,15 +18,19 @@ import pytest
 from tests.support.gateway import until
 from tests.support.machines import ip
 
-PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,openssh-client,python3,python3-venv,curl"
+PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,openssh-client,python3,python3-venv,curl,sudo"
 CGROUPS = Path("/sys/fs/cgroup")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 WAIT_S = 180
-# Every host accepts every other's root, and installs Python packages from the shared directory.
+# Every host accepts every other's root, also as the user ops, who may use sudo. It installs Python
+# packages from the shared directory.
 SETUP = """
 test -e {shared}/id_ed25519 || ssh-keygen -q -t ed25519 -N '' -f {shared}/id_ed25519
 mkdir -p /root/.ssh && cp {shared}/id_ed25519 /root/.ssh
 cp {shared}/id_ed25519.pub /root/.ssh/authorized_keys
+id ops || useradd --create-home ops
+install -D -o ops {shared}/id_ed25519.pub /home/ops/.ssh/authorized_keys
+echo 'ops ALL=(ALL) NOPASSWD: ALL' > /etc/sudoers.d/ops
 printf '%s\\n' 'StrictHostKeyChecking accept-new' 'LogLevel ERROR' > /root/.ssh/config
 printf '%s\\n' '[global]' no-index=true find-links={shared}/wheels > /etc/pip.conf
 """
@@ -136,7 +140,7 @@ def debian_hosts(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> It
     if os.geteuid() or not all(map(shutil.which, ("debootstrap", "systemd-nspawn", "ip"))):
         pytest.skip("needs root, debootstrap, systemd-container and iproute2")
     image = Path(os.environ.get("DEBIAN_IMAGE") or tmp_path_factory.getbasetemp() / "debian")
-    if not (image / "usr/sbin/sshd").exists():
+    if not (image / "usr/bin/sudo").exists():
         options = ["--variant=minbase", f"--include={PACKAGES}"]
         subprocess.run(["debootstrap", *options, "bookworm", image], check=True)
     hosts = DebianHosts(tmp_path, image)

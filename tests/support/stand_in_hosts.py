@@ -13,7 +13,7 @@ import re
 import signal
 import subprocess
 import sys
-from itertools import dropwhile
+from base64 import b64decode, b64encode
 from pathlib import Path
 from zlib import crc32
 
@@ -52,17 +52,26 @@ def prepared_host(hosts: Path, address: str) -> Path:
 
 
 def _host(login: str) -> Path:
-    user, address = login.split("@")
-    assert user == "root", login
+    user, _, address = login.rpartition("@")
+    assert user in ("", "root"), login
     return prepared_host(Path(os.environ["HOSTS"]), address)
 
 
 def ssh(*arguments: str) -> None:
-    login, *words = dropwhile(lambda word: not word.startswith("root@"), arguments)
+    while arguments[0] == "-o":
+        arguments = arguments[2:]
+    login, *words = arguments
     host = _host(login)
+    if words == ["id -u"]:
+        print(0)
+        return
     command = ON_HOST.sub(rf"{host}\g<0>", " ".join(words)).replace(" -o dynamo -g dynamo", "")
     kept = {k: v for k, v in os.environ.items() if k not in ("DYNAMO_URL", "DYNAMO_KEY")}
     options = {"cwd": host / "root", "env": kept | {"HOST": str(host)}, "stdout": subprocess.PIPE}
+    if "base64 -d" in command:  # `dynamo hosts` sends a node's files, one on each line
+        folder = Path(os.environ["HOSTS"]).parent
+        files = [on_loopback(b64decode(line).decode(), folder) for line in sys.stdin]
+        options["input"] = b"".join(b64encode(text.encode()) + b"\n" for text in files)
     done = subprocess.run(["bash", "-c", command], **options)
     sys.stdout.buffer.write(done.stdout.replace(os.fsencode(host), b""))
     sys.exit(done.returncode)
@@ -110,6 +119,8 @@ def _is_active(unit: Path) -> bool:
 
 def _control(verb: str, name: str) -> None:
     """A node holds a lock on its unit's file, which contains its process id."""
+    if verb == "enable":
+        return
     is_start = verb in ("start", "restart", "enable --now")
     is_stop = verb in ("stop", "restart", "disable --now")
     assert is_start or is_stop, verb

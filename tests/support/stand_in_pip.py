@@ -1,4 +1,4 @@
-"""Stand-ins for `pip` and `venv` on `stand_in_hosts`.
+"""Stand-ins for `pip` and `python` on `stand_in_hosts`.
 
 A stand-in wheel contains the path of a release's code. Each machine runs the one installed last.
 """
@@ -11,11 +11,14 @@ from pathlib import Path
 from tests.support.stand_in_hosts import prepared_host
 
 PIP = r"""#!/bin/bash -e
-package=${@: -1}
+for word; do case $word in *.whl | *.whl#*) package=$word ;; esac; done
 wheel=${package#*file://}
 wheel=${wheel%#*}
 test -s "$wheel"
-case $0 in *-trial/*) exit ;; esac
+case $* in
+    *--dry-run*) echo '{"install": []}'; exit ;;
+    *--target*) mkdir "${@: -1}"; cp "$wheel" "${@: -1}/code"; exit ;;
+esac
 cp "$wheel" "${HOST:-$PWD}/installed"
 [ -n "$HOST" ] || exit 0
 packages=$HOST/opt/dynamo/lib/python3/site-packages
@@ -25,10 +28,10 @@ mkdir -p "$record" "$packages/dynamo/deploy"
 echo "$package" > "$record/direct_url.json"
 cp "$wheel" "$packages/dynamo/deploy/dynamo@.service"
 """
-VENV = """#!/bin/sh -e
-mkdir -p "$3/bin"
-cp "${0%/*}/pip" "$3/bin"
-ln -s /bin/true "$3/bin/dynamo"
+# Runs the code of a wheel on trial. `version` would look for a ring at the default address.
+PYTHON = f"""#!/bin/sh -e
+PYTHONPATH=$(cat "$PYTHONPATH/code")
+[ "$3" = version ] || exec '{sys.executable}' -P "$@"
 """
 DYNAMO = """#!/bin/sh
 PYTHONPATH=$(cat "${{HOST:-{folder}}}/installed" 2> /dev/null || echo '{previous}')
@@ -47,7 +50,7 @@ def install_pip(folder: Path, addresses: list[str]) -> None:
     for address in addresses:
         programs = prepared_host(folder / "hosts", address) / "opt/dynamo/bin"
         write_program(programs / "pip", PIP)
-        write_program(programs / "python", VENV)
+        write_program(programs / "python", PYTHON)
 
 
 def start_with_release(folder: Path, code: Path) -> None:

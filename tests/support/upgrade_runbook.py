@@ -28,7 +28,7 @@ def shown_commands(heading: str) -> list[str]:
 def inline_commands(page: Path, heading: str) -> list[str]:
     """Return the commands in the sentences and tables of a section, without its subsections."""
     text = section(page, heading).partition("\n### ")[0]
-    return re.findall(r"`(dynamo(?:-hosts\.sh)? [^`\n]+)`", text)
+    return re.findall(r"`(dynamo [^`\n]+)`", text)
 
 
 INSTALL, UPGRADE, DOCTOR = shown_commands("Rolling upgrade")
@@ -71,7 +71,7 @@ def follow_the_page(operator: Operator) -> None:
     assert "n1 did not start" in failure
     assert "Restarting n2" not in failure
     operator.write()
-    operator.run("dynamo-hosts.sh restart", code=1)
+    operator.run("dynamo hosts restart", code=8)
     assert "in sync on all replicas" in operator.run(f"{DOWNGRADE} n1")
     operator.repair_host(1)
     check_release(operator, PREVIOUS)
@@ -84,7 +84,7 @@ def follow_the_page(operator: Operator) -> None:
     operator.run(DOCTOR)
     check_release(operator, CURRENT)
 
-    operator.run(DOWNGRADE.replace("downgrade", "upgrade"), code=1)
+    operator.run(DOWNGRADE.replace("downgrade", "upgrade"), code=8)
     operator.write()
     assert operator.run(DOWNGRADE).count("in sync on all replicas") == 3
     check_release(operator, PREVIOUS)

@@ -76,7 +76,7 @@ def test_a_ring_restarts_one_host_and_loses_another_without_losing_keys(workstat
     for command in (f"{INIT} {OPTION}", START, CONNECT, *SCATTER):
         workstation.run(command)
     assert workstation.replication_findings() == []
-    workstation.run("dynamo-hosts.sh restart n5 n6 n7 n8")
+    workstation.run("dynamo hosts restart n5 n6 n7 n8")
     workstation.check_loss_of_host("10.0.0.1")
 
 
@@ -93,7 +93,7 @@ def test_the_steps_of_doctor_separate_the_replicas_of_an_existing_ring(workstati
     for number in range(1, 7):
         name, zone = f"n{number}", f"10.0.0.{(number + 1) // 2}"
         workstation.run(f"dynamo config init --join prod/n1.toml --members {name} --zone {zone}")
-        workstation.run(f"dynamo-hosts.sh start prod/{name}.toml")
+        workstation.run(f"dynamo hosts start prod/{name}.toml")
         workstation.run(restart.replace("n1", name))
     assert "share a host" not in workstation.run("dynamo cluster plan")
     workstation.run("dynamo cluster commit --yes --wait")

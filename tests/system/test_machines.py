@@ -28,7 +28,7 @@ def test_authentication_join_and_removal_on_four_machines(
 ) -> None:
     hosts = f"{NET}.1,{NET}.2,{NET}.3"
     said = machines.run("config", "init", "ring", "--hosts", hosts, key="")
-    assert "dynamo-hosts.sh start ring/n1.toml ring/n2.toml ring/n3.toml" in said
+    assert "dynamo hosts start ring/n1.toml ring/n2.toml ring/n3.toml" in said
     for number in (1, 2, 3):
         machines.start(number)
     machines.run("health", "--wait", "30s")

@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -25,7 +24,6 @@ from tests.support.pages import DOCS, THREE_HOSTS, blocks
 from tests.support.procedures import Terminal, section
 from tests.support.recovery_steps import Reader
 from tests.support.releases import RELEASES
-from tests.support.stand_in_hosts import SCRIPT
 from tests.support.upgrade_runbook import CURRENT, PREVIOUS
 from tests.system.test_three_hosts import OUTPUT
 
@@ -126,9 +124,7 @@ class Operator(Terminal):
         self.hosts_of = {number: number for number in MEMBERS}
         self.round = 0
         self.busy = "none"  # the prefix of the keys that a running application changes
-        # The previous release lacks the script.
-        shutil.copy(SCRIPT, hosts.shared)
-        self.run(f"export PATH=/opt/dynamo/bin:$PATH:{hosts.shared} SHOP=shop.key")
+        self.run("export PATH=/opt/dynamo/bin:$PATH SHOP=shop.key")
 
     def type_in(self, text: str) -> str:
         return self.run(text.rstrip("\n"))
@@ -203,7 +199,7 @@ def operator(debian_hosts: DebianHosts) -> Iterator[Operator]:
 
 
 def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND_DISK) -> str:
-    operator.install(WORKSTATION, release)
+    operator.install(WORKSTATION, CURRENT)  # earlier releases lack `dynamo hosts`
     for number in (1, 2, 3):
         operator.new_host(number, release)
     printed = operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
@@ -268,7 +264,7 @@ def replace_a_disk(operator: Operator) -> None:
     assert f"systemctl start {unit}" in " ".join(advice.split())
     assert "node start" not in advice
     in_place = {" --hosts 10.0.0.4": ""}
-    assert "no disk at /data/" in operator.run("dynamo-hosts.sh start prod/n3.toml", code=1)
+    assert "no disk at /data/" in operator.run("dynamo hosts start prod/n3.toml", code=8)
     operator.hosts.run(number, "mount /data")
     Reader(operator, changes=in_place).follow("A node is lost")
 
@@ -315,8 +311,8 @@ def test_a_node_is_added_and_the_ring_is_restarted_despite_interruptions(operato
     with operator.writing():
         interruptions = {"add": "authorised", "commit": "Committed as task"}
         assert follow_with_interruption(operator, CHANGES, "Add a node", **interruptions) == 5
-        operator.interrupt("dynamo-hosts.sh restart", after="Restarting n2", delay_s=0.7)
-        operator.run("dynamo-hosts.sh restart")
+        operator.interrupt("dynamo hosts restart", after="Restarting n2", delay_s=0.7)
+        operator.run("dynamo hosts restart")
     operator.verify()
     assert operator.hosts.run(4, "ls /data") == "n4\n"
     assert "draining before shutdown" in operator.hosts.run(2, "journalctl -u dynamo@n2")
@@ -342,7 +338,7 @@ def test_a_node_and_then_all_machines_are_lost_despite_interruptions(operator) -
     move_to_new_hosts(operator, {1: 4, 2: 5, 3: 6})
     operator.run("rm -r prod shop.key")
     Reader(operator).follow(WITHOUT_KEYS)
-    operator.interrupt("dynamo-hosts.sh restore saved new", after="n1 has started")
+    operator.interrupt("dynamo hosts restore saved new", after="n1 has started")
     Reader(operator, changes={"saved prod": "saved new"}).follow(MACHINES, first=2)
     operator.run("dynamo keys new shop --allow write:carts")
     operator.verify()

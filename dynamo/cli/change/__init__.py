@@ -1,4 +1,4 @@
-"""Commands for membership changes: `dynamo cluster`, `tasks`, `transfers` and `gossip`.
+"""Commands that change the ring: `dynamo cluster`, `tasks`, `transfers`, `gossip` and `hosts`.
 
 Start with `cluster`, which stages, plans and commits changes.
 """

@@ -19,7 +19,7 @@ TYPED_WORDS = "dynamo.typed_words"  # in `Context.meta`: the arguments before th
 # The commands that delete or overwrite in bulk, change the ring, or grant access.
 CHECKED = (
     *("bucket clear", "bucket set", "cluster", "config init", "import", "keys", "node drain"),
-    *("rollback", "secret"),
+    *("hosts", "rollback", "secret"),
 )
 CHECKED_FLAGS = ("abort", "resume", "restore", "purge")  # with these, any command is checked
 # The optional parameters that select a ring, or a part of one.

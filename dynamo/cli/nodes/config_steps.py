@@ -19,8 +19,6 @@ from dynamo.configfiles.templates import ADMIN_FILE
 if TYPE_CHECKING:
     from dynamo.backups.layout import BackupLayout
 
-HOSTS_SCRIPT = "dynamo-hosts.sh"
-
 
 def print_new_ring(
     shell: Shell, directory: Path, files: Files, keys: bool, scatter_width: int, warnings: list[str]
@@ -56,7 +54,7 @@ def print_copy(
     notes = [*notes, *_key_notes(layout, directory, keys)]
     if _has_remote_host(files):
         key = f"?key={quote(os.fsencode(directory / ADMIN_FILE))}"
-        commands = [_script("restore", layout.directory, directory)]
+        commands = [suggest.command("hosts restore", layout.directory, directory)]
         commands.append(f"dynamo health --wait 10m --url {shell_word(url + key)}")
     else:
         commands = [suggest.command("restore", layout.directory, c=file) for file in files]
@@ -87,7 +85,7 @@ def print_joiners(
 ) -> None:
     """Print the steps that add new nodes, and how they differ for a replacement."""
     if is_remote := keys and _has_remote_host(files):
-        commands = [_script("add", *files, url=url)]
+        commands = [suggest.command("hosts add", *files, url=url)]
     else:
         admit = suggest.command("keys admit", *(x.with_suffix(".key") for x in files), url=url)
         commands = [*([admit] if keys else []), *_starts(files)]
@@ -107,11 +105,21 @@ def print_joiners(
 def print_members(shell: Shell, files: Files, url: str | None, notes: list[str]) -> None:
     """Print the steps for existing members, which need no change of the ring."""
     commands = [*_starts(files), suggest.command("health", wait="4h", url=url)]
+    notes = [*notes, _restore_note(files)]
     if shell.json:
         _emit(shell, files, commands, notes=notes)
         return
     heading = "To start from these files (a node without data copies it from the other members):"
     _print_steps(shell, files, notes, heading, commands)
+
+
+def _restore_note(files: Files) -> str:
+    """Without a surviving member, nodes that start have no data to copy."""
+    if _has_remote_host(files):
+        restore = suggest.command("hosts restore", "BACKUP", next(iter(files)).parent)
+    else:
+        restore = suggest.command("restore", "BACKUP", c="FILE")
+    return f"If every machine is lost, do not start empty nodes. Restore them instead: {restore}"
 
 
 def _emit(shell: Shell, files: Files, commands: list[str], **optional: Any) -> None:
@@ -123,17 +131,10 @@ def _url_of(files: Files) -> str:
     return f"dynamo://{','.join(member['client'] for member in files.values())}"
 
 
-def _script(action: str, *arguments: Path, **options: object) -> str:
-    """Return a command line of the script. Like a command, it names the ring that it changes."""
-    like = "keys admit" if action == "add" else "restore"
-    rest = suggest.command(like, *arguments, **options).removeprefix(f"dynamo {like}")
-    return suggest.unbroken(f"{HOSTS_SCRIPT} {action}{rest}")
-
-
 def _starts(files: Files) -> Iterator[str]:
     """Yield the commands that start each node: by hand here, or under systemd on its host."""
     if remote := [file for file, member in files.items() if _is_remote(member)]:
-        yield _script("start", *remote)
+        yield suggest.command("hosts start", *remote)
     for file in files:
         if file not in remote:
             start = suggest.command("node start", c=None if str(file) == "dynamo.toml" else file)

@@ -1,0 +1,23 @@
+"""`dynamo hosts`: starts, restores, restarts and upgrades nodes on hosts with systemd and SSH.
+
+A run observes the hosts and the ring, decides on its steps, and then performs them.
+
+    model          what is observed, the steps of a run, and the paths on a host
+    plan_start     the decisions of `start` and `add`. Like the next two, they are pure functions
+    plan_restore   the decisions of `restore`
+    plan_rolling   the decisions of `restart`, `upgrade` and `downgrade`
+    releases       the order of releases
+    ssh            one shared connection to each host, as root or with sudo
+    lock           excludes other runs from a host
+    observe        reads the state of a host
+    changes        the commands that check a node's files, and that change a host
+    wheels         tries and installs a wheel
+    node_files     reads a node's files on the workstation
+    ring           the checks, backups and repairs that a run requests from the ring
+    run            what all runs share: options, output and the loop over the steps
+    starting       performs `start`, `add` and `restore`
+    rolling        performs `restart`, `upgrade` and `downgrade`
+
+A host may have an earlier release, or a broken installation. Commands for a host therefore use only
+the shell, GNU coreutils, util-linux, tar, systemd, pip, and commands that every release has.
+"""

@@ -1,0 +1,118 @@
+"""Reads a node's files on the workstation, and interprets those of a host."""
+
+from __future__ import annotations
+
+import json
+import os
+import posixpath
+import re
+import tomllib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from dynamo.core.cluster import fixed_settings
+from dynamo.hosts.model import STATE, HostRefused, NodeFiles, RingIdentity, check_plain
+from dynamo.net.key_files import KeyPair
+from dynamo.osutil.textfile import decode_text, read_text
+from dynamo.server.config import ClusterSection, ConfigError, identity_of, load
+from dynamo.server.security.keyring import RingSecret
+
+# The settings in [cluster] in which a node must agree with the running ring.
+FIXED = ("name", "partitions", "r", "w", "first_site")
+_DIRECTORY_OF_SECRET = re.compile(r"""(?m)^([ \t]*(?:key|secret)_file[ \t]*=[ \t]*["'])[^"'\n]*/""")
+
+
+class ConfigText:
+    """The settings in a configuration file, which may be invalid or of another release."""
+
+    def __init__(self, contents: bytes) -> None:
+        try:
+            self._sections = tomllib.loads(decode_text(contents))
+        except ValueError:
+            self._sections = {}
+
+    def get(self, section: str, name: str, default: Any) -> Any:
+        """Return a setting, or `default` unless it is present and has the same type."""
+        values = self._sections.get(section)
+        value = values.get(name) if isinstance(values, dict) else None
+        return value if type(value) is type(default) else default
+
+    def path(self, section: str, name: str, default: str) -> str:
+        """Return the path that a setting has on a host."""
+        return posixpath.normpath(posixpath.join(STATE, self.get(section, name, "") or default))
+
+    @property
+    def fixed_settings(self) -> dict[str, object]:
+        """The settings in FIXED, or none if the file cannot be parsed."""
+        defaults = ClusterSection()
+        names = FIXED if self._sections else ()
+        return {name: self.get("cluster", name, getattr(defaults, name)) for name in names}
+
+    @property
+    def client_addresses(self) -> tuple[str, ...]:
+        members = self._sections.get("members")
+        sections = [self._sections.get("node"), *(members if isinstance(members, list) else ())]
+        return tuple(str(x["client"]) for x in sections if isinstance(x, dict) and "client" in x)
+
+
+def _fields(contents: bytes) -> Mapping[str, str]:
+    try:
+        fields = json.loads(decode_text(contents))
+    except ValueError:
+        return {}
+    return {k: v for k, v in fields.items() if type(v) is str} if isinstance(fields, dict) else {}
+
+
+def parse_secret(contents: bytes) -> RingSecret:
+    """Return the contents of a secret file, which may be invalid."""
+    fields = _fields(contents)
+    return RingSecret(*(fields.get(name, "") for name in RingSecret._fields))
+
+
+def parse_key(contents: bytes) -> KeyPair | None:
+    """Return the access key in a key file, if it has one."""
+    public, secret = (_fields(contents).get(name, "") for name in ("public", "secret"))
+    return KeyPair(public, secret) if len(public) == len(secret) == 40 else None
+
+
+def ring_identity(cluster_name: str, secret_file: bytes) -> RingIdentity:
+    secret = parse_secret(secret_file)
+    tag = identity_of(cluster_name, secret).tag if secret.is_valid() else b""
+    return RingIdentity(secret.id, tag)
+
+
+def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
+    """Read and validate a node's files. `advice` is for an error."""
+    try:
+        settings = load(file, os.environ, make=False, insecure=True)
+    except ConfigError as error:
+        raise HostRefused(f"{file}: {error}", hint=advice, code="invalid_request") from None
+    text = read_text(file)
+    key_file = ConfigText(text.encode()).get("node", "key_file", "")
+    if not key_file:
+        message = f"{file} has no key_file, without which the systemd unit cannot run a node"
+        raise HostRefused(message, code="invalid_request")
+    if not settings.cluster.secret:
+        message = f"there is no secret file {settings.secret_file}"
+        raise HostRefused(message, hint=advice, code="not_found")
+    key, secret = file.resolve().parent / key_file, settings.secret_file
+    # On the host, the access key and the secret are next to the configuration file.
+    config = _DIRECTORY_OF_SECRET.sub(r"\1", text).encode()
+    data_dir = ConfigText(config).path("node", "data_dir", settings.name)
+    check_plain(settings.name, settings.client.host, key.name, secret.name, data_dir)
+    effective = {"name": settings.cluster.name, "first_site": settings.config.first_site}
+    return NodeFiles(
+        source=str(file),
+        name=settings.name,
+        host=settings.client.host,
+        data_dir=data_dir,
+        config=config,
+        key_name=key.name,
+        key=key.read_bytes(),
+        secret_name=secret.name,
+        secret=secret.read_bytes(),
+        ring=RingIdentity(settings.ring_secret.id, settings.cluster.tag),
+        fixed_settings=ConfigText(config).fixed_settings,
+        effective_settings=effective | fixed_settings.effective(settings.config),
+    )

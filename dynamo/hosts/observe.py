@@ -1,0 +1,145 @@
+"""Reads the state of a host, without changing it or running its installation of dynamo."""
+
+from __future__ import annotations
+
+import json
+import posixpath
+import re
+from base64 import b64decode
+from collections.abc import Mapping, Sequence
+from shlex import quote
+
+from dynamo.hosts.model import (
+    PACKAGES,
+    RESTORING,
+    STATE,
+    UNFINISHED,
+    UNITS,
+    VENV,
+    DataDirectory,
+    HostState,
+    NodeFiles,
+    NodeState,
+    Placement,
+)
+from dynamo.hosts.node_files import ConfigText, ring_identity
+from dynamo.hosts.releases import normalized_name
+from dynamo.hosts.ssh import Connection
+from dynamo.server.backups.manifest import RESTORED
+
+LABEL = "dynamo-fact"  # a login script may print other lines
+UNIT_STATES = "active,activating,deactivating"
+HOST_FACTS = {
+    "prepared": f"test -x {VENV}/bin/dynamo && test -f {UNITS}/dynamo@.service && echo yes",
+    "unfinished": f"cat {UNFINISHED}",
+    "packages": f"ls -d {PACKAGES}/*.dist-info",
+    "origin": f"cat {PACKAGES}/dynamo*.dist-info/direct_url.json",
+}
+
+
+def observe_host(connection: Connection, names: Sequence[str]) -> HostState:
+    """Return the state of a host and of some nodes, according to their files there."""
+    return _observe(connection, dict.fromkeys(names))
+
+
+def observe_placement(connection: Connection, files: NodeFiles) -> Placement:
+    """Return the state of a host, and of the paths that a node will use with these files."""
+    return Placement(files, _observe(connection, {files.name: files}))
+
+
+def _observe(connection: Connection, nodes: Mapping[str, NodeFiles | None]) -> HostState:
+    commands = {f"config:{name}": f"cat {quote(f'{STATE}/{name}.toml')}" for name in nodes}
+    commands |= {f"exists:{name}": f"ls {quote(f'{STATE}/{name}.toml')}" for name in nodes}
+    # Unlike the other commands, this one must succeed.
+    listing = f"systemctl list-units --plain --no-legend --state={UNIT_STATES} 'dynamo@*'"
+    facts = _read(
+        connection, HOST_FACTS | commands | {"units": 'echo "$units"'}, f"units=$({listing})"
+    )
+    units = dict(re.findall(r"(?m)^dynamo@(\S+)\.service +\S+ +(\S+)", facts["units"].decode()))
+    packages = re.findall(r"(?m)([^/\n]+)-([^-/\n]+)\.dist-info$", facts["packages"].decode())
+    checksum = re.search(r"sha256\W+([0-9a-f]{64})", facts["origin"].decode())
+    return HostState(
+        address=connection.host,
+        nodes=tuple(
+            _observe_node(
+                connection,
+                name,
+                units.get(name, "inactive"),
+                ConfigText(facts[f"config:{name}"]) if facts[f"exists:{name}"] else None,
+                files,
+            )
+            for name, files in nodes.items()
+        ),
+        running=tuple(name for name, state in units.items() if state == "active"),
+        is_prepared=bool(facts["prepared"]),
+        unfinished=facts["unfinished"].decode().strip(),
+        packages={normalized_name(name): version for name, version in packages},
+        wheel_checksum=checksum[1] if checksum else "",
+        login=connection.login,
+        uses_sudo=connection.uses_sudo,
+    )
+
+
+def _observe_node(
+    connection: Connection, name: str, unit: str, own: ConfigText | None, files: NodeFiles | None
+) -> NodeState:
+    config = own or ConfigText(b"")
+    key = config.path("node", "key_file", files.key_name if files else f"{name}.key")
+    secret = config.path("cluster", "secret_file", "cluster.secret")
+    data_dir = config.path("node", "data_dir", name)
+    if files is not None:
+        secret, data_dir = f"{STATE}/{files.secret_name}", files.data_dir
+    data, disk = quote(data_dir), quote(f"{posixpath.dirname(data_dir)}/")
+    watched = " ".join(map(quote, (f"{STATE}/{name}.toml", key, secret)))
+    commands = {
+        "key": f"cat {quote(key)}",
+        "secret": f"cat {quote(secret)}",
+        "times": f"date +%s; stat -L -c %Z {watched}",
+        "restoring": f"cat {quote(f'{STATE}/{name}{RESTORING}')}",
+        "exists": f"test -d {data} && echo yes",
+        "disk": f'test -d {disk} && test "$(findmnt -no TARGET -T {disk})" != / && echo yes',
+        "data": f"ls -A {data} | head -n 1",
+        "restored": f"cat {data}/{RESTORED}",
+        "changed": f"find {data}/ -type f -newer {data}/{RESTORED} | head -n 1; ls {data}/pid",
+    }
+    facts = _read(connection, commands)
+    now_s, *changed_s = map(int, facts["times"].split())
+    return NodeState(
+        name=name,
+        data=DataDirectory(
+            path=data_dir,
+            exists=bool(facts["exists"]),
+            has_disk=bool(facts["disk"]),
+            has_data=bool(facts["data"]),
+            restored_run=_restored_run(facts["restored"]),
+            has_run=bool(facts["changed"]),
+        ),
+        unit=unit,
+        has_config=own is not None,
+        fixed_settings=config.fixed_settings,
+        client_addresses=config.client_addresses,
+        seeds=tuple(map(str, config.get("cluster", "seeds", []))),
+        has_metrics=bool(config.get("node", "metrics", "")),
+        key=facts["key"],
+        secret=facts["secret"],
+        ring=ring_identity(config.get("cluster", "name", "dynamo"), facts["secret"]),
+        files_age_s=now_s - max(changed_s, default=0),
+        restoring=facts["restoring"].decode().strip(),
+    )
+
+
+def _restored_run(contents: bytes) -> str | None:
+    try:
+        return str(json.loads(contents)["run"])
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+def _read(connection: Connection, commands: Mapping[str, str], first: str = "") -> dict[str, bytes]:
+    """Return the output of each command, by name. One that fails just prints less."""
+    lines = [
+        f"printf '\\n{LABEL} %s ' {quote(name)}; {{ {command}; }} 2> /dev/null | base64 -w 0"
+        for name, command in commands.items()
+    ]
+    output = connection.run("\n".join([first, *lines, "echo"]))
+    return {name: b64decode(text) for name, text in re.findall(rf"{LABEL} (\S+) (\S*)", output)}

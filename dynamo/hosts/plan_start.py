@@ -1,0 +1,143 @@
+"""Decides whether nodes may start on their hosts, and which files the hosts get."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from dynamo.admin.consequences import Risk
+from dynamo.client.formatting import join_words
+from dynamo.hosts.model import (
+    STATE,
+    HostRefused,
+    HostState,
+    Kind,
+    NodeFiles,
+    NodeState,
+    Placement,
+    RingView,
+    Step,
+)
+
+SKIP_FILES = "To continue without this check, add --skip files"
+
+
+class KeyVerdicts(NamedTuple):
+    """Whether the ring accepts the workstation's access key, and the host's. None is unknown."""
+
+    new: bool | None = None
+    current: bool | None = None
+
+
+class FileChoice(NamedTuple):
+    """The files that a node will have, by name, and those of them that are left untouched."""
+
+    contents: dict[str, bytes]
+    untouched: tuple[str, ...]
+    warning: Risk | None = None  # about a file that is not copied
+    risk: Risk | None = None  # about a file that is
+
+
+def check_distinct(nodes: Sequence[NodeFiles]) -> None:
+    """Reject files that contradict each other."""
+    by_name: dict[str, NodeFiles] = {}
+    by_secret: dict[tuple[str, str], NodeFiles] = {}
+    for files in nodes:
+        if (other := by_name.setdefault(files.name, files)).config != files.config:
+            problem = f"both configure {files.name}"
+        elif (other := by_secret.setdefault((files.host, files.secret_name), files)).ring.id != (
+            files.ring.id
+        ):
+            problem = f"are of different rings, but both are for {files.host}"
+        else:
+            continue
+        raise HostRefused(f"{other.source} and {files.source} {problem}", code="invalid_request")
+
+
+def check_host(placement: Placement) -> None:
+    """Check that a host is prepared for a node, and does not belong to another ring."""
+    files, host = placement
+    if not host.is_prepared:
+        raise HostRefused(
+            f"{host.address} lacks dynamo or its systemd unit",
+            hint="Check the address, or see `dynamo docs deploy`",
+        )
+    if placement.node.ring.id not in ("", files.ring.id):
+        raise HostRefused(
+            f"{host.address} has the files of another ring in {STATE}",
+            hint="Use another host, or move them away",
+        )
+    data = placement.node.data
+    if is_on_other_disk(data.path) and not data.exists and not data.has_disk:
+        raise HostRefused(
+            f"{host.address} has no disk at {posixpath.dirname(data.path)}/ for {data.path}",
+            hint="Mount it, or create that directory yourself",
+        )
+
+
+def is_on_other_disk(data_dir: str) -> bool:
+    """Whether the unit needs a drop-in file to write to a data directory."""
+    return not data_dir.startswith(f"{STATE}/")
+
+
+def check_not_elsewhere(host: HostState, node: NodeState, ring: RingView) -> None:
+    """Reject the start of a unit whose node already responds."""
+    if node.unit == "inactive" and ring.is_responding(node.name):
+        raise HostRefused(
+            f"{node.name} is running at {ring.members[node.name].host}, but not under systemd on "
+            f"{host.address}, so this would start a duplicate",
+            hint="Check the host. To move the node, stop it first",
+            code="node_up",
+        )
+
+
+def check_settings(placement: Placement, ring: RingView | None) -> None:
+    """Reject a configuration file with settings that the running ring would reject."""
+    files, node = placement.files, placement.node
+    if ring is not None:
+        wanted, used = files.effective_settings, ring.fixed_settings
+    elif node.is_running:
+        wanted, used = files.fixed_settings, node.fixed_settings
+    else:
+        return
+    changed = [f"cluster.{name}" for name, value in used.items() if wanted[name] != value]
+    if changed and node.has_config:
+        raise HostRefused(
+            f"{files.source} changes {join_words(changed)}, so the ring would reject {files.name}",
+            hint=f"Correct the file. {SKIP_FILES}",
+            code="unsafe",
+        )
+
+
+def choose_files(placement: Placement, keys: KeyVerdicts, is_restore: bool) -> FileChoice:
+    """Choose between the workstation's access key and secret, and those on the host."""
+    files, node = placement.files, placement.node
+    key, warning, risk = files.key, None, None
+    if keys.new is False and keys.current is not False:
+        key = node.key
+        warning = Risk(
+            f"the ring rejects the access key of {files.source}, so {files.host} keeps its own",
+            f"Replace your copy of {files.key_name} with the one in {STATE} there",
+        )
+    elif keys.new is None and node.key not in (b"", files.key) and not is_restore:
+        risk = Risk(
+            f"{files.host} has another access key for {files.name}, and no node responds that "
+            "could tell which one is valid",
+            f"The host's file is kept as {STATE}/{files.key_name}.~N~",
+        )
+    # A host's own secret may be newer, because nodes update it in a rotation.
+    secret = node.secret if node.ring.id and not is_restore else files.secret
+    contents = {files.secret_name: secret, files.key_name: key, f"{files.name}.toml": files.config}
+    untouched = (files.secret_name,) if secret == node.secret else ()
+    return FileChoice(contents, untouched, warning, risk)
+
+
+def plan_start(nodes: Sequence[NodeFiles], is_addition: bool, skipped: Sequence[str]) -> list[Step]:
+    """Return the steps of `start` or `add`. No host changes until all have been checked."""
+    steps = [Step(Kind.CHECK_FILES, files.host, (files.name,)) for files in nodes]
+    if is_addition and "health" not in skipped:
+        steps.append(Step(Kind.CHECK_HEALTH))
+    kinds = [Kind.ADMIT] if is_addition else []
+    kinds += [Kind.COPY_FILES, Kind.START]
+    return steps + [Step(kind, files.host, (files.name,)) for files in nodes for kind in kinds]

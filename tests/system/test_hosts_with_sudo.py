@@ -1,0 +1,121 @@
+"""Every action of `dynamo hosts` on real systemd and SSH, as a user with sudo.
+
+Root cannot log in. Each action is interrupted once, and an application writes while the ring is up.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.debian_hosts import debian_hosts as debian_hosts
+from tests.support.pages import THREE_HOSTS
+from tests.support.upgrade_runbook import CURRENT, PREVIOUS
+from tests.system.test_systemd_hosts import WORKSTATION, Operator, text_of
+from tests.system.test_systemd_hosts import operator as operator
+
+pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
+
+START = "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml"
+ACCEPTED, REJECTED = "rich==13.9.4", "mmh3==4.1.0"  # by the wheel
+SMALL_OPT = """mkdir /kept; mount --bind /opt/dynamo /kept; mount -t tmpfs -o size=4m tmpfs /opt
+mkdir /opt/dynamo; mount --bind /kept /opt/dynamo"""
+
+
+def new_host(operator: Operator, number: int, release: str) -> None:
+    """Prepare a host that has no package index, and on which root cannot log in."""
+    operator.new_host(number, release)
+    operator.hosts.run(number, "rm /root/.ssh/authorized_keys")
+    if number == 2:
+        operator.hosts.run(2, f"/opt/dynamo/bin/pip install -q --no-deps {ACCEPTED}")
+
+
+def continue_after(operator: Operator, command: str, after: str, delay_s: float = 0) -> str:
+    """Interrupt a command, and run it again."""
+    operator.interrupt(command, after, delay_s)
+    return operator.run(command)
+
+
+def logins(operator: Operator, number: int) -> int:
+    return operator.hosts.run(number, "journalctl -u ssh -g Accepted || true").count("publickey")
+
+
+def deploy(operator: Operator) -> None:
+    download = [sys.executable, "-m", "pip", "-q", "download", "--python-version=3.11", "--no-deps"]
+    subprocess.run([*download, "-d", operator.folder / "wheels", ACCEPTED, REJECTED], check=True)
+    operator.install(WORKSTATION, CURRENT)
+    operator.run("echo 'User ops' >> ~/.ssh/config")
+    operator.members = (1, 2, 3)
+    for number in operator.members:
+        new_host(operator, number, PREVIOUS)
+    operator.type_in(text_of(THREE_HOSTS, "2. Configure"))
+    operator.run("sed -i 's|^data_dir.*|data_dir = \"/data/n3\"|' prod/n3.toml")
+    continue_after(operator, START, "Copying the files of n2")
+    operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+    operator.write()
+
+
+def upgrade_and_downgrade(operator: Operator) -> None:
+    for name, other in (("new", PREVIOUS), ("old", CURRENT)):
+        operator.run(f"cp -r {operator.folder}/wheels {name}; rm {name}/dynamo_ring-{other}-*")
+    operator.hosts.run(2, f"/opt/dynamo/bin/pip install -q --no-deps {REJECTED}")
+    for number in operator.members:
+        operator.hosts.run(number, "printf '%s\\n' '[global]' no-index=true > /etc/pip.conf")
+
+    operator.hosts.run(1, SMALL_OPT)
+    assert "too little disk space" in operator.run("dynamo hosts upgrade new", code=1)
+    assert operator.hosts.run(1, "ls /opt; umount /opt/dynamo /opt /kept") == "dynamo\n"
+
+    printed = continue_after(operator, "dynamo hosts upgrade new", "Restarting n1", 0.7)
+    assert re.findall(r"(\S+) needs (\S+)", printed) == [("10.0.0.2", "mmh3")]
+    assert f"responding nodes run {CURRENT}" in printed
+    printed = continue_after(operator, "dynamo hosts downgrade old n3", "Restarting n3", 0.7)
+    assert f"n3 runs {PREVIOUS}" in printed
+    installed = operator.hosts.run(2, "/opt/dynamo/bin/pip freeze; ls /opt").split()
+    assert ACCEPTED in installed
+    assert {REJECTED, "dynamo-trial"}.isdisjoint(installed)
+
+
+def change_a_setting(operator: Operator) -> None:
+    operator.run(r"sed -i '/^\[node\]/a requests_per_s = 9000' prod/n2.toml")
+    before = logins(operator, 2)
+    result = json.loads(operator.run("dynamo hosts start prod/n2.toml --json"))
+    assert (result["needs_restart"], logins(operator, 2)) == (["n2"], before + 1)
+    continue_after(operator, "dynamo hosts restart n2", "Restarting n2", 0.7)
+    operator.hosts.run(2, "grep 9000 /var/lib/dynamo/n2.toml")
+
+
+def add_a_node(operator: Operator) -> None:
+    new_host(operator, 4, CURRENT)
+    operator.run("dynamo config init --join prod/n1.toml --hosts 10.0.0.4")
+    continue_after(operator, "dynamo hosts add prod/n4.toml", "authorised")
+    operator.run("dynamo cluster join n4 && dynamo cluster commit --yes --wait")
+    operator.members = (1, 2, 3, 4)
+
+
+def restore(operator: Operator) -> None:
+    operator.run("dynamo backup saved --fetch")
+    for number in operator.members:
+        lose = "rm -rf /var/lib/dynamo/* /data/*"
+        operator.hosts.run(number, f"systemctl disable --now dynamo@n{number}; {lose}")
+    command = "dynamo hosts restore saved prod"
+    operator.interrupt(command, "the backup of n2")
+    assert "n1 was already running" in continue_after(operator, command, "n1 has started")
+    assert "has run on 10.0.0.4 since" in operator.run(command, code=8)
+
+
+def test_every_action_continues_after_an_interruption_and_loses_nothing(operator: Operator) -> None:
+    deploy(operator)
+    with operator.writing():
+        upgrade_and_downgrade(operator)
+        change_a_setting(operator)
+        add_a_node(operator)
+    operator.verify()
+    restore(operator)
+    operator.verify()
+    for number in operator.members:
+        assert operator.hosts.run(number, "ls /home/ops; ls -A /run | grep files || true") == ""
