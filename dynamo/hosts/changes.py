@@ -122,17 +122,16 @@ def restart_nodes(connection: Connection, names: Sequence[str], action: str, ins
     A node drains itself when it stops, so no failure can leave it drained.
     """
     units = " ".join(f"dynamo@{name}" for name in names)
-    script = f"""{UNINTERRUPTED}
-        echo {action} > {UNFINISHED}; sync {UNFINISHED}
+    connection.run(f"echo {action} > {UNFINISHED}; sync {UNFINISHED}")
+    # The output is collected, because a program fails if it prints to a closed connection.
+    script = f"""{UNINTERRUPTED}trap 'echo "$output"' EXIT
         output=$(set -e; exec 2>&1
             systemctl stop {units}
             {install}
             systemctl start {units}
         )
     """
-    # The output is collected, because a program fails if it prints to a closed connection.
-    result = connection.attempt(f"""trap 'echo "$output"' EXIT\n{script}""")
-    if result.code:
+    if (result := connection.attempt(script)).code:
         raise _start_failure(connection, names, result)
 
 
@@ -149,6 +148,11 @@ def finish_host(connection: Connection, names: Sequence[str]) -> None:
     """Record that a host is back in a healthy ring."""
     connection.run(f"rm -f {UNFINISHED}")
     finish_restore(connection, names)
+
+
+def remove_backup_copy(connection: Connection, node: NodeFiles) -> None:
+    """Remove the copy that an interrupted restore may have left."""
+    connection.run(f"rm -rf {_backup_copy(node)}")
 
 
 def finish_restore(connection: Connection, names: Sequence[str]) -> None:
@@ -172,7 +176,7 @@ def archive(files: Mapping[str, Path], progress: ProgressCallback) -> WriteInput
     return write
 
 
-def backup_copy(node: NodeFiles) -> str:
+def _backup_copy(node: NodeFiles) -> str:
     """Return the directory for a copy of a node's backup, which is on the node's disk."""
     return f"{node.data_dir}.dynamo-hosts.tmp"
 
@@ -181,11 +185,11 @@ def restore_node(
     connection: Connection, node: NodeFiles, backup: WriteInput, checksum: str, force: bool
 ) -> str:
     """Copy a backup to the host and restore it. Return the output of `dynamo restore`."""
-    copy = backup_copy(node)
+    copy = _backup_copy(node)
     cleanup = f"{UNINTERRUPTED}trap 'rm -rf {copy}' EXIT"
     # These are two commands, because `tar` accepts an archive that ends between two files.
     connection.run(
-        f"""{cleanup}; umask 077; rm -rf {copy}; mkdir -p {copy}
+        f"""{cleanup}; rm -rf {copy}; install -d -m 700 {copy}; umask 077
         tar -x --no-same-owner --no-same-permissions -f - -C {copy}; trap - EXIT""",
         backup,
     )

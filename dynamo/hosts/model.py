@@ -84,6 +84,7 @@ class NodeState:
     has_metrics: bool = False
     key: bytes = field(default=b"", repr=False)
     secret: bytes = field(default=b"", repr=False)
+    secret_path: str = ""
     ring: RingIdentity = field(default_factory=RingIdentity)  # according to that secret
     files_age_s: float = float("inf")  # since the latest change of one of its three files
     restoring: str = ""  # the contents of its RESTORING file
@@ -146,6 +147,7 @@ class NodeFiles:
     secret_name: str
     secret: bytes = field(repr=False)
     ring: RingIdentity
+    public_key: str = ""
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as written in the file
     effective_settings: Mapping[str, object] = field(default_factory=dict)  # as nodes compare them
 

@@ -20,6 +20,7 @@ from dynamo.server.security.keyring import RingSecret
 
 # The settings in [cluster] in which a node must agree with the running ring.
 FIXED = ("name", "partitions", "r", "w", "first_site")
+_KEY = re.compile(r"[0-9a-zA-Z.:+=^!/*?&<>()\[\]{}@%$#-]{40}")  # in Z85
 _DIRECTORY_OF_SECRET = re.compile(r"""(?m)^([ \t]*(?:key|secret)_file[ \t]*=[ \t]*["'])[^"'\n]*/""")
 
 
@@ -73,7 +74,7 @@ def parse_secret(contents: bytes) -> RingSecret:
 def parse_key(contents: bytes) -> KeyPair | None:
     """Return the access key in a key file, if it has one."""
     public, secret = (_fields(contents).get(name, "") for name in ("public", "secret"))
-    return KeyPair(public, secret) if len(public) == len(secret) == 40 else None
+    return KeyPair(public, secret) if _KEY.fullmatch(public) and _KEY.fullmatch(secret) else None
 
 
 def ring_identity(cluster_name: str, secret_file: bytes) -> RingIdentity:
@@ -90,7 +91,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
         raise HostRefused(f"{file}: {error}", hint=advice, code="invalid_request") from None
     text = read_text(file)
     key_file = ConfigText(text.encode()).get("node", "key_file", "")
-    if not key_file:
+    if settings.key is None or not key_file:
         message = f"{file} has no key_file, without which the systemd unit cannot run a node"
         raise HostRefused(message, code="invalid_request")
     if not settings.cluster.secret:
@@ -113,6 +114,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
         secret_name=secret.name,
         secret=secret.read_bytes(),
         ring=RingIdentity(settings.ring_secret.id, settings.cluster.tag),
+        public_key=settings.key.public,
         fixed_settings=ConfigText(config).fixed_settings,
         effective_settings=effective | fixed_settings.effective(settings.config),
     )

@@ -43,7 +43,7 @@ def observe_host(connection: Connection, names: Sequence[str]) -> HostState:
 
 
 def observe_placement(connection: Connection, files: NodeFiles) -> Placement:
-    """Return the state of a host, and of the paths that a node will use with these files."""
+    """Return the state of a host, with the data directory that these files configure."""
     return Placement(files, _observe(connection, {files.name: files}))
 
 
@@ -86,9 +86,9 @@ def _observe_node(
     config = own or ConfigText(b"")
     key = config.path("node", "key_file", files.key_name if files else f"{name}.key")
     secret = config.path("cluster", "secret_file", "cluster.secret")
-    data_dir = config.path("node", "data_dir", name)
-    if files is not None:
-        secret, data_dir = f"{STATE}/{files.secret_name}", files.data_dir
+    data_dir = files.data_dir if files else config.path("node", "data_dir", name)
+    if files is not None and not config.fixed_settings:  # the host has no readable configuration
+        secret = f"{STATE}/{files.secret_name}"
     data, disk = quote(data_dir), quote(f"{posixpath.dirname(data_dir)}/")
     watched = " ".join(map(quote, (f"{STATE}/{name}.toml", key, secret)))
     commands = {
@@ -122,6 +122,7 @@ def _observe_node(
         has_metrics=bool(config.get("node", "metrics", "")),
         key=facts["key"],
         secret=facts["secret"],
+        secret_path=secret,
         ring=ring_identity(config.get("cluster", "name", "dynamo"), facts["secret"]),
         files_age_s=now_s - max(changed_s, default=0),
         restoring=facts["restoring"].decode().strip(),

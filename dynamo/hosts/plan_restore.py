@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo.admin.consequences import Risk
+from dynamo.admin.suggest import unbroken
 from dynamo.client.formatting import join_words
 from dynamo.hosts.model import HostRefused, Kind, NodeState, Placement, Step
 
@@ -85,7 +86,8 @@ def data_refusal(occupied: Sequence[Placement], parts: Mapping[str, BackupPart])
         sudo, data = "sudo " if host.uses_sudo else "", node.data.path
         stop = f"{sudo}systemctl stop dynamo@{node.name}"
         move = f"{sudo}mv -T --backup=numbered {data} {data}.old"
-        commands.append(f"\n  ssh {'-t ' if sudo else ''}{host.login} '{stop} && {move}'")
+        command = unbroken(f"ssh {'-t ' if sudo else ''}{host.login} '{stop} && {move}'")
+        commands.append(f"\n  {command}")
     return HostRefused(
         f"{'; '.join(reasons)}. To keep that data, use `dynamo hosts start` instead. To replace it "
         f"with the backup, first run:{''.join(commands)}",

@@ -92,10 +92,11 @@ def check_not_elsewhere(host: HostState, node: NodeState, ring: RingView) -> Non
         )
 
 
-def check_settings(placement: Placement, ring: RingView | None) -> None:
-    """Reject a configuration file with settings that the running ring would reject."""
+def check_against_ring(placement: Placement, ring: RingView | None) -> None:
+    """Reject a configuration file whose host or settings conflict with the running ring."""
     files, node = placement.files, placement.node
     if ring is not None:
+        check_not_elsewhere(placement.host, node, ring)
         wanted, used = files.effective_settings, ring.fixed_settings
     elif node.is_running:
         wanted, used = files.fixed_settings, node.fixed_settings
@@ -129,7 +130,8 @@ def choose_files(placement: Placement, keys: KeyVerdicts, is_restore: bool) -> F
     # A host's own secret may be newer, because nodes update it in a rotation.
     secret = node.secret if node.ring.id and not is_restore else files.secret
     contents = {files.secret_name: secret, files.key_name: key, f"{files.name}.toml": files.config}
-    untouched = (files.secret_name,) if secret == node.secret else ()
+    is_in_place = secret == node.secret and node.secret_path == f"{STATE}/{files.secret_name}"
+    untouched = (files.secret_name,) if is_in_place else ()
     return FileChoice(contents, untouched, warning, risk)
 
 

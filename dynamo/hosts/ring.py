@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from dynamo.admin.access_keys import register_key
 from dynamo.admin.backup import BACKUP_S
 from dynamo.admin.changes import choose_contact
 from dynamo.admin.connection import AdminConnection
+from dynamo.admin.consequences import Risk
 from dynamo.admin.errors import Unhealthy
 from dynamo.admin.health.availability import predict_availability
 from dynamo.admin.health.collect import collect_basic
@@ -81,7 +82,9 @@ class Ring:
             return False
         if not secret.is_valid():
             return None
-        seeds = [*self._connection.options().seeds] if self.is_named else []
+        seeds: Sequence[str] = ()
+        with suppress(DynamoError):
+            seeds = self._connection.options().seeds if self.is_named else ()
         outcomes: list[str] = []
         for port, addresses in ((CLIENT, [*node.client_addresses, *seeds]), (PEER, node.seeds)):
             key = ClientKey(node.name, pair, *server_keys(secret.keys(), port)[:2])
@@ -112,14 +115,16 @@ class Ring:
         absent = "".join(f" ({state}: {join_words(x)})" for state, x in states.items() if x)
         return f"without {join_words(names)}{absent}, {100 * share:.3g} % of keys are unavailable"
 
-    def admit(self, files: NodeFiles) -> bool:
+    def is_admitted(self, files: NodeFiles) -> bool:
+        """Whether the ring has a node's access key. Raises Refused if it cannot admit the key."""
+        return bool(check_admission(self._connection, [(files.name, files.public_key)]))
+
+    def admit(self, files: NodeFiles, warn: Callable[[Risk], None]) -> bool:
         """Admit a node's access key. Return False if it was already admitted."""
-        pair, connection = parse_key(files.key), self._connection
-        assert pair is not None, "the file was validated"
-        if check_admission(connection, [(files.name, pair.public)]):
+        if self.is_admitted(files):
             return False
-        contact, grants = choose_contact(connection), [["node", "", ""]]
-        register_key(connection, contact, files.name, pair.public, grants, connection.accept_risk)
+        contact, grants = choose_contact(self._connection), [["node", "", ""]]
+        register_key(self._connection, contact, files.name, files.public_key, grants, warn)
         return True
 
     def back_up(self, directory: Path, progress: ProgressCallback) -> None:

@@ -10,7 +10,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -58,8 +58,11 @@ class Connection:
     def uses_sudo(self) -> bool:
         return bool(self._sudo)
 
-    def open(self, ask_password: AskPassword) -> None:
-        """Log in, and find out how to become root. Raises HostError."""
+    def open(self, passwords: Iterable[str]) -> None:
+        """Log in, and find out how to become root. Raises HostError.
+
+        `passwords` is read only as far as sudo needs one.
+        """
         result = self._finish(self._spawn("id -u"), None)
         if result.code:
             raise HostUnreachable(
@@ -67,13 +70,13 @@ class Connection:
             )
         if result.out.split()[-1:] == ["0"]:
             return
-        self._sudo = ["sudo", "-n"]
+        self._sudo = ["env", "LANGUAGE=en", "sudo", "-n"]  # the message is examined below
         result = self.attempt("true")
-        needs_password = result.code and "password" in result.err
-        if needs_password and (password := ask_password(self.login)) is not None:
+        for password in passwords if result.code and "password" in result.err else ():
             # With -k, sudo always reads the password, which thus never reaches the command.
             self._sudo, self._password = ["sudo", "-k", "-S", "-p", ""], f"{password}\n".encode()
-            result = self.attempt("true")
+            if not (result := self.attempt("true")).code:
+                break
         if result.code:
             raise HostError(
                 f"the user on {self.login} is not root, and sudo failed: {result.text.rstrip('.')}",
@@ -165,6 +168,7 @@ class Connections:
 
     def __init__(self, users: Sequence[str], ask_password: AskPassword) -> None:
         self._users, self._ask_password = users, ask_password
+        self._password: str | None = None
         self._open: dict[str, Connection] = {}
         self._attempted: list[Connection] = []
         self._directory = tempfile.mkdtemp(prefix="dynamo-ssh-")
@@ -184,13 +188,21 @@ class Connections:
             self._open[host] = self._log_in(host)
         return self._open[host]
 
+    def _passwords(self, login: str) -> Iterator[str]:
+        """Yield the password of the previous host, and then ask for one."""
+        if self._password is not None:
+            yield self._password
+        self._password = self._ask_password(login)
+        if self._password is not None:
+            yield self._password
+
     def _log_in(self, host: str) -> Connection:
         errors: list[HostError] = []
         for user in self._users:
             connection = Connection(host, user, Path(self._directory, str(len(self._attempted))))
             self._attempted.append(connection)
             try:
-                connection.open(self._ask_password)
+                connection.open(self._passwords(connection.login))
             except HostUnreachable as error:
                 if "Permission denied" not in str(error) and not errors:
                     hint = "Check its address, that it is up, and that SSH is allowed from here"

@@ -52,8 +52,11 @@ class _Starter:
         run, placement = self._run, self.placements[step.nodes[0]]
         files, node = placement.files, placement.node
         keys = plan_start.KeyVerdicts()
-        # `add` is about to admit the new key, and refuses if the node has a valid one.
-        if node.key not in (b"", files.key) and run.options.action != "add":
+        if run.options.action == "add":  # it admits the key, or refuses if another one is valid
+            keys = plan_start.KeyVerdicts(new=True)
+            if run.options.dry_run:
+                run.ring.is_admitted(files)
+        elif node.key not in (b"", files.key):
             keys = plan_start.KeyVerdicts(
                 *(run.ring.accepts_key(key, node) for key in (files.key, node.key))
             )
@@ -70,7 +73,8 @@ class _Starter:
         self._choices[files.name] = choice
 
     def _admit(self, step: Step) -> None:
-        when = "now" if self._run.ring.admit(self._files[step.nodes[0]]) else "already"
+        is_new = self._run.ring.admit(self._files[step.nodes[0]], self._run.reporter.warn)
+        when = "now" if is_new else "already"
         self._say(f"{step.nodes[0]} is {when} authorised to connect to the ring.")
 
     def _copy_files(self, step: Step) -> None:
@@ -108,19 +112,15 @@ def start(run: Run, files: Sequence[Path]) -> None:
     if is_addition or run.ring.is_named:
         named_ring = run.ring.view() if is_addition else run.ring.optional_view()
     for placement in starter.placements.values():
-        ring = (
-            named_ring if named_ring and named_ring.identity.matches(placement.files.ring) else None
-        )
-        if ring is not None:
-            plan_start.check_not_elsewhere(placement.host, placement.node, ring)
-        elif is_addition:
+        is_own = named_ring is not None and named_ring.identity.matches(placement.files.ring)
+        if is_addition and not is_own:
             raise HostRefused(
                 f"{placement.files.source} is not for the ring that would admit its access key",
                 hint="Check --url or DYNAMO_URL",
                 code="unsafe",
             )
         if "files" not in run.options.skipped:
-            plan_start.check_settings(placement, ring)
+            plan_start.check_against_ring(placement, named_ring if is_own else None)
     distinct = [placement.files for placement in starter.placements.values()]
     run.perform(
         plan_start.plan_start(distinct, is_addition, run.options.skipped), starter.handlers()
@@ -180,7 +180,7 @@ class _Restorer(_Starter):
 
     def _finish(self, step: Step) -> None:
         connection = self._run.hosts.to(step.host)
-        connection.run(f"rm -rf {changes.backup_copy(self._files[step.nodes[0]])}")
+        changes.remove_backup_copy(connection, self._files[step.nodes[0]])
         changes.finish_restore(connection, step.nodes)
 
 

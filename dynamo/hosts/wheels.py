@@ -97,7 +97,10 @@ def try_wheel(
     has_metrics = METRICS_PACKAGE in host.packages or any(x.has_metrics for x in host.nodes)
     wanted = wheel.requirement("[metrics]" if has_metrics else "")
     report = run(f"{PIP} install --dry-run --report - {source} {wanted}")
-    changes = dependency_changes(report, host.packages)
+    try:
+        changes = dependency_changes(report, host.packages)
+    except (ValueError, KeyError):
+        raise HostError(f"pip on {host.address} has printed an unknown report: {report}") from None
     if pins := " ".join(quote(f"{change.package}=={change.new}") for change in changes):
         run(f"{PIP} wheel --no-deps --wheel-dir {TRIAL}/changed {source} {pins}")
     run(f"{_install(wheel)} --target {TRIAL}/site\n{TRIAL_DYNAMO} version")

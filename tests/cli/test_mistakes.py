@@ -78,6 +78,10 @@ CHANGES_RING = {
     "secret use": [Use(f"{SECRET} [--yes]", (INSTALL,))],
     "tasks": [Use("c1 [--abort]", STUCK_JOIN)],
 }
+# These change the ring through its hosts. See `tests/system/test_host_mistakes.py`.
+CHANGES_HOSTS = {
+    f"hosts {action}" for action in ("add", "downgrade", "restart", "restore", "start", "upgrade")
+}
 ALIASES = {"aside", "cluster init"}
 # See `test_guards.py` for those that act in bulk.
 CHANGES_DATA = {
@@ -103,7 +107,7 @@ def command_names(group: click.Group) -> Iterator[str]:
 
 
 def test_every_command_is_classified():
-    classified = [*CHANGES_RING, *ALIASES, *CHANGES_DATA, *WRITES_FILES, *READS]
+    classified = [*CHANGES_RING, *CHANGES_HOSTS, *ALIASES, *CHANGES_DATA, *WRITES_FILES, *READS]
     assert sorted(command_names(cli)) == sorted(classified)
 
 
@@ -111,7 +115,7 @@ def test_every_command_is_classified():
 def test_advice_that_changes_anything_names_the_ring_from_the_environment(monkeypatch, url):
     monkeypatch.setenv("DYNAMO_URL", url)
     monkeypatch.setenv("DYNAMO_KEY", "staging.key")
-    names = {*CHANGES_RING, *CHANGES_DATA, *WRITES_FILES} - {"tasks"}
+    names = {*CHANGES_RING, *CHANGES_HOSTS, *CHANGES_DATA, *WRITES_FILES} - {"tasks"}
     with suggest.targeting(None, None):
         lines = [suggest.command(x) for x in names if not x.startswith(suggest.OFFLINE)]
         lines += [suggest.command("tasks", abort=True), suggest.from_node("dynamo tasks --resume")]

@@ -1,18 +1,29 @@
-"""The order of the steps of `dynamo-hosts.sh`, and what it refuses, without real nodes.
+"""The steps of `dynamo hosts` and `dynamo-hosts.sh` on stand-in hosts, without real nodes.
 
-The runbook tests in `tests/docs` and `tests/system/test_systemd_hosts.py` use real ones.
+`tests/hosts` tests the decisions alone. The runbook tests in `tests/docs` and `tests/system` use
+real nodes.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from dynamo.admin.errors import Unhealthy
+from dynamo.cli.change import hosts_script
 from dynamo.cli.main import main
+from dynamo.client.errors import ConnectionFailed
+from dynamo.hosts import lock, ring, rolling, starting
+from dynamo.hosts.model import Member, RingIdentity, RingView
+from dynamo.hosts.ssh import Connections
+from dynamo.server.security.keyring import new_pair, write_key
+from tests.support import json_fields
 from tests.support.pages import shell_environment
 from tests.support.stand_in_hosts import STATE, prepared_host
 from tests.support.stand_in_pip import install_pip, write_program, write_wheel
@@ -23,13 +34,9 @@ HOSTS = {"n1": "db1", "n2": "db2", "n3": "db2"}
 # Each call is logged, and fails if it begins with the text in the file `failing`.
 LOG = """#!/bin/sh
 echo "${{0##*/}} $*" >> '{folder}/calls'
-! echo "${{0##*/}} $*" | grep -qf '{folder}/failing' || exit 5
+! echo "${{0##*/}} $*" | grep -qf '{folder}/failing' || {{ echo "$* has failed"; exit 5; }}
 """
 DYNAMO = """case $1 in
-    config) cached='{folder}'/$(echo "$*" | cksum | tr -d ' ')
-        [ -e "$cached" ] || '{folder}/bin/python' -m dynamo "$@" > "$cached"; cat "$cached" ;;
-    status) cat '{folder}/status.json' ;;
-    version) printf '{{"nodes": {{"n1": "1.0", "n2": "1.0", "n3": "1.0"}}}}' ;;
     restore) echo restored; cat '{folder}/warning' 2> /dev/null || true
         mkdir "${{4%.toml}}"; cp "$2/backup.json" "${{4%.toml}}/restored.json" ;;
 esac
@@ -39,190 +46,431 @@ for word; do
     case $verb,$word in
         list-units,*@*) ls "$HOST" | sed -n 's/.*service/& loaded active running/p' ;;
         stop,*@*) rm -f "$HOST/$word.service" ;;
-        *,*@*) touch "$HOST/$word.service" ;;
+        start,*@*) touch "$HOST/$word.service"
+            touch "$HOST/var/lib/dynamo/${{word#*@}}/pid" 2> /dev/null || true ;;
     esac
 done
 """
-IGNORED = ("dynamo config", "dynamo status", "dynamo version", "systemctl list", "systemctl daemon")
+PYTHON = """#!/bin/sh
+shift 2; exec dynamo "$@"
+"""
+IGNORED = ("dynamo config", "dynamo version", "systemctl list", "systemctl daemon", "journalctl")
+
+
+class FakeRing:
+    """Logs the requests of a run, like the programs on the hosts."""
+
+    is_named = True
+
+    def __init__(self, workstation: Workstation) -> None:
+        self._workstation = workstation
+        self.id = ""
+        self.valid_keys: list[bytes] | None = None
+
+    def log(self, call: str) -> None:
+        with open(self._workstation.folder / "calls", "a") as calls:
+            print(call, file=calls)
+        if call == self._workstation.failing:
+            raise Unhealthy(f"{call} has failed")
+
+    def view(self) -> RingView:
+        if self._workstation.failing == "status":
+            raise ConnectionFailed("no node reachable", {})
+        members = {
+            name: Member(host, "1.0" if self._workstation.unit(name).exists() else None)
+            for name, host in HOSTS.items()
+        }
+        return RingView(RingIdentity(self.id), members)
+
+    optional_view = ring.Ring.optional_view
+
+    def accepts_key(self, key_file, node):
+        return None if self.valid_keys is None else key_file in self.valid_keys
+
+    def await_health(self, wait_s, progress):
+        self.log(f"health {wait_s:g}")
+
+    def quorum_loss(self, names):
+        call = f"quorum {' '.join(names)}"
+        if call == self._workstation.failing:
+            return "some keys are unavailable"
+        self.log(call)
+        return ""
+
+    def admit(self, files, warn):
+        self.log(f"admit {files.name}")
+
+    def back_up(self, directory, progress):
+        self.log("backup")
+
+    def verify(self, directory, progress):
+        self.log("verify")
+        return "intact"
+
+    def repair(self, progress):
+        self.log("repair")
+        return "in sync"
+
+    def describe_versions(self):
+        return ""
 
 
 class Workstation:
-    def __init__(self, folder: Path) -> None:
-        self.folder, self._environment = folder, shell_environment(folder / "bin", None)
+    def __init__(self, folder: Path, patch: pytest.MonkeyPatch, capsys) -> None:
+        self.folder, self._patch, self._capsys = folder, patch, capsys
+        self.ring, self.failing = FakeRing(self), ""
+        patch.setenv("PATH", shell_environment(folder / "bin", None)["PATH"])
+        patch.setattr(ring, "Ring", lambda connection: self.ring)
+        patch.setattr(rolling, "verify", self.ring.verify)
+        patch.setattr(starting, "verify", self.ring.verify)
+        patch.setattr(starting, "read_manifest", lambda part: {"run": "abc"})
+        patch.setattr(rolling, "START_CHECK_S", 0)
         for name, text in ("dynamo", DYNAMO), ("systemctl", SYSTEMCTL), ("journalctl", ""):
             write_program(
                 folder / "bin" / name, LOG.format(folder=folder) + text.format(folder=folder)
             )
         install_pip(folder, [*HOSTS.values()])
-        nodes = [{"name": name, "address": f"{host}:7001"} for name, host in HOSTS.items()]
-        (folder / "status.json").write_text(json.dumps({"nodes": nodes}))
+        for name in HOSTS:
+            write_program(self.host(name) / "opt/dynamo/bin/python", PYTHON)
         self.old, self.new = (write_wheel(folder, x, f"code of {x}") for x in ("0.9", "1.0"))
+        assert main(["config", "init", "prod", "--hosts", ",".join(HOSTS.values())]) == 0
+        self.ring.id = json.loads(Path("prod/cluster.secret").read_text())["id"]
+        for name in ("n1", "n2", "n3.part"):
+            Path("saved", name).mkdir(parents=True)
+            Path("saved", name, "backup.json").write_text(json.dumps({"run": "abc"}))
 
     def host(self, name: str) -> Path:
         return prepared_host(self.folder / "hosts", HOSTS[name])
+
+    def unit(self, name: str) -> Path:
+        """The file that exists while a node is running."""
+        return self.host(name) / f"dynamo@{name}.service"
 
     def file(self, node: str, name: str) -> Path:
         return Path(f"{self.host(node)}{STATE}", name)
 
     def start_all(self) -> None:
         for name in HOSTS:
-            self.file(name, f"{name}.toml").touch()
-            (self.host(name) / f"dynamo@{name}.service").touch()
+            for file in (f"{name}.toml", f"{name}.key", "cluster.secret"):
+                shutil.copy(Path("prod", file), self.file(name, file))
+            self.unit(name).touch()
 
-    def run(self, line: str, code: int = 0, failing: str = "") -> list[str]:
-        """Run the script, and return the calls that check or change something."""
+    def run(self, line: str, code: int = 0, failing: str = "", as_script: bool = True) -> list[str]:
+        """Run a command, and return the calls that check or change something."""
         (self.folder / "calls").write_text("")
         (self.folder / "failing").write_text(failing and f"^{failing}")
-        command = ["dynamo-hosts.sh", *line.split()]
-        done = subprocess.run(command, env=self._environment, capture_output=True, text=True)
-        assert done.returncode == code, done.stdout + done.stderr
-        self.error = done.stderr
+        self.failing = failing
+        self._capsys.readouterr()
+        with self._patch.context() as patch:
+            if as_script:
+                patch.setenv(hosts_script.VARIABLE, "1")
+            exit_code = main(["hosts", *line.split()])
+        self.output, self.error = (" ".join(x.split()) for x in self._capsys.readouterr())
+        assert exit_code == code, self.output + self.error
         calls = (self.folder / "calls").read_text().replace(f"{self.folder}/", "").splitlines()
-        return [x.partition(" -- ")[0] for x in calls if not x.startswith(IGNORED)]
+        return [call for call in calls if not call.startswith(IGNORED)]
+
+    def snapshot(self) -> dict[Path, bytes]:
+        """The contents of the hosts, except for the lock files."""
+        paths = [x for x in (self.folder / "hosts").rglob("*") if x.suffix not in (".lock", ".run")]
+        return {path: path.read_bytes() if path.is_file() else b"" for path in paths}
 
 
 @pytest.fixture
-def workstation(tmp_path, monkeypatch):
+def workstation(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    return Workstation(tmp_path)
+    return Workstation(tmp_path, monkeypatch, capsys)
 
 
 @pytest.fixture
-def configured(workstation):
-    """A workstation with the files of a ring, and a backup that only the script reads."""
-    assert main(["config", "init", "prod", "--hosts", ",".join(HOSTS.values())]) == 0
-    for name in ("n1", "n2", "n3.part"):
-        Path("saved", name).mkdir(parents=True)
-        Path("saved", name, "backup.json").write_text(json.dumps({"run": "abc"}))
+def running(workstation):
+    workstation.start_all()
     return workstation
 
 
 def restart_of(*names):
     units = " ".join(f"dynamo@{name}" for name in names)
-    check = "dynamo health " + " ".join(f"--without={name}" for name in names)
-    return [check, f"systemctl stop {units}", f"systemctl start {units}", WAIT]
+    return [
+        f"quorum {' '.join(names)}",
+        f"systemctl stop {units}",
+        f"systemctl start {units}",
+        WAIT,
+    ]
 
 
-HEALTH, WAIT, REPAIR = "dynamo health --wait 30s", "dynamo health --wait 900s", "dynamo repair"
-PREPARE = [HEALTH, "dynamo backup --fetch", "dynamo verify"]
+HEALTH, WAIT, REPAIR = "health 30", "health 900", "repair"
+PREPARE = [HEALTH, "backup", "verify"]
 FIRST, SECOND = restart_of("n1"), restart_of("n2", "n3")
 
 
-def test_the_nodes_of_a_host_are_upgraded_together_once_and_downgraded_on_request(workstation):
-    workstation.start_all()
-    assert workstation.run("restart") == [HEALTH, *FIRST, *SECOND]
-    assert workstation.run(f"upgrade {workstation.new}") == [*PREPARE, *FIRST, *SECOND]
-    assert (workstation.host("n2") / "etc/systemd/system/dynamo@.service").read_text()
-    assert workstation.run(f"upgrade {workstation.new}") == []
-    assert workstation.run(f"upgrade {workstation.old}", code=1) == []
-    downgrade = workstation.run(f"downgrade {workstation.old}")
+# --- restart, upgrade and downgrade ---------------------------------------------------------------
+
+
+@pytest.mark.heavy
+def test_the_nodes_of_a_host_are_upgraded_together_once_and_downgraded_on_request(running):
+    assert running.run("restart") == [HEALTH, *FIRST, *SECOND]
+    assert running.run(f"upgrade {running.new}") == [*PREPARE, *FIRST, *SECOND]
+    assert (running.host("n2") / "etc/systemd/system/dynamo@.service").read_text()
+    assert running.run(f"upgrade {running.new}") == []
+    assert running.run(f"upgrade {running.old}", code=1) == []
+    downgrade = running.run(f"downgrade {running.old}")
     assert downgrade == [*PREPARE, *FIRST, REPAIR, *SECOND, REPAIR]
 
 
-def test_another_build_of_the_installed_release_is_installed(workstation):
-    workstation.start_all()
-    workstation.run(f"upgrade {workstation.new} n1")
-    Path(workstation.new).write_text("compiled")
-    assert workstation.run(f"upgrade {workstation.new} n1") == [*PREPARE, *FIRST]
+@pytest.mark.heavy
+def test_another_build_of_the_installed_release_is_installed(running):
+    running.run(f"upgrade {running.new} n1")
+    Path(running.new).write_text("compiled")
+    assert running.run(f"upgrade {running.new} n1") == [*PREPARE, *FIRST]
 
 
 @pytest.mark.parametrize("failing", [*PREPARE, FIRST[0]])
-def test_a_failed_check_stops_no_node(workstation, failing):
-    workstation.start_all()
-    assert workstation.run(f"upgrade {workstation.new}", 5, failing)[-1] == failing
+def test_a_failed_check_stops_no_node_and_leaves_no_trial(running, failing):
+    before = running.snapshot()
+    assert {*running.run(f"upgrade {running.new} n1", 5, failing)} <= {*PREPARE}
+    assert running.snapshot() == before
 
 
 @pytest.mark.parametrize(
-    "line", ["upgrade {new} n2", "restart n9", "upgrade empty", "upgrade {bad}"]
+    "line", ["upgrade {new} n2", "restart n9", "upgrade empty", "upgrade {bad}", "restart n1@db2"]
 )
-def test_a_shared_installation_or_an_unusable_argument_stops_no_node(workstation, line):
-    workstation.start_all()
-    line = line.format(new=workstation.new, bad=write_wheel(workstation.folder, "1.1", ""))
-    assert {*workstation.run(line, code=1)} <= {*PREPARE}
+def test_a_shared_installation_or_an_unusable_argument_stops_no_node(running, line):
+    line = line.format(new=running.new, bad=write_wheel(running.folder, "1.1", ""))
+    assert {*running.run(line, code=1)} <= {*PREPARE}
 
 
-def test_a_rerun_starts_a_stopped_host_before_it_needs_a_healthy_ring(workstation):
-    workstation.start_all()
-    workstation.run(f"upgrade {workstation.new}", 1, "systemctl start dynamo@n2")
-    assert workstation.run("restart", code=1) == []
-    assert workstation.run(f"upgrade {workstation.new}") == SECOND[1:]
+@pytest.mark.parametrize("line", ["restart", "downgrade {old}"])
+def test_no_node_stops_if_the_last_one_would_not_start_again(running, line):
+    line, failing = line.format(old=running.old), "dynamo config check .*n3"
+    assert running.run(line, 8, failing, as_script=False) == [HEALTH]
+    assert "n3 would not start again on db2" in running.error
 
 
-def test_a_host_that_was_started_by_hand_comes_first_but_after_the_backup(workstation):
-    workstation.start_all()
-    workstation.run("restart", 1, "systemctl start dynamo@n2")
-    assert workstation.run(f"upgrade {workstation.new}", code=1) == []
-    workstation.start_all()
-    assert workstation.run(f"upgrade {workstation.new}") == [WAIT, *PREPARE[1:], *SECOND, *FIRST]
+def test_no_node_of_another_ring_is_stopped(running):
+    running.ring.id = "staging"
+    assert running.run("restart n1@db1", 8, as_script=False) == []
 
 
-def test_nodes_can_be_named_with_their_hosts_and_checks_can_be_skipped(workstation):
-    workstation.start_all()
-    line = f"upgrade --skip backup {workstation.new} n1@db1 --skip health --skip quorum"
-    assert workstation.run(line, failing="dynamo status") == FIRST[1:3]
+@pytest.mark.heavy
+def test_a_rerun_starts_a_stopped_host_before_it_needs_a_healthy_ring(running):
+    running.run(f"upgrade {running.new}", 1, "systemctl start dynamo@n2")
+    assert running.run("restart", code=1) == []
+    assert running.run(f"upgrade {running.new}") == SECOND[1:]
+
+
+@pytest.mark.heavy
+def test_a_host_that_was_started_by_hand_comes_first_but_after_the_backup(running):
+    running.run("restart", 1, "systemctl start dynamo@n2")
+    assert running.run(f"upgrade {running.new}", code=1) == []
+    running.start_all()
+    assert running.run(f"upgrade {running.new}") == [WAIT, *PREPARE[1:], *SECOND, *FIRST]
+
+
+def test_a_restart_that_the_script_of_0_9_left_unfinished_is_continued(running):
+    running.unit("n1").unlink()
+    (marker := running.host("n1") / "var/lib/dynamo-unfinished").write_text("restart\n")
+    assert running.run("restart n1") == FIRST[1:]
+    assert not marker.exists()
+
+
+def test_nodes_can_be_named_with_their_hosts_and_checks_can_be_skipped(running):
+    line = f"--skip backup upgrade {running.new} n1@db1 --skip health --skip quorum"
+    assert running.run(line, failing="status") == FIRST[1:3]
+
+
+def test_skipping_a_quorum_check_that_would_fail_is_a_risk(running):
+    assert FIRST[1] in running.run("restart n1 --skip quorum --json", failing=FIRST[0])
+    assert json.loads(running.error)["warning"] == "some keys are unavailable"
+
+
+def test_a_dry_run_makes_the_checks_and_changes_nothing(running):
+    before = running.snapshot()
+    assert running.run(f"upgrade {running.new} n1 --dry-run --json") == [HEALTH, FIRST[0]]
+    result = json.loads(running.output)
+    json_fields.check(result, "HostsRun")
+    assert {"step": "install and restart", "host": "db1", "nodes": ["n1"]} in result["steps"]
+    assert running.snapshot() == before
+
+
+def test_dependencies_that_change_are_listed(running):
+    pip = running.host("n1") / "opt/dynamo/bin/pip"
+    packages = [{"name": "dynamo-ring", "version": "1.0"}, {"name": "PyNaCl", "version": "2.0"}]
+    report = json.dumps({"install": [{"metadata": package} for package in packages]})
+    text = pip.read_text().replace('{"install": []}', report)
+    pip.write_text(text.replace("for word", 'case $* in *" wheel "*) exit ;; esac\nfor word'))
+    (running.host("n1") / "opt/dynamo/lib/python3/site-packages/PyNaCl-1.5.dist-info").mkdir(
+        parents=True
+    )
+    running.run(f"upgrade {running.new} n1 --json")
+    result = json.loads(running.output)
+    json_fields.check(result, "HostsRun")
+    change = {"host": "db1", "package": "pynacl", "installed": "1.5", "new": "2.0"}
+    assert result["dependencies"] == [change]
+
+
+def test_a_run_is_refused_while_another_has_any_member_host(running, monkeypatch):
+    monkeypatch.setattr(lock, "WAIT_S", 0)
+    with closing(Connections([""], lambda login: None)) as hosts:
+        with closing(lock.HostLock(hosts.to("db2"), "restart by ada")) as other:
+            other.acquire()
+            assert running.run("restart n1", 8, as_script=False) == []
+            assert "restart by ada" in running.error
+            running.run("start prod/n2.toml")
+        assert running.run("restart n1") == [HEALTH, *FIRST]
+
+
+def test_the_lock_of_a_run_that_sends_no_heartbeat_ends(running, monkeypatch):
+    with closing(Connections([""], lambda login: None)) as hosts:
+        with monkeypatch.context() as patch:
+            patch.setattr(lock, "EXPIRY_S", 1)
+            patch.setattr(lock, "HEARTBEAT_S", 3600)
+            lost = lock.HostLock(hosts.to("db1"), "restart by ada")
+        monkeypatch.setattr(lock, "WAIT_S", 60)
+        with closing(lost):
+            assert running.run("restart n1") == [HEALTH, *FIRST]
+
+
+# --- the script -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
-    "line", ["", "start", "stop", "restart --skip", "restart --skip all", "-x"]
+    "line", ["", "start", "stop", "restart --skip", "restart --skip all", "-x", "restore saved"]
 )
-def test_an_invalid_command_line_prints_the_usage(workstation, line):
+def test_an_invalid_command_line_is_a_usage_error(workstation, line):
     assert workstation.run(line, code=2) == []
-    assert "dynamo-hosts.sh upgrade WHEEL" in workstation.error
 
 
-def test_a_name_from_the_ring_never_becomes_a_command(workstation):
-    nodes = [{"name": "n1", "address": "db1;touch${IFS}x:7001"}]
-    Path("status.json").write_text(json.dumps({"nodes": nodes}))
-    assert workstation.run("restart", code=1) == []
-    assert "unsupported characters" in workstation.error
+def test_the_script_passes_its_arguments_and_exit_code(tmp_path):
+    environment = shell_environment(tmp_path / "bin", None)
+    command = ["dynamo-hosts.sh", "--skip", "health", "start", "--", "no such.toml"]
+    done = subprocess.run(command, env=environment, cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode, "no such.toml" in done.stderr) == (1, True)
 
 
-def test_a_node_is_added_only_to_a_healthy_ring(configured):
-    assert configured.run("add prod/n1.toml", 5, HEALTH) == [HEALTH]
-    admit, start = configured.run("add prod/n1.toml --skip health")
-    assert (admit.split()[:3], start.split()[-1]) == (["dynamo", "keys", "admit"], "dynamo@n1")
-    assert configured.file("n1", "n1.key").stat().st_mode & 0o777 == 0o600
+def test_the_script_reads_its_variables(running, monkeypatch):
+    monkeypatch.setenv("BACKUPS", "elsewhere")
+    monkeypatch.setenv("TIMEOUT", "7")
+    assert running.run(f"upgrade {running.new} n1")[-1] == "health 7"
+    assert "elsewhere/before-1.0-" in running.output
+    monkeypatch.setenv("TIMEOUT", "7m")
+    assert running.run("restart", code=1) == []
 
 
-def test_a_host_keeps_its_secret_and_the_files_that_are_replaced(configured):
+@pytest.mark.parametrize(
+    ("line", "as_script", "code"),
+    [("restart", True, 255), ("start prod/n1.toml", True, 1), ("restart", False, 1)],
+)
+def test_a_dead_host_is_named(workstation, line, as_script, code):
+    write_program(workstation.folder / "bin/ssh", "#!/bin/sh\necho timed out >&2; exit 255\n")
+    assert workstation.run(line, code, as_script=as_script) == []
+    assert "db1" in workstation.error
+
+
+# --- start and add --------------------------------------------------------------------------------
+
+
+def test_a_node_is_added_only_to_its_own_healthy_ring(workstation):
+    assert workstation.run("add prod/n1.toml", 5, HEALTH) == [HEALTH]
+    assert workstation.run("add prod/n1.toml --skip health")[:2] == [
+        "admit n1",
+        "systemctl start dynamo@n1",
+    ]
+    assert workstation.file("n1", "n1.key").stat().st_mode & 0o777 == 0o600
+    workstation.ring.id = "staging"
+    assert workstation.run("add prod/n2.toml", code=1) == []
+
+
+def test_a_host_keeps_its_secret_and_the_files_that_are_replaced(workstation):
     secret = json.loads(Path("prod/cluster.secret").read_text()) | {"secret": "00" * 32}
-    configured.file("n1", "cluster.secret").write_text(json.dumps(secret))
-    configured.file("n1", "cluster.secret").chmod(0o600)
-    configured.file("n1", "n1.key").write_text("newer")
-    configured.run("start prod/n1.toml")
-    assert json.loads(configured.file("n1", "cluster.secret").read_text()) == secret
-    assert configured.file("n1", "n1.key.~1~").read_text() == "newer"
+    workstation.file("n1", "cluster.secret").write_text(json.dumps(secret))
+    workstation.file("n1", "n1.key").write_text("newer")
+    workstation.run("start prod/n1.toml")
+    assert json.loads(workstation.file("n1", "cluster.secret").read_text()) == secret
+    assert workstation.file("n1", "n1.key.~1~").read_text() == "newer"
+
+
+def test_a_host_keeps_its_access_key_if_the_ring_rejects_the_other(running):
+    (key := running.file("n1", "n1.key")).unlink()
+    write_key(key, "n1", new_pair())
+    running.ring.valid_keys = [valid := key.read_bytes()]
+    running.run("start prod/n1.toml")
+    assert key.read_bytes() == valid
+
+
+def test_no_file_is_replaced_if_any_host_rejects_the_new_ones(running):
+    before = running.snapshot()
+    for name in ("n1", "n2"):
+        Path(f"prod/{name}.toml").write_text(Path(f"prod/{name}.toml").read_text() + "# edited\n")
+    assert running.run("start prod/n1.toml prod/n2.toml", 1, "dynamo config check n2") == []
+    assert running.snapshot() == before
+    running.run("start prod/n1.toml prod/n3.toml --json")
+    assert json.loads(running.output)["needs_restart"] == ["n1"]
+
+
+def test_a_failed_first_start_removes_only_what_it_has_created(workstation):
+    workstation.run("start prod/n2.toml")
+    before = workstation.snapshot()
+    calls = workstation.run("start prod/n3.toml", 1, "systemctl start")
+    assert calls == ["systemctl start dynamo@n3", "systemctl stop dynamo@n3"]
+    assert workstation.snapshot() == before
+
+
+def test_a_node_that_responds_is_not_started_on_another_host(running):
+    file = Path("prod/n1.toml")
+    file.write_text(file.read_text().replace('"db1:', '"db4:'))
+    assert running.run("start prod/n1.toml", code=1) == []
+    assert "duplicate" in running.error
 
 
 @pytest.mark.parametrize("line", ["start prod/n1.toml prod/n2.toml", "restore saved prod"])
-def test_nothing_changes_if_any_host_belongs_to_another_ring(configured, line):
-    configured.file("n2", "cluster.secret").write_text('{"id": "other"}')
-    assert {*configured.run(line, code=1)} <= {"dynamo verify saved"}
-    assert os.listdir(configured.file("n1", "")) == []
+def test_nothing_changes_if_any_host_belongs_to_another_ring(workstation, line):
+    workstation.file("n2", "cluster.secret").write_text('{"id": "other"}')
+    assert {*workstation.run(line, code=1)} <= {"verify"}
+    assert os.listdir(workstation.file("n1", "")) == []
 
 
-def test_a_missing_disk_is_not_replaced_by_a_directory(configured, tmp_path):
+def test_a_missing_disk_is_not_replaced_by_a_directory(workstation, tmp_path):
     file = Path("prod/n1.toml")
     file.write_text(file.read_text().replace('dir = "n1"', f'dir = "{tmp_path}/disk/n1"'))
-    assert configured.run("start prod/n1.toml", code=1) == []
+    assert workstation.run("start prod/n1.toml", code=1) == []
     assert not (tmp_path / "disk").exists()
 
 
-def test_no_node_starts_until_all_are_restored_without_a_warning(configured):
-    def verbs(*arguments):
-        calls = [call.split() for call in configured.run("restore saved prod", *arguments)]
-        return [f"{x[1]} {Path(x[-1]).name}" for x in calls if x[1] in ("restore", "enable")]
+def test_a_path_in_a_file_never_becomes_a_command(workstation):
+    file = Path("prod/n1.toml")
+    file.write_text(file.read_text().replace('dir = "n1"', 'dir = "n1; true"'))
+    assert workstation.run("start prod/n1.toml", code=1) == []
+    assert "unsupported characters" in workstation.error
 
-    assert verbs(1, "dynamo verify") == []
-    assert verbs(1, "dynamo restore .*n2") == ["restore n1.toml", "restore n2.toml"]
+
+# --- restore --------------------------------------------------------------------------------------
+
+
+def restore(workstation, *arguments):
+    calls = [call.split() for call in workstation.run("restore saved prod", *arguments)]
+    return [f"{x[1]} {Path(x[-1]).name}" for x in calls if x[1:2] in (["restore"], ["start"])]
+
+
+@pytest.mark.heavy
+def test_no_node_starts_until_all_are_restored_without_a_warning(workstation):
+    assert restore(workstation, 1, "verify") == []
+    assert restore(workstation, 1, "dynamo restore .*n2") == ["restore n1.toml", "restore n2.toml"]
     Path("warning").write_text("WARNING: the key is unknown")
-    assert verbs(1) == ["restore n2.toml"]
-    assert verbs() == ["enable dynamo@n1", "enable dynamo@n2"]
-    assert not [*configured.file("n2", "").glob("*.tmp")]
+    assert restore(workstation, 1) == ["restore n2.toml"]
+    assert restore(workstation) == ["start dynamo@n1", "start dynamo@n2"]
+    assert not [*workstation.file("n2", "").glob("*.tmp")]
 
 
-def test_no_node_is_restored_if_any_has_data(configured):
-    configured.file("n2", "n2").mkdir()
-    configured.file("n2", "n2/table").touch()
-    assert not [call for call in configured.run("restore saved prod", 1) if " restore " in call]
-    assert "n2 has data on db2" in configured.error
+@pytest.mark.heavy
+def test_a_restore_is_continued_until_it_has_finished_and_then_refused(workstation):
+    restore(workstation, 1, "systemctl start dynamo@n2")
+    assert restore(workstation) == ["start dynamo@n1", "start dynamo@n2"]
+    assert restore(workstation, 1) == []
+    assert "n2 has run on db2 since it was restored" in workstation.error
+
+
+def test_no_node_is_restored_if_any_has_data(workstation):
+    workstation.file("n2", "n2").mkdir()
+    workstation.file("n2", "n2/table").touch()
+    assert restore(workstation, 1) == []
+    assert "n2 has data on db2" in workstation.error

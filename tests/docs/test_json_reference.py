@@ -31,6 +31,7 @@ pytestmark = pytest.mark.thorough
 # Objects and fields that `test_real_output_matches_the_reference` does not see, with the reason.
 NOT_SEEN = {
     r"Demo\w*\..*": "tests/demo/test_demo.py checks them",
+    r"(Hosts\w+|DependencyChange)\..*": "tests/deploy/test_hosts_script.py checks them",
     r"(CorruptKey|UnreadableRange|StoredKey)\..*": "they need a corrupt disk",
     r"Loss\.estimate": "it needs a corrupt disk",
     r"Duplicate\..*": "they need a duplicate process",
@@ -324,7 +325,8 @@ def test_real_output_matches_the_reference(
         change_while_a_node_is_down(run)
     use_without_a_ring(run)
 
-    assert {*json_commands()} - {path for path, _ in session.results} == {"demo"}
+    not_run = {*json_commands()} - {path for path, _ in session.results}
+    assert {path.split()[0] for path in not_run} == {"demo", "hosts"}
     documented = {
         f"{name}.{key}" for name, each in json_fields.objects().items() for key in each.fields
     }

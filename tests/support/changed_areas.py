@@ -28,6 +28,7 @@ HEAVY_ELSEWHERE = {
     "dynamo/datafiles/": "bulk",
     "dynamo/deploy/": "docs system",
     "dynamo/gateway/": "shared_keys",
+    "dynamo/hosts/": "deploy docs system",
     "dynamo/net/": "deploy server system",
     "dynamo/osutil/": "embedded server storage system",
     "dynamo/server/": "backups embedded nemesis system",

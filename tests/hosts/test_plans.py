@@ -1,0 +1,246 @@
+"""The decisions of `dynamo hosts`, without any host."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from dynamo.hosts import plan_restore, plan_rolling, plan_start
+from dynamo.hosts.model import (
+    DataDirectory,
+    HostRefused,
+    HostState,
+    Kind,
+    Member,
+    NodeFiles,
+    NodeState,
+    Placement,
+    RingIdentity,
+    RingView,
+)
+from dynamo.hosts.plan_restore import BackupPart
+from dynamo.hosts.plan_rolling import Goal
+from dynamo.hosts.plan_start import KeyVerdicts
+from dynamo.hosts.releases import release_order
+from dynamo.hosts.wheels import trial_failure
+
+PRODUCTION, STAGING = RingIdentity("prod", b"p"), RingIdentity("staging", b"s")
+NAMES = ("n1", "n2", "n3")
+RING = RingView(PRODUCTION, {x: Member(f"host-{x}", "1.0") for x in NAMES}, {"partitions": 8})
+UPGRADE = Goal("upgrade", release="1.0", checksum="new")
+
+
+def node(name="n1", **changes):
+    data = DataDirectory(f"/var/lib/dynamo/{name}")
+    return replace(NodeState(name, data, "active", has_config=True, ring=PRODUCTION), **changes)
+
+
+def host(state=None, **changes):
+    state = state or node()
+    running = (state.name,) if state.is_running else ()
+    return replace(HostState(f"host-{state.name}", (state,), running), **changes)
+
+
+def placement(state, **changes):
+    name, data_dir = state.name, state.data.path
+    files = NodeFiles(
+        *(f"prod/{name}.toml", name, f"host-{name}", data_dir, b"config"),
+        *(f"{name}.key", b"own key", "cluster.secret", b"own secret", PRODUCTION),
+    )
+    return Placement(replace(files, **changes), host(state))
+
+
+def test_releases_are_ordered_as_pip_orders_them():
+    versions = "0.9.dev1 0.9a1.dev1 0.9a1 0.9b2 0.9.0rc1 0.9rc10 0.9.0 0.9.post1.dev1 0.9.post1 "
+    versions += "0.9.1 0.10 1!0.1"
+    keys = [*map(release_order, versions.split())]
+    assert keys == sorted({*keys})
+    assert release_order("1.0.0+compiled") == release_order("1")
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        ("[Errno 28] No space left on device", "too little disk space"),
+        ("No matching distribution found for rich", "cannot obtain a dependency"),
+        ("not a supported wheel on this platform", "the wheel does not work"),
+    ],
+)
+def test_a_failed_trial_names_its_cause(output, cause):
+    assert cause in str(trial_failure("db1", output))
+
+
+# --- restart, upgrade and downgrade ---------------------------------------------------------------
+
+
+def test_a_release_is_an_upgrade_of_its_candidate_but_not_the_reverse():
+    candidate = host(packages={"dynamo-ring": "1.0rc1"})
+    assert plan_rolling.host_progress(candidate, UPGRADE, RING) == "pending"
+    released = host(packages={"dynamo-ring": "1.0"})
+    with pytest.raises(HostRefused, match="newer release"):
+        plan_rolling.host_progress(released, UPGRADE._replace(release="1.0rc1"), RING)
+
+
+def test_a_host_is_done_only_if_its_nodes_run_the_wheel():
+    installed = host(wheel_checksum="new")
+    assert plan_rolling.host_progress(installed, UPGRADE, RING) == "done"
+    assert plan_rolling.host_progress(host(), UPGRADE, RING) == "pending"
+    outdated = replace(RING, members={"n1": Member("host-n1", "0.9")})
+    assert plan_rolling.host_progress(installed, UPGRADE, outdated) == "pending"
+
+
+def test_every_host_is_checked_and_the_ring_is_backed_up_before_the_first_stop():
+    steps = plan_rolling.plan_rolling([host(node(x)) for x in NAMES], UPGRADE, RING).steps
+    kinds = [step.kind for step in steps]
+    before = kinds[: kinds.index(Kind.INSTALL)]
+    assert before.count(Kind.TRY_WHEEL) == before.count(Kind.CHECK_FILES) == 3
+    assert before[-2:] == [Kind.BACK_UP, Kind.CHECK_QUORUM]
+
+
+def test_all_stopped_hosts_start_before_any_step_needs_a_healthy_ring():
+    stopped = [host(node(x, unit="inactive"), unfinished="upgrade") for x in ("n2", "n3")]
+    ring = replace(RING, members={"n1": RING.members["n1"]})
+    steps = plan_rolling.plan_rolling([host(), *stopped], UPGRADE, ring).steps
+    needs_ring = (Kind.CHECK_HEALTH, Kind.AWAIT_HEALTH, Kind.BACK_UP)
+    first = next(at for at, step in enumerate(steps) if step.kind in needs_ring)
+    assert [x.nodes for x in steps[:first] if x.kind == Kind.INSTALL] == [("n2",), ("n3",)]
+
+
+@pytest.mark.parametrize(
+    "state",
+    [node(ring=STAGING), node(has_config=False), node(unit="inactive"), node("n9", ring=STAGING)],
+)
+def test_a_node_of_another_ring_or_on_the_wrong_host_is_refused(state):
+    with pytest.raises(HostRefused):
+        plan_rolling.plan_rolling([host(state)], Goal("restart"), RING)
+
+
+def test_an_access_key_without_a_ring_id_identifies_the_ring_by_its_tag():
+    ring = replace(RING, identity=RingIdentity("", b"p"))
+    assert plan_rolling.plan_rolling([host()], Goal("restart"), ring).steps
+    with pytest.raises(HostRefused):
+        plan_rolling.check_membership(host(node(ring=STAGING)), ring)
+
+
+@pytest.mark.parametrize(
+    ("state", "reported", "errors"),
+    [(node(), "no access", {}), (node(), "", {"n1": "typo"}), (node(ring=RingIdentity()), "", {})],
+)
+def test_a_node_that_would_not_start_is_refused(state, reported, errors):
+    ring = replace(RING, members={"n1": Member("host-n1", "1.0", reported)})
+    with pytest.raises(HostRefused, match="would not start again"):
+        plan_rolling.check_startable(host(state), ring, errors)
+
+
+def test_two_runs_lock_a_common_host_but_not_that_of_a_dead_node():
+    ring = replace(RING, members={**RING.members, "n3": Member("host-n3")})
+    for name in ("n1", "n2"):
+        selected = plan_rolling.select_hosts([name], ring)
+        assert plan_rolling.hosts_to_lock(selected, ring) == ["host-n1", "host-n2"]
+
+
+@pytest.mark.parametrize("address", ["db1;true", "-oBatchMode", "", "db1\n"])
+def test_a_name_from_the_ring_never_becomes_a_command(address):
+    with pytest.raises(HostRefused, match="unsupported characters"):
+        plan_rolling.select_hosts([], replace(RING, members={"n1": Member(address)}))
+
+
+# --- start ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("keys", "installed", "is_risk"),
+    [
+        (KeyVerdicts(new=False, current=True), b"host key", False),
+        (KeyVerdicts(new=False, current=None), b"host key", False),
+        (KeyVerdicts(new=True, current=True), b"own key", False),
+        (KeyVerdicts(new=False, current=False), b"own key", False),
+        (KeyVerdicts(), b"own key", True),
+    ],
+)
+def test_a_key_that_may_work_is_never_replaced_by_a_rejected_one(keys, installed, is_risk):
+    choice = plan_start.choose_files(placement(node(key=b"host key")), keys, is_restore=False)
+    assert (choice.contents["n1.key"], bool(choice.risk)) == (installed, is_risk)
+
+
+@pytest.mark.parametrize(("is_restore", "secret"), [(False, b"rotated"), (True, b"own secret")])
+def test_only_a_restore_replaces_the_secret(is_restore, secret):
+    choice = plan_start.choose_files(placement(node(secret=b"rotated")), KeyVerdicts(), is_restore)
+    assert choice.contents["cluster.secret"] == secret
+
+
+def test_a_setting_that_the_ring_would_reject_is_refused_but_can_be_corrected():
+    good, bad = {"partitions": 8}, {"partitions": 16}
+    edited = placement(node(fixed_settings=good), fixed_settings=bad, effective_settings=bad)
+    for ring in (RING, None):
+        with pytest.raises(HostRefused, match=r"cluster\.partitions"):
+            plan_start.check_against_ring(edited, ring)
+    corrected = placement(node(fixed_settings=bad), fixed_settings=good, effective_settings=good)
+    plan_start.check_against_ring(corrected, RING)
+
+
+# --- restore --------------------------------------------------------------------------------------
+
+PARTS = dict.fromkeys(NAMES, BackupPart("run", "checksum"))
+RESTORED = {"has_data": True, "restored_run": "run"}
+STATES = {
+    "empty": ("inactive", {}),
+    "restored": ("inactive", RESTORED),
+    "running": ("active", RESTORED | {"has_run": True}),
+    "stopped": ("inactive", RESTORED | {"has_run": True}),
+    "other": ("inactive", {"has_data": True, "restored_run": "earlier"}),
+    "unrestored": ("active", {}),
+}
+
+
+def restore_plan(states, record=""):
+    nodes = [
+        node(name, unit=STATES[x][0], data=DataDirectory(name, **STATES[x][1]), restoring=record)
+        for name, x in zip(NAMES, states.split(), strict=True)
+    ]
+    return plan_restore.plan_restore([*map(placement, nodes)], PARTS)
+
+
+@pytest.mark.parametrize(
+    ("states", "record", "restored"),
+    [
+        ("empty empty empty", "", "n1 n2 n3"),
+        ("restored empty empty", "", "n2 n3"),
+        ("running restored restored", "", ""),  # the script of 0.9.0 leaves no record
+        ("running stopped restored", "checksum", ""),
+        ("running empty empty", "checksum", "n2 n3"),  # the first host has rebooted
+        ("running running running", "checksum", ""),
+    ],
+)
+def test_an_unfinished_restore_is_continued(states, record, restored):
+    steps = restore_plan(states, record).steps
+    assert [x.nodes[0] for x in steps if x.kind == Kind.RESTORE] == restored.split()
+    kinds = [step.kind for step in steps]
+    assert kinds[-6:] == [Kind.START] * 3 + [Kind.FINISH] * 3
+
+
+@pytest.mark.parametrize(
+    ("states", "record"),
+    [
+        ("stopped stopped stopped", ""),
+        ("running running running", ""),
+        ("stopped stopped empty", ""),
+        ("running restored empty", ""),
+        ("stopped stopped stopped", "checksum"),
+        ("running running running", "of another backup"),
+        ("restored restored other", "checksum"),
+        ("empty empty unrestored", ""),
+    ],
+)
+def test_a_restore_that_would_not_leave_the_backup_on_every_node_is_refused(states, record):
+    with pytest.raises(HostRefused, match="mv -T"):
+        restore_plan(states, record)
+
+
+def test_a_backup_without_a_run_is_identified_by_the_record_alone():
+    part = BackupPart("", "checksum")
+    state = node(unit="inactive", data=DataDirectory("n1", has_data=True, restored_run=""))
+    assert plan_restore.data_state(state, part) == plan_restore.OTHER_DATA
+    recorded = replace(state, restoring="checksum")
+    assert plan_restore.data_state(recorded, part) == plan_restore.RESTORED

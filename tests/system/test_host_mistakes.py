@@ -1,0 +1,68 @@
+"""No single mistake with `dynamo hosts` costs the ring. The nodes are real, on stand-in hosts."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.docs.test_disaster_recovery import FIRST, Deployment
+from tests.docs.test_disaster_recovery import ring as ring
+
+pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(900)]
+
+
+def process_ids(ring: Deployment) -> set[str]:
+    return {unit.read_text() for unit in ring.folder.glob("hosts/*/*.unit")}
+
+
+def test_mistakes_stop_no_node_and_replace_no_working_file(ring: Deployment) -> None:
+    ring.create()
+    ring.run("dynamo backup saved --fetch; cp -a prod good")
+    processes = process_ids(ring)
+    ring.run("dynamo hosts start prod/*.toml")
+    ring.run("dynamo hosts add prod/n2.toml")
+    for arguments, code in {
+        "restart --url ''": 2,
+        "restart ''": 8,
+        "restart n1@10.0.0.2": 8,
+        "start ''": 2,
+        "upgrade ''": 2,
+        "restore saved ''": 2,
+        "restore saved prod": 8,
+        "restore missing prod": 8,
+    }.items():
+        ring.run(f"dynamo hosts {arguments}", code)
+
+    for edit in ('s/^name = "dynamo"/name = "other"/', r"/^\[cluster\]/a w = 3"):
+        ring.run(f"sed -i '{edit}' prod/n2.toml")
+        assert "would reject n2" in ring.run("dynamo hosts start prod/n2.toml", code=8)
+        ring.run("env -u DYNAMO_URL dynamo hosts start prod/n2.toml", code=8)
+        ring.run("cp good/n2.toml prod")
+    ring.run("sed -i 's/^data_dir.*/data_dir = \"other\"/' prod/n2.toml")
+    ring.run("dynamo hosts start prod/n2.toml")
+    assert "n2 would not start again" in ring.run("dynamo hosts restart", code=8)
+    ring.run("cp good/n2.toml prod; dynamo hosts start prod/n2.toml")
+    ring.run("dynamo hosts restart n2 --dry-run")
+
+    ring.kill("n3")
+    ring.await_down("n3")
+    ring.run("dynamo hosts restart n2 --skip health", code=5)
+    assert process_ids(ring) == processes
+    ring.run("dynamo hosts start prod/n3.toml")
+    ring.await_health()
+    ring.verify(*FIRST)
+
+
+def test_an_outdated_directory_does_not_reinstall_a_revoked_key(ring: Deployment) -> None:
+    ring.create()
+    ring.run("dynamo config init --join prod/n1.toml --members n3; mv prod/n3.key revoked.key")
+    ring.run("dynamo keys rotate n3 --out prod/n3.key")
+    ring.run("dynamo hosts start prod/n3.toml && dynamo hosts restart n3")
+    ring.run("dynamo keys revoke n3 --old; mv prod/n3.key valid.key; cp revoked.key prod/n3.key")
+    ring.kill("n3")
+    printed = ring.run("env -u DYNAMO_URL -u DYNAMO_KEY dynamo hosts start prod/n3.toml --json")
+    assert "rejects" in json.loads(printed.splitlines()[0])["warning"]
+    assert (ring.home("n3") / "n3.key").read_text() == (ring.folder / "valid.key").read_text()
+    ring.await_health()
+    ring.verify(*FIRST)
