@@ -28,7 +28,7 @@ from dynamo.backups.sets import verify_backup
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.hosts.model import HostError, Member, NodeFiles, NodeState, RingIdentity, RingView
-from dynamo.hosts.node_files import parse_key, parse_secret
+from dynamo.hosts.node_files import FIXED, parse_key, parse_secret
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
 from dynamo.server.config import ConfigError, parse_address
@@ -59,7 +59,7 @@ class Ring:
             members[name] = Member(address.host, survey.version(name), problem)
         fixed: dict[str, object] = {"name": survey.ring.cluster}
         for reply in survey.replies.values():
-            fixed |= {name: x for name, x in reply.get("settings", {}).items() if name != "n"}
+            fixed |= {name: x for name, x in reply.get("settings", {}).items() if name in FIXED}
             if "first_site" in reply:
                 fixed["first_site"] = reply["first_site"]
         ring_id = transport.key.ring if transport.key else ""

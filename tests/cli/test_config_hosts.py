@@ -55,11 +55,7 @@ def test_a_node_on_this_machine_is_started_by_hand(capsys):
     assert start.startswith("dynamo node start -c local/dynamo.toml")
 
 
-def test_the_files_of_moved_members_come_with_the_command_that_restores_them(
-    tmp_path, monkeypatch, capsys
-):
-    monkeypatch.chdir(tmp_path)
-    assert main(["config", "init", "prod", "--hosts", "10.0.0.1,10.0.0.2"]) == 0
-    moved = ["--members", "n1,n2", "--hosts", "10.0.0.4,10.0.0.5"]
+def test_the_files_of_moved_members_come_with_the_command_that_restores_them(capsys):
+    moved = ["--members", "n1,n2,n3", "--hosts", "10.0.0.4,10.0.0.5,10.0.0.6"]
     assert main(["config", "init", "--join", "prod/n1.toml", *moved]) == 0
     assert "dynamo hosts restore BACKUP prod" in capsys.readouterr().out
