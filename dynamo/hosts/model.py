@@ -149,7 +149,7 @@ class NodeFiles:
     ring: RingIdentity
     public_key: str = ""
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as written in the file
-    effective_settings: Mapping[str, object] = field(default_factory=dict)  # as nodes compare them
+    effective_settings: Mapping[str, object] = field(default_factory=dict)  # with the environment
 
 
 class Placement(NamedTuple):

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from dynamo.core.cluster import fixed_settings
 from dynamo.hosts.model import STATE, HostRefused, NodeFiles, RingIdentity, check_plain
 from dynamo.net.key_files import KeyPair
 from dynamo.osutil.textfile import decode_text, read_text
@@ -102,7 +101,7 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
     config = _DIRECTORY_OF_SECRET.sub(r"\1", text).encode()
     data_dir = ConfigText(config).path("node", "data_dir", settings.name)
     check_plain(settings.name, settings.client.host, key.name, secret.name, data_dir)
-    effective = {"name": settings.cluster.name, "first_site": settings.config.first_site}
+    effective = {name: getattr(settings.config, name) for name in ("partitions", "r", "w")}
     return NodeFiles(
         source=str(file),
         name=settings.name,
@@ -116,5 +115,5 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
         ring=RingIdentity(settings.ring_secret.id, settings.cluster.tag),
         public_key=settings.key.public,
         fixed_settings=ConfigText(config).fixed_settings,
-        effective_settings=effective | fixed_settings.effective(settings.config),
+        effective_settings=effective | {"name": settings.cluster.name},
     )

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from dynamo.admin.consequences import Risk
 from dynamo.client.formatting import join_words
+from dynamo.core.quorum.levels import quorum
 from dynamo.hosts.model import (
     STATE,
     HostRefused,
@@ -97,18 +98,27 @@ def check_against_ring(placement: Placement, ring: RingView | None) -> None:
     files, node = placement.files, placement.node
     if ring is not None:
         check_not_elsewhere(placement.host, node, ring)
-        wanted, used = files.effective_settings, ring.fixed_settings
+        wanted, used = _as_in_ring(files.effective_settings, ring), ring.fixed_settings
     elif node.is_running:
         wanted, used = files.fixed_settings, node.fixed_settings
     else:
         return
-    changed = [f"cluster.{name}" for name, value in used.items() if wanted[name] != value]
+    changed = [
+        f"cluster.{name}" for name, value in used.items() if wanted.get(name, value) != value
+    ]
     if changed and node.has_config:
         raise HostRefused(
             f"{files.source} changes {join_words(changed)}, so the ring would reject {files.name}",
             hint=f"Correct the file. {SKIP_FILES}",
             code="unsafe",
         )
+
+
+def _as_in_ring(settings: Mapping[str, object], ring: RingView) -> dict[str, object]:
+    """Resolve the default quorums, which depend on the ring's `n` and not on that of the file."""
+    n, defaults = ring.fixed_settings.get("n"), [x for x in ("r", "w") if settings.get(x) == 0]
+    explicit = {name: value for name, value in settings.items() if name not in defaults}
+    return explicit | (dict.fromkeys(defaults, quorum(n)) if isinstance(n, int) else {})
 
 
 def choose_files(placement: Placement, keys: KeyVerdicts, is_restore: bool) -> FileChoice:

@@ -21,14 +21,14 @@ from dynamo.admin.health.report import await_health
 from dynamo.admin.key_changes import check_admission
 from dynamo.admin.progress import ProgressCallback
 from dynamo.admin.repair import REPAIR_S, run_repair, select_partitions
-from dynamo.admin.survey import collect_survey, describe_versions
+from dynamo.admin.survey import Survey, collect_survey, describe_versions
 from dynamo.admin.transport import ACCEPTED, UNKNOWN_KEY, AdminTransport
 from dynamo.backups.fetch import fetch_backups
 from dynamo.backups.sets import verify_backup
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
 from dynamo.hosts.model import HostError, Member, NodeFiles, NodeState, RingIdentity, RingView
-from dynamo.hosts.node_files import FIXED, parse_key, parse_secret
+from dynamo.hosts.node_files import parse_key, parse_secret
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
 from dynamo.server.config import ConfigError, parse_address
@@ -57,14 +57,9 @@ class Ring:
                 survey.replies[name].get("start_problem", "") if name in survey.replies else ""
             )
             members[name] = Member(address.host, survey.version(name), problem)
-        fixed: dict[str, object] = {"name": survey.ring.cluster}
-        for reply in survey.replies.values():
-            fixed |= {name: x for name, x in reply.get("settings", {}).items() if name in FIXED}
-            if "first_site" in reply:
-                fixed["first_site"] = reply["first_site"]
         ring_id = transport.key.ring if transport.key else ""
         tag = transport.pin.tag if transport.pin else b""
-        return RingView(RingIdentity(ring_id, tag), members, fixed)
+        return RingView(RingIdentity(ring_id, tag), members, _fixed_settings(survey))
 
     def optional_view(self) -> RingView | None:
         """Return None if the ring cannot be queried."""
@@ -153,6 +148,17 @@ class Ring:
             survey = collect_survey(self._connection)
             return f"Ring {survey.ring.cluster}: {describe_versions(survey)}."
         return ""
+
+
+def _fixed_settings(survey: Survey) -> dict[str, object]:
+    """Return the settings that a node must share, unless the responding nodes differ in them."""
+    settings: dict[str, object] = {"name": survey.ring.cluster}
+    settings["partitions"] = survey.ring.partitions
+    for name in ("n", "r", "w"):
+        values = {reply.get("settings", {}).get(name) for reply in survey.replies.values()} - {None}
+        if len(values) == 1:
+            settings[name] = values.pop()
+    return settings
 
 
 def _parse(addresses: Iterable[str]) -> dict[str, Address]:

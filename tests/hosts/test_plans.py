@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
@@ -178,6 +179,13 @@ def test_a_setting_that_the_ring_would_reject_is_refused_but_can_be_corrected():
             plan_start.check_against_ring(edited, ring)
     corrected = placement(node(fixed_settings=bad), fixed_settings=good, effective_settings=good)
     plan_start.check_against_ring(corrected, RING)
+
+
+@pytest.mark.parametrize(("r", "is_accepted"), [(0, True), (3, True), (2, False)])
+def test_a_default_quorum_is_that_of_the_ring(r, is_accepted):
+    ring = replace(RING, fixed_settings={"n": 5, "r": 3})
+    with nullcontext() if is_accepted else pytest.raises(HostRefused):
+        plan_start.check_against_ring(placement(node(), effective_settings={"r": r}), ring)
 
 
 # --- restore --------------------------------------------------------------------------------------
