@@ -34,7 +34,8 @@ PYTHONPATH=$(cat "$PYTHONPATH/code")
 [ "$3" = version ] || exec '{sys.executable}' -P "$@"
 """
 DYNAMO = """#!/bin/sh
-PYTHONPATH=$(cat "${{HOST:-{folder}}}/installed" 2> /dev/null || echo '{previous}')
+initial=${{HOST:+'{previous}'}}
+PYTHONPATH=$(cat "${{HOST:-{folder}}}/installed" 2> /dev/null || echo "$initial")
 PYTHONPATH=$PYTHONPATH exec '{python}' -P -m dynamo "$@"
 """
 
@@ -54,7 +55,7 @@ def install_pip(folder: Path, addresses: list[str]) -> None:
 
 
 def start_with_release(folder: Path, code: Path) -> None:
-    """Make each machine run this code until it installs a wheel."""
+    """Make each host run this code until it installs a wheel. The workstation has this checkout."""
     text = DYNAMO.format(folder=folder, previous=code, python=sys.executable)
     write_program(folder / "bin/dynamo", text)
 

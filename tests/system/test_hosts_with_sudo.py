@@ -1,17 +1,16 @@
-"""Every action of `dynamo hosts` on real systemd and SSH, as a user with sudo.
-
-Root cannot log in. Each action is interrupted once, and an application writes while the ring is up.
-"""
+"""`dynamo hosts` on real systemd and SSH, as a user with sudo."""
 
 from __future__ import annotations
 
 import json
 import re
+import shlex
 import subprocess
 import sys
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.debian_hosts import debian_hosts as debian_hosts
 from tests.support.pages import THREE_HOSTS
 from tests.support.upgrade_runbook import CURRENT, PREVIOUS
@@ -22,6 +21,21 @@ pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
 
 START = "dynamo hosts start prod/n1.toml prod/n2.toml prod/n3.toml"
 ACCEPTED, REJECTED = "rich==13.9.4", "mmh3==4.1.0"  # by the wheel
+WITH_SHELL_SCRIPT = "43e47f6c"  # 0.9.0
+# Runs a command on a terminal, and types the password when it is asked for.
+TYPIST = """
+import os, pty, sys
+pid, terminal = pty.fork()
+if not pid:
+    os.execvp(sys.argv[1], sys.argv[1:])
+try:
+    while text := os.read(terminal, 1000).decode():
+        print(text, end="")
+        if "Password for sudo" in text:
+            os.write(terminal, b"sesame" + os.linesep.encode())
+finally:
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+"""
 SMALL_OPT = """mkdir /kept; mount --bind /opt/dynamo /kept; mount -t tmpfs -o size=4m tmpfs /opt
 mkdir /opt/dynamo; mount --bind /kept /opt/dynamo"""
 
@@ -109,6 +123,7 @@ def restore(operator: Operator) -> None:
 
 
 def test_every_action_continues_after_an_interruption_and_loses_nothing(operator: Operator) -> None:
+    """Root cannot log in, and an application writes while the ring is up."""
     deploy(operator)
     with operator.writing():
         upgrade_and_downgrade(operator)
@@ -119,3 +134,77 @@ def test_every_action_continues_after_an_interruption_and_loses_nothing(operator
     operator.verify()
     for number in operator.members:
         assert operator.hosts.run(number, "ls /home/ops; ls -A /run | grep files || true") == ""
+
+
+def use_earlier_script(operator: Operator) -> None:
+    """Deploy nodes with SQLite, on hosts that have the release of the shell script."""
+    source, wheels = operator.folder / "earlier-source", operator.folder / "earlier"
+    source.mkdir()
+    packed = subprocess.check_output(["git", "-C", ROOT, "archive", WITH_SHELL_SCRIPT])
+    subprocess.run(["tar", "-xC", source], input=packed, check=True)
+    build = [sys.executable, "-m", "pip", "-q", "wheel", "--no-deps", "-w", wheels, source]
+    subprocess.run(build, check=True)
+    operator.install(WORKSTATION, CURRENT)
+    operator.members = (1, 2, 3)
+    for number in operator.members:
+        operator.new_host(number, CURRENT)
+        reinstall = f"/opt/dynamo/bin/pip install -q --no-deps --force-reinstall {wheels}/*.whl"
+        operator.hosts.run(number, reinstall)
+    operator.run(f"cp {source}/dynamo/deploy/dynamo-hosts.sh earlier.sh")
+    operator.run("dynamo config init prod --engine sqlite --hosts 10.0.0.1,10.0.0.2,10.0.0.3")
+    operator.run("./earlier.sh start prod/n?.toml")
+    operator.type_in(text_of(THREE_HOSTS, "4. Connect an application"))
+    operator.write()
+
+
+def continue_the_earlier_script(operator: Operator) -> None:
+    operator.run("dynamo backup saved --fetch")
+    for number in operator.members:
+        operator.hosts.run(number, f"systemctl stop dynamo@n{number}; rm -r /var/lib/dynamo/*")
+    operator.interrupt("./earlier.sh restore saved prod", "n1 has started")
+    operator.run("dynamo-hosts.sh restore saved prod && dynamo health --wait 2m")
+    operator.run("dynamo-hosts.sh restore saved prod", code=1)
+    upgrade = f"upgrade {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl n2"
+    operator.interrupt(f"./earlier.sh {upgrade}", "Restarting n2", 0.7)
+    assert "Restarting n2" in operator.run(f"dynamo-hosts.sh {upgrade}")
+    assert "already runs this wheel" in operator.run(f"dynamo-hosts.sh {upgrade}")
+
+
+def compete(operator: Operator) -> None:
+    """Run a command during another, and after that has been killed. Both use a jump host."""
+    operator.run("printf '%s\\n' 'User ops' 'Host 10.0.0.3' 'ProxyJump 10.0.0.1' >> ~/.ssh/config")
+    operator.run("dynamo hosts restart > first.out & until grep -q n1 first.out; do sleep 1; done")
+    assert "another run" in operator.run("dynamo hosts restart n3", code=8)
+    operator.run("kill -9 $!; dynamo hosts restart n1")
+
+
+def use_a_password(operator: Operator) -> None:
+    rule = "echo 'ops ALL=(ALL) ALL' > /etc/sudoers.d/ops; echo ops:sesame | chpasswd"
+    operator.hosts.run(2, rule)
+    command = "dynamo hosts start prod/n2.toml --user ops"
+    assert "password" in operator.run(command, code=1)
+    assert "already running" in operator.run(f"python -c {shlex.quote(TYPIST)} {command}")
+
+
+def use_wrong_hosts(operator: Operator) -> None:
+    operator.new_host(4, CURRENT)
+    operator.run("cp -a prod other; dynamo config init --join other/n1.toml --hosts 10.0.0.4")
+    operator.run(r"""sed -i '/^\[node\]/a metrics = "127.0.0.1:22"' other/n4.toml""")
+    assert "n4 did not start" in operator.run("dynamo hosts start other/n4.toml", code=1)
+    operator.run("dynamo config init --join other/n1.toml --members n3 --hosts 10.0.0.4")
+    assert "duplicate" in operator.run("dynamo hosts start other/n3.toml", code=8)
+    left = "ls /var/lib/dynamo; ls /etc/systemd/system/*.wants | grep dynamo || true"
+    assert operator.hosts.run(4, left).split() in ([], ["n4"])
+    operator.hosts.cut_power(3)
+    assert "seems to be down" in operator.run("dynamo hosts restart --user root", code=1)
+    operator.hosts.boot(3)
+
+
+@pytest.mark.slow
+def test_earlier_runs_other_operators_and_wrong_hosts_cost_nothing(operator: Operator) -> None:
+    use_earlier_script(operator)
+    continue_the_earlier_script(operator)
+    compete(operator)
+    use_a_password(operator)
+    use_wrong_hosts(operator)
+    operator.verify()
