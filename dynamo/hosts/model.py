@@ -79,6 +79,7 @@ class NodeState:
     unit: str = "inactive"  # or "active", "activating" or "deactivating"
     has_config: bool = False
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as in its file
+    data_dir: str = ""  # as in its file
     client_addresses: tuple[str, ...] = ()  # its own, and those of [[members]]
     seeds: tuple[str, ...] = ()
     has_metrics: bool = False

@@ -87,7 +87,8 @@ def read_node_files(file: Path, advice: str | None = None) -> NodeFiles:
     try:
         settings = load(file, os.environ, make=False, insecure=True)
     except ConfigError as error:
-        raise HostRefused(f"{file}: {error}", hint=advice, code="invalid_request") from None
+        message = str(error) if str(file) in str(error) else f"{file}: {error}"
+        raise HostRefused(message, hint=advice, code="invalid_request") from None
     text = read_text(file)
     key_file = ConfigText(text.encode()).get("node", "key_file", "")
     if settings.key is None or not key_file:

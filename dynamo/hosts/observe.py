@@ -86,7 +86,8 @@ def _observe_node(
     config = own or ConfigText(b"")
     key = config.path("node", "key_file", files.key_name if files else f"{name}.key")
     secret = config.path("cluster", "secret_file", "cluster.secret")
-    data_dir = files.data_dir if files else config.path("node", "data_dir", name)
+    own_data_dir = config.path("node", "data_dir", name)
+    data_dir = files.data_dir if files else own_data_dir
     if files is not None and not config.fixed_settings:  # the host has no readable configuration
         secret = f"{STATE}/{files.secret_name}"
     data, disk = quote(data_dir), quote(f"{posixpath.dirname(data_dir)}/")
@@ -117,6 +118,7 @@ def _observe_node(
         unit=unit,
         has_config=own is not None,
         fixed_settings=config.fixed_settings,
+        data_dir=own_data_dir,
         client_addresses=config.client_addresses,
         seeds=tuple(map(str, config.get("cluster", "seeds", []))),
         has_metrics=bool(config.get("node", "metrics", "")),

@@ -94,8 +94,14 @@ def check_not_elsewhere(host: HostState, node: NodeState, ring: RingView) -> Non
 
 
 def check_against_ring(placement: Placement, ring: RingView | None) -> None:
-    """Reject a configuration file whose host or settings conflict with the running ring."""
+    """Reject a configuration file whose host or settings conflict with the running nodes."""
     files, node = placement.files, placement.node
+    if node.is_running and node.data_dir not in ("", files.data_dir) and not node.data.has_data:
+        raise HostRefused(
+            f"{files.source} changes node.data_dir, so {files.name} would restart without its data",
+            hint=f"Correct the file, or first stop the node and move its data. {SKIP_FILES}",
+            code="unsafe",
+        )
     if ring is not None:
         check_not_elsewhere(placement.host, node, ring)
         wanted, used = _as_in_ring(files.effective_settings, ring), ring.fixed_settings

@@ -181,6 +181,12 @@ def test_a_setting_that_the_ring_would_reject_is_refused_but_can_be_corrected():
     plan_start.check_against_ring(corrected, RING)
 
 
+def test_only_a_stopped_node_may_get_another_empty_data_directory():
+    with pytest.raises(HostRefused, match="data_dir"):
+        plan_start.check_against_ring(placement(node(data_dir="/data/n1")), None)
+    plan_start.check_against_ring(placement(node(data_dir="/data/n1", unit="inactive")), None)
+
+
 @pytest.mark.parametrize(("r", "is_accepted"), [(0, True), (3, True), (2, False)])
 def test_a_default_quorum_is_that_of_the_ring(r, is_accepted):
     ring = replace(RING, fixed_settings={"n": 5, "r": 3})

@@ -34,13 +34,14 @@ def test_mistakes_stop_no_node_and_replace_no_working_file(ring: Deployment) -> 
     }.items():
         ring.run(f"dynamo hosts {arguments}", code)
 
-    for edit in ('s/^name = "dynamo"/name = "other"/', r"/^\[cluster\]/a w = 3"):
+    for edit in ('s/^name = "dynamo"/name = "other"/', "s/^w = .*/w = 3/"):
         ring.run(f"sed -i '{edit}' prod/n2.toml")
         assert "would reject n2" in ring.run("dynamo hosts start prod/n2.toml", code=8)
         ring.run("env -u DYNAMO_URL dynamo hosts start prod/n2.toml", code=8)
         ring.run("cp good/n2.toml prod")
     ring.run("sed -i 's/^data_dir.*/data_dir = \"other\"/' prod/n2.toml")
-    ring.run("dynamo hosts start prod/n2.toml")
+    ring.run("dynamo hosts start prod/n2.toml", code=8)
+    ring.run("dynamo hosts start prod/n2.toml --skip files")
     assert "n2 would not start again" in ring.run("dynamo hosts restart", code=8)
     ring.run("cp good/n2.toml prod; dynamo hosts start prod/n2.toml")
     ring.run("dynamo hosts restart n2 --dry-run")
