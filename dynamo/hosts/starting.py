@@ -17,6 +17,7 @@ from dynamo.hosts.ring import verify
 from dynamo.hosts.run import Run
 from dynamo.server.backups.manifest import CONFIG_FILE, MANIFEST, PART, BackupError, read_manifest
 
+START_ADVICE = ("Once every node", "Next: ")  # from `dynamo restore`, by release
 WITHOUT_FILES = (
     "Without the original ring's files, see `dynamo docs disaster-recovery#every-machine-is-lost`"
 )
@@ -167,7 +168,7 @@ class _Restorer(_Starter):
                 self._has_warnings = True
                 effect = f"{name}: {line.removeprefix('WARNING: ').rstrip('.')}"
                 run.reporter.warn(Risk(effect, "Correct this before the nodes start"))
-            elif line and not line.startswith("Once every node"):
+            elif line and not line.startswith(START_ADVICE):
                 self._say(line)
 
     def _start(self, step: Step) -> None:
