@@ -37,7 +37,6 @@ class FileChoice(NamedTuple):
     contents: dict[str, bytes]
     untouched: tuple[str, ...]
     warning: Risk | None = None  # about a file that is not copied
-    risk: Risk | None = None  # about a file that is
 
 
 def check_distinct(nodes: Sequence[NodeFiles]) -> None:
@@ -127,28 +126,34 @@ def _as_in_ring(settings: Mapping[str, object], ring: RingView) -> dict[str, obj
     return explicit | (dict.fromkeys(defaults, quorum(n)) if isinstance(n, int) else {})
 
 
-def choose_files(placement: Placement, keys: KeyVerdicts, is_restore: bool) -> FileChoice:
-    """Choose between the workstation's access key and secret, and those on the host."""
+def choose_files(
+    placement: Placement, keys: KeyVerdicts, is_restore: bool, is_forced: bool = False
+) -> FileChoice:
+    """Choose between the workstation's access key and secret, and those on the host.
+
+    If no node could be asked, the host keeps its key. The exceptions are `is_forced`, and a
+    restore, which compares the key with the backup.
+    """
     files, node = placement.files, placement.node
-    key, warning, risk = files.key, None, None
-    if keys.new is False and keys.current is not False:
-        key = node.key
+    warning, may_work = None, node.key not in (b"", files.key) and keys.current is not False
+    if may_work and keys.new is False:
         warning = Risk(
             f"the ring rejects the access key of {files.source}, so {files.host} keeps its own",
             f"Replace your copy of {files.key_name} with the one in {STATE} there",
         )
-    elif keys.new is None and node.key not in (b"", files.key) and not is_restore:
-        risk = Risk(
-            f"{files.host} has another access key for {files.name}, and no node responds that "
-            "could tell which one is valid",
-            f"The host's file is kept as {STATE}/{files.key_name}.~N~",
+    elif may_work and keys.new is None and not (is_restore or is_forced):
+        warning = Risk(
+            f"{files.host} keeps its own access key for {files.name}, because no node responds "
+            "that could confirm yours",
+            "To replace it, repeat the command once a node is up, or add --skip files",
         )
+    key = node.key if warning else files.key
     # A host's own secret may be newer, because nodes update it in a rotation.
     secret = node.secret if node.ring.id and not is_restore else files.secret
     contents = {files.secret_name: secret, files.key_name: key, f"{files.name}.toml": files.config}
     is_in_place = secret == node.secret and node.secret_path == f"{STATE}/{files.secret_name}"
     untouched = (files.secret_name,) if is_in_place else ()
-    return FileChoice(contents, untouched, warning, risk)
+    return FileChoice(contents, untouched, warning)
 
 
 def plan_start(nodes: Sequence[NodeFiles], is_addition: bool, skipped: Sequence[str]) -> list[Step]:

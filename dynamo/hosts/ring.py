@@ -27,7 +27,7 @@ from dynamo.backups.fetch import fetch_backups
 from dynamo.backups.sets import verify_backup
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
-from dynamo.hosts.model import HostError, Member, NodeFiles, NodeState, RingIdentity, RingView
+from dynamo.hosts.model import HostError, Member, NodeFiles, Placement, RingIdentity, RingView
 from dynamo.hosts.node_files import parse_key, parse_secret
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey
@@ -67,22 +67,22 @@ class Ring:
             return self.view()
         return None
 
-    def accepts_key(self, key_file: bytes, node: NodeState) -> bool | None:
+    def accepts_key(self, key_file: bytes, placement: Placement) -> bool | None:
         """Return whether the ring of a host's node accepts an access key, or None if unknown.
 
-        This needs no admin key, because the addresses and the secret are those on the host.
+        This needs no admin key, because the addresses are those in the host's file.
         """
-        pair, secret = parse_key(key_file), parse_secret(node.secret)
+        pair, node = parse_key(key_file), placement.node
         if pair is None:
             return False
-        if not secret.is_valid():
-            return None
+        secrets = map(parse_secret, (node.secret, placement.files.secret))  # either may be outdated
+        used = [*dict.fromkeys(secret.keys()[0] for secret in secrets if secret.is_valid())]
         seeds: Sequence[str] = ()
         with suppress(DynamoError):
             seeds = self._connection.options().seeds if self.is_named else ()
         outcomes: list[str] = []
         for port, addresses in ((CLIENT, [*node.client_addresses, *seeds]), (PEER, node.seeds)):
-            key = ClientKey(node.name, pair, *server_keys(secret.keys(), port)[:2])
+            key = ClientKey(node.name, pair, *server_keys(used, port))
             results = AdminTransport(key).handshakes(_parse(addresses), HANDSHAKE_S, port == PEER)
             outcomes += [x for x in results.values() if x in (ACCEPTED, UNKNOWN_KEY)]
             if outcomes:

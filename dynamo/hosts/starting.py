@@ -59,18 +59,17 @@ class _Starter:
                 run.ring.is_admitted(files)
         elif node.key not in (b"", files.key):
             keys = plan_start.KeyVerdicts(
-                *(run.ring.accepts_key(key, node) for key in (files.key, node.key))
+                *(run.ring.accepts_key(key, placement) for key in (files.key, node.key))
             )
-        choice = plan_start.choose_files(placement, keys, run.options.action == "restore")
+        is_restore, is_forced = run.options.action == "restore", "files" in run.options.skipped
+        choice = plan_start.choose_files(placement, keys, is_restore, is_forced)
         if choice.warning:
             run.reporter.warn(choice.warning)
-        if "files" not in run.options.skipped:
+        if not is_forced:
             connection = run.hosts.to(step.host)
             if error := changes.check_new_files(connection, files, choice.contents):
                 message = f"{step.host} rejects {files.source}: {error.rstrip('.')}"
                 raise HostRefused(message, hint=plan_start.SKIP_FILES, code="invalid_request")
-        if choice.risk:
-            run.reporter.accept_risk(choice.risk)
         self._choices[files.name] = choice
 
     def _admit(self, step: Step) -> None:

@@ -65,7 +65,7 @@ class FakeRing:
     def __init__(self, workstation: Workstation) -> None:
         self._workstation = workstation
         self.id = ""
-        self.valid_keys: list[bytes] | None = None
+        self.valid_keys: list[bytes] = []
 
     def log(self, call: str) -> None:
         with open(self._workstation.folder / "calls", "a") as calls:
@@ -84,8 +84,8 @@ class FakeRing:
 
     optional_view = ring.Ring.optional_view
 
-    def accepts_key(self, key_file, node):
-        return None if self.valid_keys is None else key_file in self.valid_keys
+    def accepts_key(self, key_file, placement):
+        return key_file in self.valid_keys
 
     def await_health(self, wait_s, progress):
         self.log(f"health {wait_s:g}")

@@ -151,18 +151,28 @@ def test_a_name_from_the_ring_never_becomes_a_command(address):
 
 
 @pytest.mark.parametrize(
-    ("keys", "installed", "is_risk"),
+    ("keys", "installed"),
     [
-        (KeyVerdicts(new=False, current=True), b"host key", False),
-        (KeyVerdicts(new=False, current=None), b"host key", False),
-        (KeyVerdicts(new=True, current=True), b"own key", False),
-        (KeyVerdicts(new=False, current=False), b"own key", False),
-        (KeyVerdicts(), b"own key", True),
+        (KeyVerdicts(new=False, current=True), b"host key"),
+        (KeyVerdicts(new=False, current=None), b"host key"),
+        (KeyVerdicts(new=True, current=True), b"own key"),
+        (KeyVerdicts(new=False, current=False), b"own key"),
+        (KeyVerdicts(new=None, current=False), b"own key"),
+        (KeyVerdicts(), b"host key"),
     ],
 )
-def test_a_key_that_may_work_is_never_replaced_by_a_rejected_one(keys, installed, is_risk):
+def test_a_key_that_may_work_is_never_replaced_by_a_rejected_one(keys, installed):
     choice = plan_start.choose_files(placement(node(key=b"host key")), keys, is_restore=False)
-    assert (choice.contents["n1.key"], bool(choice.risk)) == (installed, is_risk)
+    assert (choice.contents["n1.key"], bool(choice.warning)) == (
+        installed,
+        installed == b"host key",
+    )
+
+
+@pytest.mark.parametrize("flags", [(True, False), (False, True)])
+def test_an_unconfirmed_key_is_installed_by_a_restore_or_on_request(flags):
+    choice = plan_start.choose_files(placement(node(key=b"host key")), KeyVerdicts(), *flags)
+    assert choice.contents["n1.key"] == b"own key"
 
 
 @pytest.mark.parametrize(("is_restore", "secret"), [(False, b"rotated"), (True, b"own secret")])

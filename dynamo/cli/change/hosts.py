@@ -113,7 +113,7 @@ def start(shell: Shell, files: tuple[Path, ...], **options: Any) -> None:
 
     FILE is a node's configuration file, whose client address names the host. A running node keeps
     running, and reads the files when it restarts. A host keeps its own secret, and also its access
-    key if the ring rejects yours. A file that is replaced is kept under another name.
+    key unless the ring accepts yours. A file that is replaced is kept under another name.
     """
     from dynamo.hosts import starting
 
