@@ -80,8 +80,7 @@ class NodeState:
     has_config: bool = False
     fixed_settings: Mapping[str, object] = field(default_factory=dict)  # as in its file
     data_dir: str = ""  # as in its file
-    client_addresses: tuple[str, ...] = ()  # its own, and those of [[members]]
-    seeds: tuple[str, ...] = ()
+    peers: tuple[str, ...] = ()  # the peer addresses in its file, including its own
     has_metrics: bool = False
     key: bytes = field(default=b"", repr=False)
     secret: bytes = field(default=b"", repr=False)

@@ -50,10 +50,11 @@ class ConfigText:
         return {name: self.get("cluster", name, getattr(defaults, name)) for name in names}
 
     @property
-    def client_addresses(self) -> tuple[str, ...]:
+    def peers(self) -> tuple[str, ...]:
         members = self._sections.get("members")
         sections = [self._sections.get("node"), *(members if isinstance(members, list) else ())]
-        return tuple(str(x["client"]) for x in sections if isinstance(x, dict) and "client" in x)
+        listed = [x["peer"] for x in sections if isinstance(x, dict) and "peer" in x]
+        return tuple(map(str, [*listed, *self.get("cluster", "seeds", [])]))
 
 
 def _fields(contents: bytes) -> Mapping[str, str]:

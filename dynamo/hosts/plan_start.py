@@ -131,7 +131,7 @@ def choose_files(
 ) -> FileChoice:
     """Choose between the workstation's access key and secret, and those on the host.
 
-    If no node could be asked, the host keeps its key. The exceptions are `is_forced`, and a
+    If the verdict is unknown, the host keeps its key. The exceptions are `is_forced`, and a
     restore, which compares the key with the backup.
     """
     files, node = placement.files, placement.node
@@ -143,9 +143,9 @@ def choose_files(
         )
     elif may_work and keys.new is None and not (is_restore or is_forced):
         warning = Risk(
-            f"{files.host} keeps its own access key for {files.name}, because no node responds "
-            "that could confirm yours",
-            "To replace it, repeat the command once a node is up, or add --skip files",
+            f"{files.host} keeps its own access key for {files.name}, because the ring has not "
+            "confirmed yours",
+            "To replace it, repeat the command with the running ring's URL, or add --skip files",
         )
     key = node.key if warning else files.key
     # A host's own secret may be newer, because nodes update it in a rotation.

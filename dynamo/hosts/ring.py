@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -27,12 +27,13 @@ from dynamo.backups.fetch import fetch_backups
 from dynamo.backups.sets import verify_backup
 from dynamo.client.errors import DynamoError
 from dynamo.client.formatting import join_words, plural
+from dynamo.core.base import reports
+from dynamo.core.cluster.access import ANY_NODE
 from dynamo.hosts.model import HostError, Member, NodeFiles, Placement, RingIdentity, RingView
 from dynamo.hosts.node_files import parse_key, parse_secret
-from dynamo.net.addresses import Address
-from dynamo.net.key_files import ClientKey
+from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.server.config import ConfigError, parse_address
-from dynamo.server.security.keyring import CLIENT, PEER, server_keys
+from dynamo.server.security.keyring import PEER, server_keys
 
 HANDSHAKE_S = 3.0
 
@@ -68,27 +69,25 @@ class Ring:
         return None
 
     def accepts_key(self, key_file: bytes, placement: Placement) -> bool | None:
-        """Return whether the ring of a host's node accepts an access key, or None if unknown.
-
-        This needs no admin key, because the addresses are those in the host's file.
-        """
-        pair, node = parse_key(key_file), placement.node
-        if pair is None:
+        """Return whether a node's ring accepts an access key for it, or None if that is unknown."""
+        if (pair := parse_key(key_file)) is None:
             return False
-        secrets = map(parse_secret, (node.secret, placement.files.secret))  # either may be outdated
-        used = [*dict.fromkeys(secret.keys()[0] for secret in secrets if secret.is_valid())]
-        seeds: Sequence[str] = ()
+        verdicts = self._listings(pair, placement.files) or _handshakes(pair, placement)
+        # Nodes disagree until gossip has spread a revocation.
+        return verdicts.pop() if len(verdicts) == 1 else None
+
+    def _listings(self, pair: KeyPair, files: NodeFiles) -> set[bool]:
+        """Return whether each node lists a key. This needs the ring's URL and an admin key."""
+
+        def is_listed(key: reports.AccessKey) -> bool:
+            is_for_node = key["name"] == files.name or [*ANY_NODE] in key["allow"]
+            return is_for_node and pair.public in key["publics"]
+
         with suppress(DynamoError):
-            seeds = self._connection.options().seeds if self.is_named else ()
-        outcomes: list[str] = []
-        for port, addresses in ((CLIENT, [*node.client_addresses, *seeds]), (PEER, node.seeds)):
-            key = ClientKey(node.name, pair, *server_keys(used, port))
-            results = AdminTransport(key).handshakes(_parse(addresses), HANDSHAKE_S, port == PEER)
-            outcomes += [x for x in results.values() if x in (ACCEPTED, UNKNOWN_KEY)]
-            if outcomes:
-                # A node that has missed a revocation still accepts the key.
-                return outcomes.count(ACCEPTED) > outcomes.count(UNKNOWN_KEY)
-        return None
+            if self.is_named and self.view().identity.matches(files.ring):
+                replies = self._connection.query(reports.ACCESS_KEYS).values()
+                return {any(map(is_listed, reply["keys"])) for reply in replies if reply}
+        return set()
 
     def await_health(self, wait_s: float, progress: ProgressCallback) -> None:
         """Raise Unhealthy unless the ring becomes healthy in time."""
@@ -161,12 +160,17 @@ def _fixed_settings(survey: Survey) -> dict[str, object]:
     return settings
 
 
-def _parse(addresses: Iterable[str]) -> dict[str, Address]:
-    parsed = {}
-    for text in addresses:
+def _handshakes(pair: KeyPair, placement: Placement) -> set[bool]:
+    """Return whether each peer in the host's file accepts a key, if its port can be reached."""
+    node, addresses = placement.node, {}
+    for text in node.peers:
         with suppress(ConfigError):
-            parsed[text] = parse_address("an address", text)
-    return parsed
+            addresses[text] = parse_address("a peer", text)
+    secrets = map(parse_secret, (node.secret, placement.files.secret))  # either may be outdated
+    used = dict.fromkeys(secret.keys()[0] for secret in secrets if secret.is_valid())
+    transport = AdminTransport(ClientKey(node.name, pair, *server_keys(used, PEER)))
+    outcomes = transport.handshakes(addresses, HANDSHAKE_S, of_peers=True).values()
+    return {outcome == ACCEPTED for outcome in outcomes if outcome in (ACCEPTED, UNKNOWN_KEY)}
 
 
 def verify(directory: Path, progress: ProgressCallback) -> str:

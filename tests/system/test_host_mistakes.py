@@ -60,10 +60,13 @@ def test_an_outdated_directory_does_not_reinstall_a_revoked_key(ring: Deployment
     ring.run("dynamo config init --join prod/n1.toml --members n3; mv prod/n3.key revoked.key")
     ring.run("dynamo keys rotate n3 --out prod/n3.key")
     ring.run("dynamo hosts start prod/n3.toml && dynamo hosts restart n3")
+    assert (ring.home("n3") / "n3.key").read_text() == (ring.folder / "prod/n3.key").read_text()
     ring.run("dynamo keys revoke n3 --old; mv prod/n3.key valid.key; cp revoked.key prod/n3.key")
-    ring.kill("n3")
-    printed = ring.run("env -u DYNAMO_URL -u DYNAMO_KEY dynamo hosts start prod/n3.toml --json")
-    assert "rejects" in json.loads(printed.splitlines()[0])["warning"]
-    assert (ring.home("n3") / "n3.key").read_text() == (ring.folder / "valid.key").read_text()
     ring.await_health()
+    for prefix in ("", "env -u DYNAMO_URL -u DYNAMO_KEY"):  # the second asks the peer ports
+        ring.repeat(f"{prefix} dynamo hosts start prod/n3.toml --dry-run 2>&1 | grep rejects")
+        printed = ring.run(f"{prefix} dynamo hosts start prod/n3.toml --json")
+        assert "rejects" in json.loads(printed.splitlines()[0])["warning"]
+        assert (ring.home("n3") / "n3.key").read_text() == (ring.folder / "valid.key").read_text()
+    ring.run("dynamo hosts restart n3")
     ring.verify(*FIRST)
