@@ -89,7 +89,7 @@ def check_startable(host: HostState, ring: RingView | None, errors: Mapping[str,
             problem = "its secret file is missing or corrupt"
         if problem:
             raise HostRefused(
-                f"{node.name} would not start again on {host.address}: {problem.rstrip('.')}",
+                f"{node.name} would not start again on {host.address} ({problem.rstrip('.')})",
                 hint=f"Correct its files. {SKIP_FILES}",
                 code="unsafe",
             )

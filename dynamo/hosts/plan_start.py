@@ -119,7 +119,7 @@ def check_against_ring(placement: Placement, ring: RingView | None) -> None:
         )
 
 
-def _as_in_ring(settings: Mapping[str, object], ring: RingView) -> dict[str, object]:
+def _as_in_ring(settings: Mapping[str, object], ring: RingView) -> Mapping[str, object]:
     """Resolve the default quorums, which depend on the ring's `n` and not on that of the file."""
     n, defaults = ring.fixed_settings.get("n"), [x for x in ("r", "w") if settings.get(x) == 0]
     explicit = {name: value for name, value in settings.items() if name not in defaults}

@@ -49,10 +49,8 @@ def roll(run: Run, names: Sequence[str], options: RollingOptions) -> None:
     roller = _Roller(run, options, hosts)
     try:
         run.perform(plan.steps, roller.handlers(), checks)
-    except Exception:  # after an interruption, an installation may still be using its trial
+    finally:
         roller.remove_trials()
-        raise
-    roller.remove_trials()
     if not run.options.dry_run and (versions := run.ring.describe_versions()):
         run.reporter.say(versions)
 
@@ -196,7 +194,11 @@ class _Roller:
         run.check_locks()
         self._say(f"Restarting {' '.join(step.nodes)} on {step.host}.")
         install = wheels.install_commands(wheel) if wheel else ""
-        changes.restart_nodes(run.hosts.to(step.host), step.nodes, run.options.action, install)
+        try:
+            changes.restart_nodes(run.hosts.to(step.host), step.nodes, run.options.action, install)
+        except KeyboardInterrupt:  # the installation continues, and then removes its own trial
+            self._trials = [host for host in self._trials if host != step.host]
+            raise
 
     def _await_health(self, _: Step) -> None:
         self._run.ring.await_health(self._options.wait_s, self._run.reporter.waiting())

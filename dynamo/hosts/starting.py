@@ -68,7 +68,7 @@ class _Starter:
         if not is_forced:
             connection = run.hosts.to(step.host)
             if error := changes.check_new_files(connection, files, choice.contents):
-                message = f"{step.host} rejects {files.source}: {error.rstrip('.')}"
+                message = f"{step.host} rejects {files.source} ({error.rstrip('.')})"
                 raise HostRefused(message, hint=plan_start.SKIP_FILES, code="invalid_request")
         self._choices[files.name] = choice
 

@@ -12,6 +12,7 @@ import shutil
 import subprocess
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -244,6 +245,13 @@ def test_no_node_stops_if_the_last_one_would_not_start_again(running, line):
     line, failing = line.format(old=running.old), "dynamo config check .*n3"
     assert running.run(line, 8, failing, as_script=False) == [HEALTH]
     assert "n3 would not start again on db2" in running.error
+
+
+def test_an_interrupted_upgrade_leaves_no_trial(running, monkeypatch):
+    before = running.snapshot()
+    monkeypatch.setattr(running.ring, "back_up", Mock(side_effect=KeyboardInterrupt))
+    running.run(f"upgrade {running.new} n1", code=130)
+    assert running.snapshot() == before
 
 
 def test_no_node_of_another_ring_is_stopped(running):
