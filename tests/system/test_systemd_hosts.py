@@ -214,7 +214,7 @@ def deploy(operator: Operator, release: str, with_second_disk: int = WITH_SECOND
 
 
 def upgrade(operator: Operator) -> None:
-    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
+    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-*.whl .")
     operator.run(upgrade_runbook.PLACE_WHEELS)
     operator.run(upgrade_runbook.INSTALL)
     with operator.writing():
@@ -348,7 +348,7 @@ def test_a_node_and_then_all_machines_are_lost_despite_interruptions(operator) -
 def test_a_failed_step_an_upgrade_and_a_downgrade_lose_nothing(operator: Operator) -> None:
     deploy(operator, PREVIOUS)
     operator.members = (1, 2, 3)
-    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-{CURRENT}-*.whl .")
+    operator.run(f"cp {operator.folder}/wheels/dynamo_ring-*.whl .")
     with operator.writing():
         upgrade_runbook.follow_the_page(operator)
     operator.verify()
