@@ -30,6 +30,7 @@ OTHERS = {
     *("import", "keys admit", "keys init", "keys new", "keys renew", "keys rotate", "keys update"),
     *("node start", "node stop", "restore", "salvage", "secret install", "secret retire"),
     *("secret status", "secret use", "sim replay", "verify"),
+    *("hosts add", "hosts downgrade", "hosts restore", "hosts start", "hosts upgrade"),
 }
 PROTECTED = ("admin.key", "n1.key", "cluster.secret", "n1.toml", "tokens", "tls.pem")
 
@@ -71,8 +72,7 @@ def test_every_command_that_takes_a_path_is_classified():
         return isinstance(parameter.type, click.Path) or "FILE" in (parameter.metavar or "")
 
     paths = {name for name, x in all_commands().items() if any(map(is_path, x.params))}
-    names = {name for name in paths if not name.startswith("hosts")} | {"cluster init"}
-    assert names == {*WRITERS, *OTHERS}
+    assert paths | {"cluster init"} == {*WRITERS, *OTHERS}
 
 
 @pytest.mark.parametrize("command", WRITERS)
