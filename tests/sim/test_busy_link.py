@@ -75,6 +75,8 @@ def seconds_to_recover(
         {"trigger": "less bandwidth"},
         {"timeout": 0.25},
         {"size": 150_000, "rate": 3},
+        {"size": 400_000, "rate": 1, "share": 0.8},
+        {"size": 400_000, "rate": 1, "share": 0.8, "nodes": 3},
         {"rate": 5},
         {"rtt": 0.3},
         {"sites": 2, "share": 0.75},

@@ -19,6 +19,7 @@ from __future__ import annotations
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
+from dynamo.core.cluster.streams import Streams
 
 CONGESTED_MS = 500  # a queue this long cannot have been caused by one window
 SILENT_PROBES = 2  # a queue can make a peer suspect, but not silent for this many probe intervals
@@ -33,6 +34,7 @@ class SiteLinks:
         self._turn = context.turn
         self._cluster = context.component(ClusterState)
         self._detector = context.component(FailureDetector)
+        self._streams = context.component(Streams)
         self._congested_until_ms: dict[str, int] = {}  # by peer, according to late puts
 
     def keep(self, peers: list[str]) -> None:
@@ -93,9 +95,12 @@ class SiteLinks:
             return timeout_ms
         return max(timeout_ms, self._config.background_timeout_ms)  # `quiet_ms` assumes the limit
 
-    def hint_due_ms(self, peer: str, sent_ms: int) -> int:
+    def hint_due_ms(self, peer: str, req: int, sent_ms: int) -> int:
         """When to check an overdue hint again, or 0 if it has timed out."""
-        if not self.is_remote(peer) or not self.may_be_queued(peer, sent_ms):
+        if not self.is_remote(peer):
+            return 0
+        is_streaming = self._streams.due_ms(peer, req) > self._turn.now_ms  # probes overtake chunks
+        if not is_streaming and not self.may_be_queued(peer, sent_ms):
             return 0
         expires_ms = sent_ms + self._config.background_timeout_ms
         return min(self._turn.now_ms + self._config.replica_timeout_ms, expires_ms)

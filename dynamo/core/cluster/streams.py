@@ -48,6 +48,7 @@ FIRST_BYTES_PER_MS = 2_500  # of the round trip, in a new window
 RESTART_BYTES_MAX = 256 << 10  # after a pause, per `QUEUE_MS` of the round trip
 CHUNKS_PER_WINDOW, CHUNK_BYTES_MAX = 4, 512 << 10
 RESEND_MS = 250  # plus two round trips
+SITE_RESEND_MS = 2_000  # other nodes can suddenly lengthen the queue on a link between sites
 REORDER_MS = 25  # plus one round trip
 LIFETIME_MS_MAX = 60_000  # a page of rows may take this long
 HELD_BYTES_MAX = 256 << 20  # for each peer and direction
@@ -130,8 +131,9 @@ class _Window:
 class _Stream:
     """The large messages to one peer, in order."""
 
-    def __init__(self, base_ms: int) -> None:
+    def __init__(self, base_ms: int, resend_ms: int) -> None:
         self.window = _Window(base_ms)
+        self._resend_ms = resend_ms
         self.transfers: list[_Transfer] = []
         self.flights: dict[tuple[int, int], _Flight] = {}  # by number and offset, oldest first
         self.acked_sizes: list[int] = []  # since the window was last adapted
@@ -167,7 +169,8 @@ class _Stream:
         round_trip_ms = self.window.round_trip_ms
         if oldest.sent_ms + REORDER_MS + round_trip_ms < self.newest_acked_ms:
             return oldest.sent_ms
-        return max(oldest.sent_ms, self.acked_ms, self.resent_ms) + RESEND_MS + 2 * round_trip_ms
+        silent_since_ms = max(oldest.sent_ms, self.acked_ms, self.resent_ms)
+        return silent_since_ms + self._resend_ms + 2 * round_trip_ms
 
 
 class _Assembly:
@@ -342,7 +345,10 @@ class Streams:
         if is_push and self.is_replicating(peer, message.key, message.obj):
             return []  # anti-entropy has found the same difference again
         if peer not in self._streams:
-            self._streams[peer] = _Stream(self._detector.links.lowest_ms(peer))
+            site_of = self._cluster.sites.of
+            is_local = site_of(peer) == site_of(self._cluster.name)
+            resend_ms = RESEND_MS if is_local else SITE_RESEND_MS
+            self._streams[peer] = _Stream(self._detector.links.lowest_ms(peer), resend_ms)
         stream, now_ms = self._streams[peer], self._turn.now_ms
         if stream.transfers and size + self.queued_bytes(peer) > HELD_BYTES_MAX:
             self._stats["frames_dropped_full"] += 1
