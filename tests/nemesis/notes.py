@@ -25,7 +25,7 @@ from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
 from dynamo.core.base.omitted_payloads import only_counts_values
 from dynamo.core.cluster.ring import split_key
-from dynamo.core.values.context import peek
+from dynamo.core.values.context import peek, split
 from dynamo.sim.checkers.crdts import BUCKET as MERGED
 from dynamo.sim.checkers.crdts import may_apply_twice
 from dynamo.sim.checkers.history import FAIL, INFO, OK
@@ -146,7 +146,8 @@ class HistoryWriter:
             step.uid = uid_of(op.params.payload[1:].decode()) if kind == PUT else self.uid()
             if op.context and kind != UPDATE:
                 with self._lock:
-                    step.over = list(self._seen[op.key, op.context])
+                    covered = [x for part in split(op.context) for x in self._seen[op.key, part]]
+                step.over = list(dict.fromkeys(covered))
         return step
 
     def end(self, op: Op, step: Step) -> Step:
