@@ -77,10 +77,12 @@ def build_wheels(folder: Path) -> None:
     The wheels are not compiled, because this Python may differ from that of the hosts.
     """
     pip = [sys.executable, "-m", "pip", "--quiet"]
-    for revision in (RELEASES[PREVIOUS], "HEAD"):
-        source = folder / revision
+    # The index, because the copy that `.ci/run` tests has no commit.
+    current = subprocess.check_output(["git", "-C", ROOT, "write-tree"], text=True).strip()
+    for name, tree in (("previous", RELEASES[PREVIOUS]), ("current", current)):
+        source = folder / name
         source.mkdir(parents=True)
-        packed = subprocess.check_output(["git", "-C", ROOT, "archive", revision])
+        packed = subprocess.check_output(["git", "-C", ROOT, "archive", tree])
         subprocess.run(["tar", "-xC", source], input=packed, check=True)
         subprocess.run([*pip, "wheel", "--no-deps", "-w", folder, source], check=True)
     download = [*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", folder]
