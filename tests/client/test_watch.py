@@ -142,6 +142,95 @@ def test_a_group_is_reread_when_more_keys_change_than_a_node_remembers(store, mo
     assert drain(watch) == [(number, 1) for number in range(6)]
 
 
+NETWORKS = {
+    "healthy": lambda ring: None,
+    "distant nodes": lambda ring: [ring.slow(name, network=0.04) for name in ring.nodes],
+    "one slow node": lambda ring: ring.slow("n3", network=0.07),
+    "one node down": lambda ring: ring.kill("n3"),
+    "one silent node": lambda ring: ring.pause("n3"),
+}
+
+
+def initial_state(watch) -> dict:
+    state = {}
+    while not watch.initial_complete:
+        if entry := watch.poll(0):
+            state[entry.key] = entry.value
+    return state
+
+
+@pytest.mark.parametrize("network", NETWORKS)
+@pytest.mark.parametrize("from_now", [False, True])
+def test_a_group_watch_reads_each_initial_value_once(ring, network, from_now):
+    items = dict.fromkeys(range(watcher.PAGE_KEYS + 72), 1)
+    ring.client().group("ada").put_many(items, w="all")
+    NETWORKS[network](ring)
+    group = ring.client(timeout=5).group("ada")
+    watch = group.watch(from_now=from_now)
+    assert initial_state(watch) == ({} if from_now else items)
+    assert watch.poll(2) is None
+    assert reads(group) == len(items)
+
+
+@pytest.mark.parametrize("network", ["healthy", "distant nodes", "one slow node"])
+@pytest.mark.parametrize("replica_is_late", [False, True])
+def test_no_change_during_the_start_of_a_group_watch_is_missed(
+    ring, monkeypatch, network, replica_is_late
+):
+    """The changes are made at times from before the first long poll until after the last read."""
+    monkeypatch.setattr(watcher, "PAGE_KEYS", 2)
+    monkeypatch.setattr(watcher, "CONNECT_MS_PER_KEY", 0 if replica_is_late else 50)
+    NETWORKS[network](ring)
+
+    async def change(group, delay):
+        await asyncio.sleep(delay)
+        await asyncio.gather(group.put(0, "new"), group.delete(1), group.put(9, "new"))
+
+    async def main(kv):
+        step = 0.002 if network == "healthy" else 0.06
+        for number in range(16):
+            group, state = kv.group(f"g{number}"), {}
+            await group.put_many(dict.fromkeys(range(4), "old"), w="all")
+            changing = asyncio.ensure_future(change(group, number * step))
+            await asyncio.sleep(3 * step)
+            async with group.watch() as watch:
+                while entry := await watch.poll(2):  # shorter than any periodic reread
+                    state[entry.key] = entry.value
+            await changing
+            existing = {key: value for key, value in state.items() if value}
+            assert existing == {0: "new", 2: "old", 3: "old", 9: "new"}
+
+    ring.run_async(main, timeout=5)
+
+
+@pytest.mark.parametrize("network", NETWORKS)
+def test_from_now_delivers_a_change_of_a_key_that_it_has_just_read(ring, monkeypatch, network):
+    monkeypatch.setattr(watcher, "PAGE_KEYS", 1)
+    monkeypatch.setattr(watcher, "CONNECT_MS_PER_KEY", 50)
+    ring.client().group("ada").put_many(dict.fromkeys(range(8), "old"), w="all")
+    NETWORKS[network](ring)
+
+    async def main(kv):
+        watch, writer = kv.group("ada").watch(from_now=True), ring.async_client(timeout=5)
+        first = asyncio.ensure_future(watch.poll(3))
+        while not watch._watcher._versions:
+            await asyncio.sleep(0.001)
+        assert not watch.initial_complete
+        await writer.group("ada").put(0, "new", context=None)
+        assert sorted((await first).siblings) == ["new", "old"]
+
+    ring.run_async(main, timeout=5)
+
+
+def test_waiting_for_a_silent_replica_leaves_time_to_start_within_a_deadline(ring):
+    ring.client().group("ada").put_many(dict.fromkeys(range(400), 1), w="all")
+    group = ring.client().group("ada")
+    group.get(0)
+    ring.pause("n3")
+    with dynamo.deadline(0.4):
+        assert group.watch(from_now=True).initial_complete
+
+
 def test_a_slow_initial_load_is_not_repeated(ring, monkeypatch):
     monkeypatch.setattr(watcher, "PAGE_KEYS", 2)
     group = ring.client().group("ada")

@@ -11,6 +11,8 @@ Everything is reread periodically, more often as fewer subscriptions are live. T
 older nodes, full waiter tables and fallback nodes, and makes a disconnected watch fail.
 
 The initial state is the first read of a key, or of every key in the first listing of a group.
+A replica's first response gives its position, and makes everything dirty. To read each value once,
+a group's watch waits briefly for those responses, and repeats a listing that began before one.
 
 Nothing is in flight between calls of `fetch`, so a slow consumer accumulates nothing. A flow may be
 abandoned at any yield: the next one repeats its unfinished reads.
@@ -45,6 +47,9 @@ REFRESH_MS, DEGRADED_MS, POLL_MS = 30_000, 5_000, 500
 # interval grows by its base value for every POLL_KEYS keys, up to a factor.
 POLL_KEYS, POLL_FACTOR_MAX = 500, 10
 CONNECT_MS = 50  # a full read waits this long for subscriptions, each of which would repeat it
+# After its first listing, a group waits for them again, because more keys cost more to read twice.
+CONNECT_MS_PER_KEY, CONNECT_MS_MAX = 1, 500
+CONNECT_SHARE = 4  # a group's wait takes at most one part in this many of a timeout or deadline
 RETRY_MS = 200
 HOT_WRITES, HOT_PAUSE_MS = 4, 10  # reads are spaced out if one response reports this many writes
 PURGE_CHECK_MS = 500
@@ -87,6 +92,8 @@ class Watcher:
         self._dirty: dict[bytes, int] = {topic: 0}
         self._events = 0
         self._listed = 0  # keys in the last listing, which bounds `_dirty`
+        self._lists_first = False  # a replica's first position is newer than the last listing
+        self._connect_ms = 0  # until then, reads wait for the subscriptions that are connecting
         self._page_keys = PAGE_KEYS
         self._largest = 0  # the largest value size seen since the last listing began
         self._round_trip_ms = 0
@@ -127,14 +134,17 @@ class Watcher:
         grace_ms = self._calls.clock.now_ms() + min(2 * self._round_trip_ms + 2, GRACE_MS_MAX)
         limit: list[Op] = [] if until_ms is None else [Limit(max(until_ms, grace_ms))]
         connect_ms = grace_ms + CONNECT_MS
+        if self._is_group and not self._started:
+            self._await_positions(CONNECT_MS)
         while not self.ready and not self.closed:
             if self._error is not None:
                 error, self._error = self._error, None
                 raise error
             now_ms = self._calls.clock.now_ms()
-            connecting = now_ms < connect_ms and subscriptions.connecting(now_ms)
-            if connecting and not self._timed_out and self._needs_refresh(now_ms):
-                timer = Timer(connect_ms)
+            may_wait = not self._timed_out and self._needs_refresh(now_ms)
+            read_ms = max(connect_ms, self._connect_ms) if may_wait else self._connect_ms
+            if now_ms < read_ms and subscriptions.connecting(now_ms):
+                timer = Timer(read_ms)
             else:
                 due_ms = self._mark_due(now_ms)
                 if self._dirty and now_ms >= self._not_before_ms:
@@ -178,6 +188,12 @@ class Watcher:
         """Whether the next read is a full one that no notification has asked for."""
         return not self._started or (not self._dirty and now_ms >= self._refresh_ms(now_ms))
 
+    def _await_positions(self, wait_ms: int) -> None:
+        """Delay reads while a subscription is connecting, even beyond the limit of `fetch`."""
+        now_ms = self._calls.clock.now_ms()
+        left_ms = self._calls.deadline_ms() - now_ms
+        self._connect_ms = now_ms + min(wait_ms, CONNECT_MS_MAX, left_ms // CONNECT_SHARE)
+
     def _mark_due(self, now_ms: int) -> int:
         """Mark what is due to be read as dirty, and return when more will be due."""
         due_ms = self._refresh_ms(now_ms)
@@ -209,6 +225,7 @@ class Watcher:
                 raise op.error
             if isinstance(op, Wait):
                 if op.response is not None:
+                    self._lists_first |= not op.params.epoch
                     for full in [self._topic] if op.response.reset else op.response.keys:
                         key = full[len(self._topic) :]
                         if not key or self.span.low <= key < self.span.high:
@@ -244,7 +261,9 @@ class Watcher:
 
     def _lists_next(self) -> bool:
         """Whether the next dirty item is the group's listing, which alone delivers nothing."""
-        return self._is_group and next(iter(self._dirty)) == self._topic
+        if not self._is_group or self._topic not in self._dirty:
+            return False
+        return self._lists_first or next(iter(self._dirty)) == self._topic
 
     def _read_dirty(self) -> Steps:
         """List the group if that is next, or else read a page of dirty keys."""
@@ -274,7 +293,7 @@ class Watcher:
             self._succeeded(full, event)
 
     def _list(self) -> Steps:
-        event = self._dirty[self._topic]
+        event, self._lists_first = self._dirty[self._topic], False
         walk = self._calls.range(self.span, None, self._read_options)
         try:
             keys = yield from walk.list_keys()
@@ -286,6 +305,7 @@ class Watcher:
             keys += [full for full in self._dirty if full != self._topic]
             self._dirty = {self._topic: self._dirty[self._topic]}
             self._unread.update(keys)
+            self._await_positions(len(keys) * CONNECT_MS_PER_KEY)
         for full in sorted({*keys, *self._versions}):
             self._mark(full)
         self._succeeded(self._topic, event)
