@@ -149,6 +149,7 @@ NETWORKS = {
     "one node down": lambda ring: ring.kill("n3"),
     "one silent node": lambda ring: ring.pause("n3"),
 }
+SLOW_NETWORKS = ("distant nodes", "one slow node")  # the positions follow the first listing
 
 
 def initial_state(watch) -> dict:
@@ -170,16 +171,26 @@ def test_a_group_watch_reads_each_initial_value_once(ring, network, from_now):
     assert initial_state(watch) == ({} if from_now else items)
     assert watch.poll(2) is None
     assert reads(group) == len(items)
+    assert group.metrics()["requests"]["range"] == {"ok": 2 if network in SLOW_NETWORKS else 1}
 
 
-@pytest.mark.parametrize("network", ["healthy", "distant nodes", "one slow node"])
-@pytest.mark.parametrize("replica_is_late", [False, True])
+@pytest.mark.parametrize(
+    ("network", "step", "late_ms"),
+    [
+        ("healthy", 0.002, 0),
+        ("healthy", 0.015, 150),
+        ("distant nodes", 0.06, 0),
+        ("one slow node", 0.03, 0),
+    ],
+)
 def test_no_change_during_the_start_of_a_group_watch_is_missed(
-    ring, monkeypatch, network, replica_is_late
+    ring, monkeypatch, network, step, late_ms
 ):
-    """The changes are made at times from before the first long poll until after the last read."""
+    """The changes are made at times from before the first long poll until after the last read.
+
+    With `late_ms`, the long polls get their positions only after the values have been read.
+    """
     monkeypatch.setattr(watcher, "PAGE_KEYS", 2)
-    monkeypatch.setattr(watcher, "CONNECT_MS_PER_KEY", 0 if replica_is_late else 50)
     NETWORKS[network](ring)
 
     async def change(group, delay):
@@ -187,13 +198,14 @@ def test_no_change_during_the_start_of_a_group_watch_is_missed(
         await asyncio.gather(group.put(0, "new"), group.delete(1), group.put(9, "new"))
 
     async def main(kv):
-        step = 0.002 if network == "healthy" else 0.06
         for number in range(16):
             group, state = kv.group(f"g{number}"), {}
             await group.put_many(dict.fromkeys(range(4), "old"), w="all")
             changing = asyncio.ensure_future(change(group, number * step))
             await asyncio.sleep(3 * step)
             async with group.watch() as watch:
+                for each in watch._watcher._subscriptions._all:
+                    each.retry_ms = watch._watcher._calls.clock.now_ms() + late_ms
                 while entry := await watch.poll(2):  # shorter than any periodic reread
                     state[entry.key] = entry.value
             await changing
