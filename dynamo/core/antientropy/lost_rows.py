@@ -99,6 +99,7 @@ class LostRows:
         replica = self._replica
         self._reported.append((space, start, end))
         replica.has_lost_rows = True
+        replica.deleted_spans.clear()
         if space in (OBJECTS, HINTS, IDS):
             replica.ids.mark_incomplete_in_memory()
         if space == OBJECTS or (self._starting and space in (CORRUPT, TREES)):

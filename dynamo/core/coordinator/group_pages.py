@@ -1,4 +1,8 @@
-"""Lists one page of a group's keys from this node's store, for `ranges`."""
+"""Lists one page of a group's keys from this node's store, for `ranges`.
+
+A page skips the ranges that are known to hold only tombstones, and records those that it finds (see
+`deleted_spans`).
+"""
 
 from __future__ import annotations
 
@@ -14,64 +18,130 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.coordinator.scanning import PAGE_BYTES, RESPONSE_BYTES, ROWS_MAX, Scanning
+from dynamo.core.rows.coverage import KeyRange
+from dynamo.core.rows.deleted_spans import has_only_tombstones
 from dynamo.core.rows.replica import Replica
 
 # Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
 STEP_ROWS = 4 * ROWS_MAX
 SHORT_ROWS = 32
+GAP_ROWS = 2  # each further gap of a page counts as this many rows, for its two seeks
+RUN_ROWS_MIN = 32  # consecutive tombstones that make a span; fewer can only extend one
 
 Row = tuple[bytes, int, bytes]  # storage key, space, record
 
 
 class KeyPage(NamedTuple):
-    """Sort keys in the requested order. `upto` is the last one examined, or b"" at the end."""
+    """Sort keys in the requested order, complete up to and including `upto`, or b"" at the end."""
 
     keys: list[bytes]
     upto: bytes
     largest: int = 0  # the size of the largest listed row
 
 
+class TombstoneRuns:
+    """Collects the runs of tombstones and spans that one page passes, in either direction."""
+
+    def __init__(self) -> None:
+        self.long_runs: list[KeyRange] = []  # those that have ended, and are worth a span
+        self._start = self._end = b""
+        self._rows = 0
+
+    def extend(self, start: bytes, end: bytes, rows: int) -> None:
+        """Add a range without values to the current run."""
+        if self._rows:
+            start, end = min(start, self._start), max(end, self._end)
+        self._start, self._end = start, end
+        self._rows += rows
+
+    def end_run(self) -> None:
+        if self._rows >= RUN_ROWS_MIN:
+            self.long_runs.append((self._start, self._end))
+        self._rows = 0
+
+
 class GroupPages:
-    """Reads pages of up to ROWS_MAX rows, including the tombstones that it skips."""
+    """Reads pages of up to ROWS_MAX rows, including the tombstones that are not in a span."""
 
     def __init__(self, context: NodeContext) -> None:
         self._store = context.store
+        self._stats = context.stats
         self._replica = context.component(Replica)
         self._scanning = context.component(Scanning)
         self._step = self._step_rows = 0
+
+    def gaps(self, head: bytes, span: m.Span) -> list[KeyRange]:
+        """Return the ranges that a listing has to read, in its order (see `DeletedSpans.gaps`)."""
+        gaps = self._replica.deleted_spans.gaps(head + span.low, head + span.high)
+        return gaps[::-1] if span.reverse else gaps
 
     def read(self, head: bytes, span: m.Span) -> KeyPage:
         """List the keys that may have a value. `head` is the storage key of the group prefix."""
         if self._step != self._replica.turn.step:
             self._step, self._step_rows = self._replica.turn.step, 0
         rows_max = ROWS_MAX if self._step_rows < STEP_ROWS else SHORT_ROWS
-        span = replace(span, limit=min(span.limit, rows_max))
-        # A quarantined row is unknown rather than absent, so its key is listed.
-        spaces = (OBJECTS, HINTS, CORRUPT) if self._replica.missing else (OBJECTS, HINTS)
-        rows = merge(*[self._rows(space, head, span) for space in spaces], reverse=span.reverse)
+        runs = TombstoneRuns()
+        page = self._list(head, replace(span, limit=min(span.limit, rows_max)), rows_max, runs)
+        runs.end_run()
+        if not self._replica.has_damage:  # which this page may have found
+            for start, end in runs.long_runs:
+                self._replica.deleted_spans.add(start, end)
+        return page
+
+    def _list(self, head: bytes, span: m.Span, rows_max: int, runs: TombstoneRuns) -> KeyPage:
+        """Read the gaps until the page is full or has cost `rows_max`, and report to `runs`."""
         keys: list[bytes] = []
         size = listed = largest = 0
-        for examined, (storage_key, same) in enumerate(groupby(rows, key=itemgetter(0)), 1):
-            self._step_rows += 1
-            key, live, before = storage_key[len(head) :], False, size
-            for _, space, record in same:
-                size += len(record)
-                live = live or (
-                    space != CORRUPT and self._scanning.has_live_value(storage_key, space, record)
-                )
-            if live or storage_key in self._replica.missing:
-                keys.append(key)
-                listed += len(key)
-                largest = max(largest, size - before)
-            costly = examined >= rows_max or size >= PAGE_BYTES or listed >= RESPONSE_BYTES
-            if costly or len(keys) >= span.limit:
-                return KeyPage(keys, key, largest)
+        rows_end = self._step_rows + rows_max
+        gaps = self.gaps(head, span)
+        for index, gap in enumerate(gaps):
+            if index:
+                previous = gaps[index - 1]
+                skipped = (gap[1], previous[0]) if span.reverse else (previous[1], gap[0])
+                runs.extend(*skipped, RUN_ROWS_MIN)
+                self._stats["spans_skipped"] += 1
+                if gap[0] < gap[1] and previous[0] < previous[1]:
+                    self._step_rows += GAP_ROWS
+                    if self._step_rows >= rows_end:
+                        upto = previous[0] if span.reverse else previous[1]
+                        return KeyPage(keys, upto[len(head) :], largest)
+            for storage_key, rows in self._keys(gap, span):
+                self._step_rows += 1
+                key, row_bytes = storage_key[len(head) :], sum([len(row[2]) for row in rows])
+                size += row_bytes
+                if all(has_only_tombstones(space, storage_key, x) for _, space, x in rows):
+                    runs.extend(storage_key, storage_key + b"\0", 1)
+                else:
+                    runs.end_run()
+                    if self._may_have_value(storage_key, rows):
+                        keys.append(key)
+                        listed += len(key)
+                        largest = max(largest, row_bytes)
+                is_large = size >= PAGE_BYTES or listed >= RESPONSE_BYTES
+                if is_large or self._step_rows >= rows_end or len(keys) >= span.limit:
+                    return KeyPage(keys, key, largest)
         return KeyPage(keys, b"", largest)
 
-    def _rows(self, space: int, head: bytes, span: m.Span) -> Iterator[Row]:
+    def _may_have_value(self, storage_key: bytes, rows: list[Row]) -> bool:
+        """Whether a key is listed. A quarantined row is unknown rather than absent, so it is."""
+        has_value = any(
+            space != CORRUPT and self._scanning.has_live_value(storage_key, space, record)
+            for _, space, record in rows
+        )
+        return has_value or storage_key in self._replica.missing
+
+    def _keys(self, gap: KeyRange, span: m.Span) -> Iterator[tuple[bytes, list[Row]]]:
+        """Yield the storage keys in a gap, each with its rows in all spaces."""
+        if gap[0] < gap[1]:
+            spaces = (OBJECTS, HINTS, CORRUPT) if self._replica.missing else (OBJECTS, HINTS)
+            rows = merge(*[self._rows(space, gap, span) for space in spaces], reverse=span.reverse)
+            for storage_key, same in groupby(rows, key=itemgetter(0)):
+                yield storage_key, list(same)
+
+    def _rows(self, space: int, gap: KeyRange, span: m.Span) -> Iterator[Row]:
         """Yield a space's rows. The first read is small, because it usually fills the page."""
         scan = self._store.scan_reverse if span.reverse else self._store.scan
-        low, high, first = head + span.low, head + span.high, span.limit + 1
+        (low, high), first = gap, span.limit + 1
         for storage_key, record in scan(space, low, high, first):
             yield storage_key, space, record
             first -= 1

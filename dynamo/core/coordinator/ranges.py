@@ -116,7 +116,8 @@ class Ranges:
     ) -> m.Span | None:
         """Limit a request to the rows that are loaded, or postpone it and return None."""
         span = request.span
-        ranges, limit = [(head + span.low, head + span.high)], min(span.limit, ROWS_MAX) + 1
+        limit = min(span.limit, ROWS_MAX) + 1
+        ranges = [(low, high) for low, high in self._pages.gaps(head, span) if low < high][:limit]
         rows = self._read_ahead.rows(
             "group", OBJECTS, ranges, limit, reverse=span.reverse, timeout_ms=request.timeout_ms
         )

@@ -275,6 +275,7 @@ class Hints:
         self._put(storage_key, row, before)
         if groups.is_grouped(full_key_of(storage_key)):
             groups.mark_in_use(self._store, self._replica.turn)
+            self._replica.deleted_spans.on_write(storage_key)
         self._replica.trust.has_new_data = self._replica.turn.wrote = True
         for hint_target in row.hint_targets:
             self.unchanged.discard((hint_target, storage_key))

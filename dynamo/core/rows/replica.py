@@ -25,6 +25,7 @@ from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of, partition
 from dynamo.core.base.turn import NEVER_MS
 from dynamo.core.cluster import ring
 from dynamo.core.rows.conflict_counts import conflict_entry
+from dynamo.core.rows.deleted_spans import DeletedSpans
 from dynamo.core.rows.disk_reserve import DiskReserve
 from dynamo.core.rows.expiry_index import ExpiryIndex
 from dynamo.core.rows.forks import Forks
@@ -70,6 +71,7 @@ class Replica:
         self.written: list[bytes] = []  # if so, the storage keys written in this step
         self.ids = PutIds(context, self.obj)
         self.forks = Forks()
+        self.deleted_spans = DeletedSpans()
         # The same dict: every read and merge consults it.
         self.superseded_ids = self.ids.superseded_ids
         self.identity = ReplicaIdentity(context, self.ids)
@@ -103,6 +105,11 @@ class Replica:
         return self.trust.serves_reads(partition) and (
             stored != b"" or storage_key not in self.missing
         )
+
+    @property
+    def has_damage(self) -> bool:
+        """Whether any row is lost or corrupt, and has not been repaired yet."""
+        return bool(self.has_lost_rows or self.missing or self.ledger.losses)
 
     def has_applied(self, put_id: bytes, clock: dvv.Clock) -> bool:
         """Whether a put is in `clock`, or is known to have been superseded (D5)."""
@@ -177,6 +184,7 @@ class Replica:
         self.expiry_index.schedule_check(partition)  # the row's entry is unknown
         self.ids.forget_for_row(storage_key)
         self.missing[storage_key] = None
+        self.deleted_spans.clear()
         self.on_corrupt(storage_key)
         self.ids.mark_incomplete()
         # Rebuild the tree. The row's contribution is unknown, as its checksum may be corrupt too.
@@ -208,6 +216,7 @@ class Replica:
         self.turn.wrote = True
         if storage_key[4:5] == b"\0":
             groups.mark_in_use(self._store, self.turn)
+            self.deleted_spans.on_write(storage_key)
         self.net_bytes += CHECKSUM_BYTES + len(obj) - len(old)
         if self.watched:
             self.written.append(storage_key)
@@ -238,6 +247,7 @@ class Replica:
             net_bytes += -len(old) if old else len(storage_key)
             if not storage_key[POSITION_BYTES]:
                 groups.mark_in_use(self._store, self.turn)
+                self.deleted_spans.on_write(storage_key)
         self._store.put_many(OBJECTS, records)
         self.turn.wrote = True
         self.net_bytes += net_bytes + sum(map(len, records.values()))
