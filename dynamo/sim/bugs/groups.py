@@ -10,6 +10,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator import group_pages, ranges
 from dynamo.core.coordinator.group_pages import KeyPage
 from dynamo.core.coordinator.ranges import Ranges
+from dynamo.core.rows.deleted_spans import DeletedSpans
+from dynamo.core.rows.replica import Replica
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import UNREPAIRED, scenario_with
 
@@ -30,6 +32,9 @@ _LAGGING: dict[str, Any] = {
 }
 DIVERGED = scenario_with(**_LAGGING)
 WIPED = scenario_with("wipe", every_ms=200, longest_ms=20, **_LAGGING)
+SPANS = scenario_with(
+    weights={"row": 2, "range": 1}, strictly=True, nodes=3, forced=(("short runs", 1.0),)
+)
 
 
 @bug("I18: a listing needs a read quorum", "I18", trigger=DIVERGED)
@@ -69,3 +74,17 @@ def range_limit_counts_deleted_keys(patcher: Patcher) -> None:
 def range_counts_unsynced_replica(patcher: Patcher) -> None:
     """The page of a replica that has just lost its disk counts toward R."""
     patcher.set(Ranges, "_page", lambda self, head, span: self._pages.read(head, span))
+
+
+@bug("Y11: a write removes its key from the spans", "I18", "N0", trigger=SPANS)
+def written_key_stays_in_span(patcher: Patcher) -> None:
+    """A key that is written again stays in its span of tombstones, so range reads skip it."""
+    real = Replica._write
+
+    def _write(self: Replica, *args: Any) -> bytes:
+        spans, self.deleted_spans = self.deleted_spans, DeletedSpans()
+        obj = real(self, *args)
+        self.deleted_spans = spans
+        return obj
+
+    patcher.set(Replica, "_write", _write)

@@ -30,7 +30,7 @@ from dynamo.core.cluster import gossip
 from dynamo.core.cluster.failure_detector import UP, FailureDetector
 from dynamo.core.cluster.flow_control import HINTS
 from dynamo.core.cluster.gossip import Gossip
-from dynamo.core.coordinator import batches, failback
+from dynamo.core.coordinator import batches, failback, group_pages
 from dynamo.core.coordinator.batches import Batches
 from dynamo.core.coordinator.dispatch import Dispatch, Refusal
 from dynamo.core.coordinator.fanout import Fanout
@@ -44,7 +44,7 @@ from dynamo.core.hints import hints
 from dynamo.core.hints.hint_delivery import HintDelivery
 from dynamo.core.hints.hints import Hints
 from dynamo.core.rebalancing.row_handover import RowHandover
-from dynamo.core.rows import retired_actors
+from dynamo.core.rows import deleted_spans, retired_actors
 from dynamo.core.rows.replica import Replica
 from dynamo.core.rows.tree_rebuild import TreeRebuilder
 from dynamo.core.safety.paxos import Acceptor
@@ -339,6 +339,21 @@ def _few_records(real: int, roll: Roll) -> int:
     return 1
 
 
+def _short_runs(real: int, roll: Roll) -> int:
+    """One tombstone is enough for a span."""
+    return 1
+
+
+def _few_spans(real: int, roll: Roll) -> int:
+    """A node remembers only four spans."""
+    return 4
+
+
+def _short_pages(real: int, roll: Roll) -> int:
+    """A page of a group ends after a few rows or gaps."""
+    return 6
+
+
 def _single_puts(real: int, roll: Roll) -> int:
     """One put is enough for a batch."""
     return 1
@@ -414,7 +429,15 @@ OF_BATCHES: dict[str, Point] = {
     "short failback": Point(failback, "FAILBACK_MS", _short_failback, 1.0),
     "batches of one": Point(batches, "BATCH_PUTS_MIN", _single_puts, 1.0),
 }
-ALL_POINTS = POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES | OF_BATCHES
+# The feature "deleted spans".
+OF_SPANS: dict[str, Point] = {
+    "short runs": Point(group_pages, "RUN_ROWS_MIN", _short_runs, 1.0),
+    "few spans": Point(deleted_spans, "SPANS_MAX", _few_spans, 1.0),
+    "short group pages": Point(group_pages, "ROWS_MAX", _short_pages, 1.0),
+}
+ALL_POINTS = (
+    POINTS | OF_TREES | OF_MOVES | OF_PURGES | OF_RESTARTS | OF_SLOW_PAGES | OF_BATCHES | OF_SPANS
+)
 Chances = Sequence[tuple[str, float]]
 
 

@@ -123,6 +123,12 @@ def read_ahead(scenario: Draw, rng: random.Random) -> Draw:
     return replace(scenario, forced=tuple((dict(scenario.forced) | dict(chances)).items()))
 
 
+def deleted_spans(scenario: Draw, rng: random.Random) -> Draw:
+    """Let the few tombstones of a simulated group form spans. Some runs have lower limits too."""
+    chances = dict(force.draw_chances(rng, force.OF_SPANS, 0.4)) | {"short runs": 1.0}
+    return replace(scenario, forced=tuple((dict(scenario.forced) | chances).items()))
+
+
 def with_feasible_deadlines(scenario: Draw) -> Draw:
     """Raise deadlines that are too short for the slowest link, where no request could finish."""
     config = scenario.config

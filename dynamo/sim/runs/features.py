@@ -171,6 +171,13 @@ SETTINGS = {
     "extreme settings": _feature(env.extreme_settings, chance=0.25),
     "slow links": _feature(env.slow_links, chance=0.25),
     "read-ahead": _feature(env.read_ahead, seen="forced pages uncached"),
+    "deleted spans": _feature(
+        env.deleted_spans,
+        dedicated_clients(100, lanes=2, row=2, range=1),
+        seen="spans_skipped",
+        chance=0.7,
+        needs="groups",
+    ),
     "calm stretches": _feature(calm_stretches.with_stretches, seen="puts_batched", chance=0.8),
 }
 # A return matters most if keys were deleted and purged during the absence.

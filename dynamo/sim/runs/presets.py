@@ -59,7 +59,7 @@ conditions = Preset("conditions", ("conditions", "delete_all"), _LOSSLESS_FAULTS
 groups = Preset(
     "groups",
     ("groups", "watches", "strict quorums"),
-    (),
+    ("deleted spans",),
     ("scans", "purges", "per-call ttl", *_MEMBERSHIP, *FAULTS),
     changes=(dedicated_clients(25, lanes=2, row=2, range=1), lagging_replicas),
 )
