@@ -25,8 +25,9 @@ from dynamo.core.rows.replica import Replica
 # Once a step has examined STEP_ROWS, its further pages are short, so that gets are not held up.
 STEP_ROWS = 4 * ROWS_MAX
 SHORT_ROWS = 32
-GAP_ROWS = 2  # each further gap of a page counts as this many rows, for its two seeks
+GAP_ROWS = 3  # each further gap of a page counts as this many rows, one for each seek
 RUN_ROWS_MIN = 32  # consecutive tombstones that make a span; fewer can only extend one
+UNCHECKED_SPANS = 4  # a page forgets its further spans if they are empty
 
 Row = tuple[bytes, int, bytes]  # storage key, space, record
 
@@ -98,8 +99,7 @@ class GroupPages:
             if index:
                 previous = gaps[index - 1]
                 skipped = (gap[1], previous[0]) if span.reverse else (previous[1], gap[0])
-                runs.extend(*skipped, RUN_ROWS_MIN)
-                self._stats["spans_skipped"] += 1
+                self._skip(skipped, index, runs)
                 if gap[0] < gap[1] and previous[0] < previous[1]:
                     self._step_rows += GAP_ROWS
                     if self._step_rows >= rows_end:
@@ -107,28 +107,33 @@ class GroupPages:
                         return KeyPage(keys, upto[len(head) :], largest)
             for storage_key, rows in self._keys(gap, span):
                 self._step_rows += 1
-                key, row_bytes = storage_key[len(head) :], sum([len(row[2]) for row in rows])
-                size += row_bytes
-                if all(has_only_tombstones(space, storage_key, x) for _, space, x in rows):
+                key, before, has_value = storage_key[len(head) :], size, False
+                for _, space, record in rows:
+                    size += len(record)
+                    if space != CORRUPT and not has_value:
+                        has_value = self._scanning.has_live_value(storage_key, space, record)
+                # A quarantined row is unknown rather than absent, so its key is listed.
+                if has_value or storage_key in self._replica.missing:
+                    runs.end_run()
+                    keys.append(key)
+                    listed += len(key)
+                    largest = max(largest, size - before)
+                elif all(has_only_tombstones(space, storage_key, x) for _, space, x in rows):
                     runs.extend(storage_key, storage_key + b"\0", 1)
                 else:
                     runs.end_run()
-                    if self._may_have_value(storage_key, rows):
-                        keys.append(key)
-                        listed += len(key)
-                        largest = max(largest, row_bytes)
                 is_large = size >= PAGE_BYTES or listed >= RESPONSE_BYTES
                 if is_large or self._step_rows >= rows_end or len(keys) >= span.limit:
                     return KeyPage(keys, key, largest)
         return KeyPage(keys, b"", largest)
 
-    def _may_have_value(self, storage_key: bytes, rows: list[Row]) -> bool:
-        """Whether a key is listed. A quarantined row is unknown rather than absent, so it is."""
-        has_value = any(
-            space != CORRUPT and self._scanning.has_live_value(storage_key, space, record)
-            for _, space, record in rows
-        )
-        return has_value or storage_key in self._replica.missing
+    def _skip(self, skipped: KeyRange, number: int, runs: TombstoneRuns) -> None:
+        """Pass a page's span with this number, counted from 1."""
+        self._stats["spans_skipped"] += 1
+        if number <= UNCHECKED_SPANS or self._store.keys(OBJECTS, *skipped, 1):
+            runs.extend(*skipped, RUN_ROWS_MIN)
+        else:  # its keys were purged or written again, so it only costs seeks
+            self._replica.deleted_spans.forget(skipped[0])
 
     def _keys(self, gap: KeyRange, span: m.Span) -> Iterator[tuple[bytes, list[Row]]]:
         """Yield the storage keys in a gap, each with its rows in all spaces."""

@@ -63,6 +63,12 @@ class DeletedSpans:
             furthest = (used + len(self) // 2) % len(self)
             del self._edges[2 * furthest : 2 * furthest + 2]
 
+    def forget(self, storage_key: bytes) -> None:
+        """Forget the span that covers a key, if any."""
+        at = bisect_right(self._edges, storage_key)
+        if at % 2:
+            del self._edges[at - 1 : at + 1]
+
     def clear(self) -> None:
         """Forget all spans."""
         self._edges.clear()

@@ -418,6 +418,13 @@ def test_more_groups_than_spans_are_all_listed_correctly(monkeypatch):
     hand.nodes["n1"].check_rows()
 
 
+def test_a_listing_forgets_the_spans_between_keys_that_were_all_written_again(hand):
+    hand.store(["n1"], DELETED, sibling)
+    assert hand.spans("n1") == len(DELETED) - 1
+    assert hand.listed("n1") == [*DELETED, LAST]
+    assert hand.spans("n1") == group_pages.UNCHECKED_SPANS
+
+
 def test_a_span_does_not_keep_the_bounds_of_a_request(hand):
     spans = hand.nodes["n1"].replica.deleted_spans
     spans.clear()
@@ -430,6 +437,7 @@ def test_a_span_does_not_keep_the_bounds_of_a_request(hand):
 def test_a_thousand_empty_gaps_stay_within_the_budget_of_a_step(reverse, monkeypatch):
     monkeypatch.setattr(group_pages, "STEP_ROWS", 500)
     hand, span = Queue(1), replace(WHOLE, reverse=reverse)
+    hand.store(["n1"], range(0, 2_000, 2))
     hand.store(["n1"], [1_501], value)
     spans = hand.nodes["n1"].replica.deleted_spans
     for key in range(0, 2_000, 2):
@@ -438,7 +446,7 @@ def test_a_thousand_empty_gaps_stay_within_the_budget_of_a_step(reverse, monkeyp
         scans = record_scans(patch, hand.stores["n1"])
         hand.range("n1", 1, span, ms=0)
         hand.range("n1", 1, span, ms=1)
-    assert len(scans) <= group_pages.ROWS_MAX + group_pages.SHORT_ROWS + 4
+    assert len(scans) <= group_pages.ROWS_MAX + group_pages.SHORT_ROWS + 2 * group_pages.GAP_ROWS
     assert [bool(page.upto) for page in hand.replies] == [True, True]
     assert hand.listed("n1", span) == [1_501]
     assert hand.spans("n1") == 2

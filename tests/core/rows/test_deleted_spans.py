@@ -53,6 +53,15 @@ def test_repeated_writes_of_a_key_split_its_span_once():
     assert spans.gaps(b"", b"z") == [(b"", b"a\0"), (b"b", b"b\0"), (b"c", b"z")]
 
 
+@pytest.mark.parametrize(("key", "kept"), [(b"a", b"cd"), (b"b", b"abcd"), (b"c", b"ab")])
+def test_only_the_span_that_covers_a_key_is_forgotten(key, kept):
+    spans = DeletedSpans()
+    spans.add(b"a", b"b")
+    spans.add(b"c", b"d")
+    spans.forget(key)
+    assert b"".join(spans._edges) == kept
+
+
 @pytest.mark.parametrize("space", [OBJECTS, HINTS])
 def test_the_row_check_fails_if_a_span_has_a_value(space):
     hand = ManualRing()
