@@ -7,6 +7,7 @@ from dynamo.client.protocol import outcomes
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.read_routing import ReadRouting
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import partition_of
@@ -16,11 +17,16 @@ class Admission:
     """Fails the operations that cannot be sent, and prepares the others for routing."""
 
     def __init__(
-        self, operations: OperationTable, discovery: RingDiscovery, written: RecentWrites
+        self,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        written: RecentWrites,
+        reads: ReadRouting,
     ) -> None:
         self._operations = operations
         self._discovery = discovery
         self._written = written
+        self._reads = reads
 
     def admit(self, now_ms: int, op: Op) -> bool:
         """Check the operation against the ring's limits and find its partition."""
@@ -49,7 +55,7 @@ class Admission:
             if op.deadline_ms > op.started_ms + ring.timeout_ms_max:
                 op.deadline_ms = op.started_ms + ring.timeout_ms_max
         elif op.ticket is None:  # `modify` reads from the node that will check its write
-            op.spread = not self._written.has(op.key, now_ms)
+            op.spread = not (self._reads.is_shared or self._written.has(op.key, now_ms))
         return True
 
     def is_excluded(self, now_ms: int, op: Op) -> bool:

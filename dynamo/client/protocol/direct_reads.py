@@ -10,7 +10,8 @@ overloaded. If a replica rejects its part, the read keeps the others, waits like
 request, and asks for that part again, preferably from another replica.
 
 While many direct reads fail, most reads go to a coordinator from the start. That includes a heavy
-overload, in which few reads would be admitted by R replicas.
+overload, in which few reads would be admitted by R replicas. So do the reads that can
+share the frames of a client's puts (see `read_routing`).
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from dynamo.client.protocol.budget import UNEQUAL, Budget
 from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import Attempt, NodeState, Op
 from dynamo.client.protocol.operations import OperationTable
+from dynamo.client.protocol.read_routing import ReadRouting
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import resolve_level
@@ -33,14 +35,19 @@ _COORDINATOR_FLAGS = ~(m.ALWAYS_AVAILABLE | m.MODIFY | m.WITH_DOTS)
 class DirectReads:
     """Sends direct reads for the engine and combines the responses."""
 
-    __slots__ = ("_attempts", "_discovery", "_operations", "fallbacks")
+    __slots__ = ("_attempts", "_discovery", "_operations", "_reads", "fallbacks")
 
     def __init__(
-        self, operations: OperationTable, discovery: RingDiscovery, attempts: Attempts
+        self,
+        operations: OperationTable,
+        discovery: RingDiscovery,
+        attempts: Attempts,
+        reads: ReadRouting,
     ) -> None:
         self._operations = operations
         self._discovery = discovery
         self._attempts = attempts
+        self._reads = reads
         self.fallbacks = Budget(*UNEQUAL)
 
     def replicas(
@@ -51,9 +58,9 @@ class DirectReads:
         flags = params.flags & _COORDINATOR_FLAGS
         if params.pr or params.sites or flags != m.SLOPPY or op.pin or op.notes is not None:
             return ()
-        needed = params.r or ring.r
-        if not 0 < needed <= ring.n:  # most reads have a plain count, and save this call
-            needed = resolve_level(params.r, ring.r, ring.n)
+        if self._reads.is_shared:
+            return ()
+        needed = resolve_level(params.r, ring.r, ring.n)
         return owners[:needed] if 2 <= needed <= len(owners) else ()
 
     def ask(self, now_ms: int, op: Op) -> bool:

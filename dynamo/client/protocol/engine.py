@@ -49,6 +49,7 @@ from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.other_rings import OtherRings
 from dynamo.client.protocol.outage import Outage
 from dynamo.client.protocol.outbox import Outbox
+from dynamo.client.protocol.read_routing import ReadRouting
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.responses import ResponseHandler, decode_responses
 from dynamo.client.protocol.retries import Retries
@@ -111,11 +112,12 @@ class Engine:
 
     def _build_request_path(self) -> None:
         operations, discovery, timers = self.operations, self.discovery, self._timers
-        self._admission = Admission(operations, discovery, self._written)
+        self._reads = ReadRouting(discovery, self._written, self._puts)
+        self._admission = Admission(operations, discovery, self._written, self._reads)
         self._selector = NodeSelector(discovery)
         self._degradation = Degradation(discovery)
         self._attempts = attempts = Attempts(discovery, self._outbox, timers)
-        self._direct = DirectReads(operations, discovery, attempts)
+        self._direct = DirectReads(operations, discovery, attempts, self._reads)
         self._waits = Waits(operations, discovery, attempts, timers)
         self.single = SingleCall(operations, discovery, attempts, self._outbox, self._direct)
         self._first_calls = FirstCalls(operations, discovery, self._outbox, timers)
@@ -123,6 +125,7 @@ class Engine:
             operations=operations,
             discovery=discovery,
             written=self._written,
+            reads=self._reads,
             attempts=attempts,
             direct=self._direct,
             outbox=self._outbox,
@@ -223,6 +226,8 @@ class Engine:
         """Start an operation. It may already have finished when this returns."""
         if self.single.op is not None:
             self.single.hand_over()
+        if self._retries.budget.asked >= self._reads.due:
+            self._reads.decide(self._retries.budget.asked, self._puts)
         if op.kind is m.Put and not op.put_id:
             self._puts += 1
             op.put_id = self._puts.to_bytes(COUNTER_BYTES) + self._random_bytes(RANDOM_BYTES)
@@ -237,6 +242,10 @@ class Engine:
             self.submit(now_ms, ops[0])
             return
         self.single.hand_over()
+        reads, requests = self._reads, self._retries.budget.asked
+        if requests >= reads.due:
+            reads.decide(requests, self._puts)
+        reads.is_shared = reads.may_share(now_ms, ops, self.operations.in_flight)
         suffix = b""
         for op in ops:
             if op.kind is m.Put and not op.put_id:
@@ -249,6 +258,7 @@ class Engine:
         while (other := self._ordinary.start(now_ms, remaining, ops_max, bytes_max)) is not None:
             ordinary -= 1
             is_routed |= self._start(now_ms, other, False)
+        reads.is_shared = False
         self._retries.budget.asked += ordinary
         if ordinary or is_routed:
             self._check_ring_age(now_ms)

@@ -24,6 +24,7 @@ from dynamo.client.protocol.discovery import RingDiscovery
 from dynamo.client.protocol.op import LATENCY_SAMPLES, NodeState, Op, OrdinaryAttempt
 from dynamo.client.protocol.operations import OperationTable
 from dynamo.client.protocol.outbox import Outbox
+from dynamo.client.protocol.read_routing import ReadRouting
 from dynamo.client.protocol.recent_writes import RecentWrites
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.client.protocol.wheel import TimerQueue
@@ -61,6 +62,7 @@ class OrdinaryRequests:
         operations: OperationTable,
         discovery: RingDiscovery,
         written: RecentWrites,
+        reads: ReadRouting,
         attempts: Attempts,
         direct: DirectReads,
         outbox: Outbox,
@@ -69,6 +71,7 @@ class OrdinaryRequests:
         self._operations = operations
         self._discovery = discovery
         self._written = written
+        self._reads = reads
         self._attempts = attempts
         self._direct = direct
         self._outbox = outbox
@@ -81,7 +84,7 @@ class OrdinaryRequests:
         if ring is None or discovery.via or discovery.connecting_until_ms:
             return next(ops, None)
         size_max = min(LARGE_BYTES, ring.value_bytes_max)
-        has_writes = self._written.is_active(now_ms)
+        has_writes, is_shared = self._written.is_active(now_ms), self._reads.is_shared
         fallbacks, hedges, binding = self._direct.fallbacks, self._attempts.hedges, None
         plans: dict[tuple[Any, ...], _Plan] = {}
         shape: tuple[Any, ...]
@@ -106,7 +109,7 @@ class OrdinaryRequests:
             elif (
                 op.kind is Get and op.ticket is None and (not fallbacks.owed or fallbacks.allows())
             ):
-                is_spread = not (has_writes and self._written.has(key, now_ms))
+                is_spread = not (has_writes and (is_shared or self._written.has(key, now_ms)))
                 owners = (ring.readers if is_spread else ring.coordinators)[partition]
                 shape = owners, op.deadline_ms, op.tries, params
             else:

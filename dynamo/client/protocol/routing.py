@@ -25,10 +25,13 @@ class RoutingTable:
     """The partition assignments from one RING_IS. Only node health and the orders change."""
 
     __slots__ = (
+        "_secondaries_first",
+        "_spread",
         "by_name",
         "cluster",
         "configured",
         "coordinators",
+        "has_one_primary",
         "key_bytes_max",
         "locked_out",
         "n",
@@ -82,6 +85,8 @@ class RoutingTable:
             self.owners = _renamed(before.owners, {node.name: node for node in listed})
         else:
             self.owners = _unpack(message.owners, partitions, listed)
+        # Whether all partitions have the same replicas, and the same primary.
+        self.has_one_primary = len({(nodes[0], frozenset(nodes)) for nodes in self.owners}) == 1
         self.reorder()
         known = [limit for limit in message.limits[:3] if type(limit) is int and limit > 0]
         if len(known) < 3:
@@ -96,10 +101,18 @@ class RoutingTable:
         self.coordinators, self.readers = self.owners, _spread(self.owners)
         if any(node.is_slow for node in self.nodes):
             self.coordinators, self.readers = _slow_last(self.owners), _slow_last(self.readers)
+        self._spread = self.readers
+        self._secondaries_first: list[tuple[NodeState, ...]] = []
         self.routing = [  # see `messages.Put`
             m.PREFERRED if ordered[0] is owners[0] else m.SUBSTITUTE
             for ordered, owners in zip(self.coordinators, self.owners, strict=True)
         ]
+
+    def avoid_primary(self, avoid: bool) -> None:
+        """Let reads ask the primary last, or spread them again (see `read_routing`)."""
+        if avoid and not self._secondaries_first:
+            self._secondaries_first = _primary_last(self.owners)
+        self.readers = self._secondaries_first if avoid else self._spread
 
     def last_resort(self, partition: int, asked: list[NodeState]) -> NodeState:
         """The node to try when no replica is left: a healthy one, or else the best avoided one."""
@@ -141,6 +154,15 @@ class RoutingTable:
 def _slow_last(lists: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:
     ordered = {nodes: tuple(sorted(nodes, key=lambda node: node.is_slow)) for nodes in set(lists)}
     return [ordered[nodes] for nodes in lists]
+
+
+def _primary_last(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:
+    """Move each primary to the end of its list, and rotate the other replicas."""
+    lists = []
+    for partition, (primary, *others) in enumerate(owners):
+        first = partition % len(others) if others else 0
+        lists.append((*others[first:], *others[:first], primary))
+    return lists
 
 
 def _spread(owners: list[tuple[NodeState, ...]]) -> list[tuple[NodeState, ...]]:

@@ -2,8 +2,8 @@
 
 An operation goes to the first healthy replica in its key's preference list, then to the other
 replicas, then to any node. If a node is first in all of its lists, reads are spread over all
-replicas instead (but see `recent_writes`). `single_call` and `direct_reads` take the first nodes of
-the same lists, and leave the choice to this module if one of them is unhealthy.
+replicas instead (but see `recent_writes` and `read_routing`). `single_call` and `direct_reads` take
+the first nodes of the same lists, and leave the choice to this module if one of them is unhealthy.
 """
 
 from __future__ import annotations
