@@ -209,6 +209,19 @@ def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
     asyncio.run(story())
 
 
+def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(ring: FakeRing) -> None:
+    async def main() -> None:
+        async with dynamo.connect_async(ring.url, timeout=10) as kv:
+            await kv.ping()
+            await kv.put("first", 1)
+            engine, unsent = kv._driver.engine, []
+            asyncio.get_running_loop().call_soon(lambda: unsent.append(len(engine.deferred)))
+            await kv.put("second", 2)
+            assert unsent == [0]
+
+    asyncio.run(main())
+
+
 def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv.ping()

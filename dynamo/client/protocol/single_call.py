@@ -19,7 +19,6 @@ from typing import Any
 from msgspec.structs import replace
 
 from dynamo.client.protocol.attempts import Attempts
-from dynamo.client.protocol.budget import HEDGE_MS_MIN
 from dynamo.client.protocol.degrading import PROBE_SHARE
 from dynamo.client.protocol.direct_reads import DirectReads, combine
 from dynamo.client.protocol.discovery import RingDiscovery
@@ -83,8 +82,7 @@ class SingleCall:
             op.routing = ring.routing[op.partition]
         elif op.kind is m.Get and not self._direct.fallbacks.owed:
             nodes = self._direct.replicas(op, ring, owners) or owners[:1]
-            if wait_ms > HEDGE_MS_MIN:
-                wait_ms = HEDGE_MS_MIN
+            wait_ms = min(wait_ms, self._attempts.hedge_delay_ms(nodes[0]))
         else:
             return False
         for node in nodes:
