@@ -55,6 +55,7 @@ class BatchedPut(msgspec.Struct, gc=False):
     local: LocalReplicas
     context: dvv.Context
     stored: StoredPut
+    sent_at_ms: int
     acked: list[str]
     awaited: list[str]  # the replicas that have not responded
     needed: int  # acknowledgements from the local site until the response; 0 after it

@@ -3,6 +3,7 @@
 A put is ordinary if it is a first attempt on the key's primary, has only the options in
 `batched_put`, and leaves its value as the only one in the row. A batch has the puts of one bucket,
 with equal options, that arrive in one frame or in the same step. Their options are checked once.
+Each keeps its own deadline. Replicas are given the first put's, which no other put's precedes.
 
     client -> a  PUT x 64          a stores them, and adds one `PutBatch` to the table
     a -> b, c    REPLICATE_BATCH   64 rows, each with a request number of its own
@@ -36,6 +37,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.batch_messages import plain_ack, replicate_of
 from dynamo.core.base.messages import Inbox, Malformed
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.base.turn import Turn
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import properties_of
@@ -56,6 +58,7 @@ from dynamo.core.coordinator.put_state import PutOperation, Replication
 from dynamo.core.coordinator.replies import Replies
 from dynamo.core.coordinator.requests import Batch, Operation, Operations, Rejected, check_levels
 from dynamo.core.coordinator.reservations import Reservations
+from dynamo.core.coordinator.shared_replication import DEADLINE_SHARE
 from dynamo.core.coordinator.visibility import Visibility
 from dynamo.core.coordinator.writes import Writes, requested_expiry_ms, timely_timeout_ms
 from dynamo.core.hints.hints import Hints
@@ -73,7 +76,6 @@ from dynamo.core.values.records import CHECKSUM_BYTES
 # Nodes check their free disk space, and the length of a turn, only between batches.
 BATCH_BYTES_MAX, BATCH_PUTS_MAX = 128 << 10, 512
 BATCH_PUTS_MIN = 2  # a single put is no faster in a batch
-SLACK_MS = 10  # the puts of a batch share the earliest of their deadlines, within this margin
 
 IncomingPut = tuple[bytes, m.Put, int]  # client, message, sent_at_ms
 # An ordinary put with its storage key, partition, replicas, current record and clock, and context.
@@ -209,13 +211,10 @@ class Batches:
         config, budget, partitions = self._config, self._budget, self._table.partitions
         _, first, sent_at_ms = inbox[start]
         requests: dict[bytes, IncomingPut] = {}
-        age_ms, timeout_ms = batch.stored_ms - sent_at_ms, batch.request.timeout_ms
-        if batch.left_ms <= config.replica_timeout_ms:
-            return requests  # the deadline would precede the timer
-        if batch.left_ms + age_ms < timely_timeout_ms(age_ms):
+        timeout_ms = batch.request.timeout_ms
+        if not self._has_time(batch, batch.request, sent_at_ms):
             return requests
         shared, bucket = shared_fields(first), groups.bucket_prefix(batch.request.key)
-        latest_ms = sent_at_ms + timeout_ms + SLACK_MS
         # A put needs no validation if it is no longer than a valid one, unless it is in a group.
         key_bytes_min, valid_key_bytes = len(bucket) + 1, len(batch.request.key) if bucket[0] else 0
         valid_value_bytes = len(batch.request.value)
@@ -228,8 +227,9 @@ class Batches:
             key, payload = request.key, request.value
             if shared_fields(request) != shared or not key.startswith(bucket):
                 break
-            if sent_ms < sent_at_ms or not timeout_ms <= request.timeout_ms <= latest_ms - sent_ms:
-                break  # it is older than the first, or has another deadline
+            is_like_first = sent_ms == sent_at_ms and request.timeout_ms == timeout_ms
+            if not (is_like_first or self._has_time(batch, request, sent_ms)):
+                break
             key_bytes, value_bytes = len(key), len(payload)
             bytes_left -= key_bytes + value_bytes
             if bytes_left <= 0 or payload.startswith(CRDT_TAG):
@@ -244,6 +244,16 @@ class Batches:
                 break
             requests[storage_key] = client, request, sent_ms
         return requests
+
+    def _has_time(self, batch: PutBatch, request: m.Put, sent_at_ms: int) -> bool:
+        """Whether a put is not late, and may be replicated with the timeout of the batch."""
+        age_ms = batch.stored_ms - sent_at_ms
+        left_ms = self._config.deadline_ms(sent_at_ms, request.timeout_ms) - batch.stored_ms
+        if left_ms <= self._config.replica_timeout_ms:
+            return False  # the deadline would precede the timer
+        if left_ms + age_ms < timely_timeout_ms(age_ms):
+            return False
+        return 0 <= left_ms - batch.left_ms <= batch.left_ms // DEADLINE_SHARE
 
     def _is_valid(self, request: m.Put) -> bool:
         try:
@@ -266,7 +276,7 @@ class Batches:
         has_exceptions = has_exceptions or self._failback.remaining_ms() > 0
         records = self._replica.records([*requests])
         for (storage_key, incoming), record in zip(requests.items(), records, strict=False):
-            request, partition = incoming[1], storage_key[0] * 256 + storage_key[1]
+            request, partition = incoming[1], partition_of_storage_key(storage_key)
             local = table.local(partition)
             if any_not_up and not all(map(self._detector.usable, local.peers)):
                 is_ready = self._may_store_hints(batch, local, partition)
@@ -342,7 +352,8 @@ class Batches:
         to_hint: list[tuple[bytes, LocalReplicas, list[bytes]]] = []
         rows: defaultdict[str, list[m.BatchRow]] = defaultdict(list)
         w, req, held_bytes = batch.request.w, operations.last_req, 0
-        for (client, request, _), storage_key, partition, local, record, clock, context in selected:
+        for incoming, storage_key, partition, local, record, clock, context in selected:
+            client, request, sent_at_ms = incoming
             value, replaced = (request.put_id, flags, stamp_ms, expires_ms, request.value), context
             if clock and batch.last_write_wins:
                 update = LastWritePut(context, True, self._writes.increments, storage_key)
@@ -364,7 +375,7 @@ class Batches:
                 size = resolve_level(w, local.default_w, len(local.writers))
             put = BatchedPut(
                 client, request, storage_key, ownership, local, context, stored,
-                [me], [*peers], size - 1,
+                sent_at_ms, [me], [*peers], size - 1,
             )  # fmt: skip
             if peers:
                 puts[req], pending[req] = put, batch
@@ -451,7 +462,7 @@ class Batches:
         self._stats["puts_separated"] += 1
         first, local, config = batch.request, put.local, self._config
         request = replace(put.request, w=first.w, ttl_ms=first.ttl_ms, flags=first.flags)
-        deadline_ms = batch.stored_ms + batch.left_ms
+        deadline_ms = config.deadline_ms(put.sent_at_ms, request.timeout_ms)
         op = PutOperation(
             put.client, request, options_of(request), put.storage_key, put.ownership, deadline_ms
         )

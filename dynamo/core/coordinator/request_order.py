@@ -8,23 +8,23 @@ round after the previous put of its key:
     arrived   put a, get b, put c, get a, put c, put d
     handled   get b, put a, put c, put d | get a, put c
 
+The puts of a round have different keys, and are sorted by their options and then by deadline.
+
 Any other message keeps its position, and no request moves past it. That covers the messages of
 peers, and the requests that may concern many keys, such as scans, range reads and watches.
 """
 
 from __future__ import annotations
 
-from operator import itemgetter
+from typing import Any
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Inbox
 
-_message_of = itemgetter(1)
-
 
 def gets_before_puts(inbox: Inbox) -> Inbox:
     """Return the messages in the order in which to handle them."""
-    kinds = set(map(type, map(_message_of, inbox)))
+    kinds = {type(message) for _, message, _ in inbox}
     if m.Put not in kinds or m.Get not in kinds:
         return inbox
     ordered: Inbox = []
@@ -52,5 +52,10 @@ def gets_before_puts(inbox: Inbox) -> Inbox:
 def _joined(rounds: list[tuple[Inbox, Inbox]]) -> Inbox:
     messages: Inbox = []
     for gets, puts in rounds:
-        messages += gets + puts
+        messages += gets + sorted(puts, key=_batch_order)
     return messages
+
+
+def _batch_order(incoming: tuple[Any, Any, int]) -> tuple[int, int, int]:
+    _, put, sent_at_ms = incoming
+    return put.mode, put.flags, sent_at_ms + put.timeout_ms

@@ -154,7 +154,6 @@ class Clients:
         primary = self._coordinator(via, rng.randrange(hand.config.partitions))
         via = via if self._rarely(0.2) else primary
         options, is_grouped = self._options(), self._rarely(0.15)
-        # These ages differ by more than `SLACK_MS`, within which puts share a deadline.
         age_ms = rng.choices((0, 30, 80), (18, 1, 1))[0]
         for _ in range(rng.randrange(1, 16)):
             key = self._key(via, bucket, is_grouped)

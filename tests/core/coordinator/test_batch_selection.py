@@ -95,10 +95,8 @@ def test_a_batch_ends_at_its_number_of_bytes(hand, spare_bytes, sizes):
     assert batch_sizes(hand) == sizes
 
 
-@pytest.mark.parametrize(
-    ("later_ms", "sizes"), [(-1, [2, 2]), (batches.SLACK_MS, [4]), (batches.SLACK_MS + 1, [2, 2])]
-)
-def test_puts_share_a_deadline_that_is_at_most_the_slack_before_their_own(hand, later_ms, sizes):
+@pytest.mark.parametrize(("later_ms", "sizes"), [(-1, [2, 2]), (50, [4]), (51, [2, 2])])
+def test_replicas_get_a_timeout_within_a_twentieth_of_that_of_each_put(hand, later_ms, sizes):
     keys, node = hand.keys_of("n1", 4), hand.nodes["n1"].node
     timeouts = [1_000, 1_000, 1_000 + later_ms, 1_000 + later_ms]
     puts = [hand.new_put(key, timeout_ms=ms) for key, ms in zip(keys, timeouts, strict=True)]
@@ -106,6 +104,30 @@ def test_puts_share_a_deadline_that_is_at_most_the_slack_before_their_own(hand, 
     sent = [x for to, x in outbox if to == "n2" and type(x) is m.ReplicateBatch]
     assert [len(x.rows) for x in sent] == sizes
     assert [x.timeout_ms for x in sent] == timeouts[::2][: len(sizes)]
+
+
+def test_each_put_of_a_batch_keeps_its_own_deadline(hand):
+    node, ages_and_timeouts = hand.nodes["n1"].node, [(0, 1_000), (20, 1_030), (5, 1_040)]
+    inbox = [
+        (b"client", hand.new_put(key, timeout_ms=timeout_ms), hand.now - age_ms)
+        for key, (age_ms, timeout_ms) in zip(hand.keys_of("n1", 3), ages_and_timeouts, strict=True)
+    ]
+    node.step(hand.now, inbox, hand.epoch_ms)
+    assert node.stats["puts_batched"] == 3
+    left_ms = [op.deadline_ms - hand.now for op in node.operations.individual()]
+    assert left_ms == [
+        1_000,
+        1_010,
+        1_035,
+    ]
+
+
+def test_a_late_put_does_not_join_a_batch(hand):
+    node, (first, second, late) = hand.nodes["n1"].node, hand.keys_of("n1", 3)
+    inbox = [(b"client", hand.new_put(key, timeout_ms=1_000), hand.now) for key in (first, second)]
+    inbox.append((b"client", hand.new_put(late, timeout_ms=1_100), hand.now - 80))
+    node.step(hand.now, inbox, hand.epoch_ms)
+    assert (node.stats["puts_batched"], node.stats["late_puts"]) == (2, 1)
 
 
 def test_puts_beyond_the_limit_of_operations_are_rejected():

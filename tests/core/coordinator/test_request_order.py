@@ -22,6 +22,15 @@ def test_gets_do_not_end_a_batch_of_puts():
     assert [len(x.rows) for _, _, x in hand.sent if type(x) is m.ReplicateBatch] == [8, 8]
 
 
+def test_puts_with_other_options_do_not_end_a_batch():
+    hand = one_partition()
+    read, *keys = hand.keys_of("n1", 9)
+    puts = [hand.new_put(key, mode=(m.AUTO, m.BLIND)[at % 2]) for at, key in enumerate(keys)]
+    hand.sent.clear()
+    hand.send("n1", [new_get(hand, read), *puts])
+    assert [len(x.rows) for _, _, x in hand.sent if type(x) is m.ReplicateBatch] == [4] * 4
+
+
 def test_a_get_sees_exactly_the_puts_that_were_sent_before_it():
     hand = one_partition()
     (key,) = hand.keys_of("n1", 1)
