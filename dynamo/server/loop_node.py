@@ -13,6 +13,7 @@ from dynamo.core.base.request_budget import RequestBudget
 from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.core.cluster.failure_detector import FailureDetector
 from dynamo.core.cluster.speed import StepTimes
+from dynamo.core.coordinator.replies import Replies
 
 
 class LoopNode(Protocol):
@@ -22,6 +23,7 @@ class LoopNode(Protocol):
     cluster: ClusterState
     detector: FailureDetector
     events: list[tuple[Any, ...]]
+    replies: Replies
     stats: Counter[str]
     step_times: StepTimes
 

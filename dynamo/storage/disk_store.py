@@ -327,7 +327,7 @@ class DiskStore(ABC):
         began_s = perf_counter()
         value = self._read(key)
         if perf_counter() - began_s >= WAIT_S_MIN:
-            self.read_speed.is_timing = True
+            self.read_speed.on_long_read()
         return value
 
     def get_many(self, space: int, keys: list[bytes]) -> list[bytes | None]:
@@ -342,7 +342,7 @@ class DiskStore(ABC):
                 values.append(read(prefix + key))
                 now_s = perf_counter()
                 if now_s - began_s >= WAIT_S_MIN:
-                    speed.is_timing = True
+                    speed.on_long_read()
                     break
                 began_s = now_s
         blocked_reads = speed.blocked_reads
@@ -442,6 +442,11 @@ class DiskStore(ABC):
         return self.prefetched.prefetch(PREFIX[space] + key, self._read, done)
 
     # --- Batches ---------------------------------------------------------------------------------
+
+    def unsynced_keys(self) -> list[bytes] | None:
+        if self.durability != "fsync" or not self._buffer.is_dirty or self._losses.is_reported:
+            return None
+        return self._buffer.deferrable_keys()
 
     def write(self) -> bool:
         if not self._open:

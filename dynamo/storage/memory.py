@@ -193,6 +193,9 @@ class MemoryStore:
         unsorted.clear()
         return keys
 
+    def unsynced_keys(self) -> list[bytes] | None:
+        return None
+
     def write(self) -> bool:
         return False
 

@@ -6,6 +6,8 @@
 
 A read is long if it takes `WAIT_S_MIN`. Checking whether it has blocked costs system calls (see
 `disk_waits`), so that begins after a long read. Fast reads in between do not hide slow ones.
+A node that is short of CPU time often has long reads, so if none of the timed reads has blocked,
+long reads are ignored for `UNTIMED_S`.
 
 Reads in threads cannot be timed, because they also wait for the interpreter lock. While reads are
 slow, the event loop therefore does some itself (`is_test_due`), until the next one blocks.
@@ -24,6 +26,7 @@ from dynamo.storage.disk_waits import WAIT_S_MIN, WaitStopwatch
 SLOW_READS = 3
 FAST_READS = 512
 KEPT_S = 60.0
+UNTIMED_S = 2.0
 # The time from a slow read to the next test, as a multiple of its duration, and its bounds.
 TEST_FACTOR, TEST_S_MIN, TEST_S_MAX = 100, 0.25, 2.0
 SAMPLES = 5
@@ -44,11 +47,16 @@ class ReadSpeed:
         self._fast_reads = 0  # since the last of those
         self._test_at_s = 0.0
         self._fast_at_s = 0.0
+        self._untimed_until_s = 0.0
 
     @property
     def read_us(self) -> int:
         """The typical duration of a slow read, or 0 if reads are fast."""
         return int(median_low(self._durations_s) * 1e6) if self.is_slow else 0
+
+    def on_long_read(self) -> None:
+        """Begin to time reads, unless that has just shown that none blocks."""
+        self.is_timing = self.is_timing or perf_counter() >= self._untimed_until_s
 
     def timed(self, read: Callable[[Argument], Result], argument: Argument) -> Result:
         """Call `read` in this thread, and record whether it blocked."""
@@ -90,6 +98,8 @@ class ReadSpeed:
     def _record_fast(self) -> None:
         self._fast_reads += 1
         if self._fast_reads >= FAST_READS:
+            if not self._durations_s:
+                self._untimed_until_s = perf_counter() + UNTIMED_S
             self._reset()
 
     def _reset(self) -> None:

@@ -440,6 +440,20 @@ def test_after_a_large_batch_early_messages_share_the_frame_of_the_acknowledgeme
     assert [message.seq for message in rig.receive(pull)[3]] == ([1, 2] if shared else [1])
 
 
+def test_after_a_large_batch_a_client_gets_its_early_and_late_responses_in_one_frame(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def prepare(now_ms: int, inbox: list[Any], wall_ms: int) -> list[tuple[Any, m.Message]]:
+        responses = [(client, m.StatusIs(request.req, b"")) for client, request, _ in inbox]
+        rig.node.outbox += responses[1:]
+        return responses[:1]
+
+    monkeypatch.setattr(rig.node, "prepare", prepare)
+    client, numbers = rig.client(), range(loop.SHARED_FRAMES_MIN)
+    client.send(from_client(*[m.Status(number, 1000, "status") for number in numbers]))
+    assert [message.req for message in rig.receive(client)[3]] == list(numbers)
+
+
 @pytest.mark.parametrize(
     ("long_steps", "is_stopping", "shared"),
     [(0, False, False), (LONG_STEPS_MIN, False, True), (LONG_STEPS_MIN, True, False)],

@@ -86,6 +86,19 @@ def test_long_reads_that_never_sleep_do_not_count(disk):
     assert not speed.is_timing
 
 
+def test_after_reads_that_did_not_block_long_ones_are_ignored_for_a_while(disk):
+    speed = ReadSpeed()
+    speed.on_long_read()
+    assert speed.is_timing
+    for _ in range(FAST_READS):
+        speed.timed(len, b"")
+    speed.on_long_read()
+    assert not speed.is_timing
+    disk.now_s += read_speed.UNTIMED_S
+    speed.on_long_read()
+    assert speed.is_timing
+
+
 def test_gets_alone_detect_a_slow_disk(engine, tmp_path, disk, monkeypatch):
     store = reopen(tmp_path / "n1")
     monkeypatch.setattr(disk_store, "perf_counter", read_speed.perf_counter)

@@ -28,6 +28,7 @@ class StubNode:
         self.seen: list[tuple[Any, m.Message, int]] = []
         self.steps: list[int] = []
         self.outbox: list[tuple[Any, m.Message]] = []
+        self.replies: Any = SimpleNamespace(outbox=self.outbox)
         self.gone: list[str] = []
         self.mute_ms = -1  # when the peer stopped responding to probes
         self.now_ms = 0
@@ -50,7 +51,8 @@ class StubNode:
         return []
 
     def commit(self) -> list[tuple[Any, m.Message]]:
-        outbox, self.outbox = self.outbox, []
+        outbox = self.outbox[:]
+        self.outbox.clear()
         return outbox
 
     def read_between_steps(

@@ -107,6 +107,13 @@ class Store(Protocol):
         """Delete every key with start <= key < end (None: to the last one)."""
         ...
 
+    def unsynced_keys(self) -> list[bytes] | None:
+        """Return the keys of the open batch, if `commit` would wait for the disk to sync them.
+
+        Returns None otherwise, and if the batch can affect reads of other keys (see `defer`).
+        """
+        ...
+
     def write(self) -> bool:
         """Pass the open batch to the operating system if `commit` would wait for the disk.
 

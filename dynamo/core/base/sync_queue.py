@@ -11,7 +11,7 @@ the node runs further steps, whose writes share the next sync:
 A message waits for all writes up to its own step, with three exceptions:
 
     a probe                    waits for nothing
-    the response to a read     waits only for the writes to its key
+    the response to a read     waits only for the writes to its key, as does a CONFLICT
     the response to a put      waits only for the step that stored the put
 
 These are safe because only rows are synced in the background (`spaces.DEFERRABLE`). A step that

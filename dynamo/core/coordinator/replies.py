@@ -13,6 +13,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.frames import pack
 from dynamo.core.base.messages import Message
 from dynamo.core.base.node_context import NodeContext
+from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.base.sync_queue import Response, SyncQueue
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.requests import Client, Operation, Operations, Rejected
@@ -32,6 +33,9 @@ class Replies:
         self._operations = context.component(Operations)
         self.outbox = context.outbox  # sent after the commit
         self.ahead: list[tuple[Any, Message]] = []  # may be sent before the commit
+        # This step's responses to clients that depend only on one key each, and those keys.
+        self.keyed: list[tuple[Any, Message]] = []
+        self._keys: list[bytes] = []
 
     def reply(self, client: Client, message: Message, step: int = -1, key: bytes = b"") -> None:
         """Respond to a client, directly or through the node that forwarded its request.
@@ -46,8 +50,23 @@ class Replies:
         elif step >= 0 and self._store.slow_syncs:
             storage_key = ring.storage_key(key, self._partitions) if key else b""
             self._syncs.responses.append(Response((client, message), step, storage_key))
+        elif key and type(client) is bytes:
+            self.keyed.append((client, message))
+            self._keys.append(key)
         else:
             self.outbox.append((client, message))
+
+    def queue_keyed(self) -> None:
+        """After a step's writes, let the responses about other keys precede its commit."""
+        unsynced = self._store.unsynced_keys()
+        if unsynced is None:
+            self.outbox += self.keyed
+        else:
+            written = {full_key_of(storage_key) for storage_key in unsynced}
+            for outgoing, key in zip(self.keyed, self._keys, strict=True):
+                (self.outbox if key in written else self.ahead).append(outgoing)
+        self.keyed.clear()
+        self._keys.clear()
 
     def reject(self, client: Client, client_req: int, code: int, text: str) -> None:
         """Respond FAILED to a request that has no operation."""
@@ -99,6 +118,7 @@ class Replies:
             op.done = True
             if isinstance(response, m.Conflict):
                 self._charge_values(op.client, response)
+                step, key = self._turn.step, op.key  # like a read, it reports one row
             self.reply(op.client, response, step, key)
 
     def _charge_values(self, client: Client, response: m.WithValues) -> None:

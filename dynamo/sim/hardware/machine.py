@@ -142,10 +142,16 @@ class Disk(MemoryStore):
             self._compact()
         return self.durability == "fsync" and bool(self._undo)
 
-    def defer(self) -> list[bytes] | None:
+    def unsynced_keys(self) -> list[bytes] | None:
+        return self._deferrable_keys() if self.durability == "fsync" and self._undo else None
+
+    def _deferrable_keys(self) -> list[bytes] | None:
         if self._reported or any(space not in DEFERRABLE for space, _, _ in self._undo):
             return None
-        keys = [key for _, key, _ in self._undo]
+        return [key for _, key, _ in self._undo]
+
+    def defer(self) -> list[bytes] | None:
+        keys = self._deferrable_keys()
         if keys:
             self._write_batch(synced=False)
         return keys

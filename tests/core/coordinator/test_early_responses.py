@@ -1,0 +1,56 @@
+"""A read or a conflict precedes its step's commit only if that leaves its key unchanged (N1)."""
+
+import pytest
+
+from dynamo.core.base import messages as m
+from dynamo.core.base import spaces
+from dynamo.storage import open_store
+from tests.support.paired_ring import one_partition
+
+
+def direct_get(req, key):
+    return m.Get(req, 1_000, key=key, ver=1, phase=0, r=0, pr=0, flags=m.SLOPPY | m.DIRECT)
+
+
+def responses(hand, requests):
+    """Run one step. Return the request numbers of the responses before its commit, and after."""
+    node = hand.nodes["n1"].node
+    before = node.prepare(hand.now, [(b"client", x, hand.now) for x in requests], hand.epoch_ms)
+    return [[x.req for to, x in sent if to == b"client"] for sent in (before, node.commit())]
+
+
+def test_a_read_waits_for_the_commit_only_if_the_step_has_written_its_key():
+    hand = one_partition()
+    written, other = hand.keys_of("n1", 2)
+    requests = [hand.new_put(written), direct_get(101, written), direct_get(102, other)]
+    assert responses(hand, requests) == [[102], [101]]
+
+
+def test_a_conflict_waits_for_the_commit_only_if_the_step_has_written_its_key():
+    hand = one_partition()
+    old, new = hand.keys_of("n1", 2)
+    hand.send("n1", [hand.new_put(old)])
+    requests = [hand.new_put(key, mode=m.AUTO) for key in (new, new, old)]
+    assert responses(hand, requests) == [[requests[2].req], [requests[1].req]]
+
+
+def test_all_reads_wait_for_a_commit_that_changes_more_than_rows():
+    hand = one_partition()
+    written, other = hand.keys_of("n1", 2)
+    hand.stores["n1"].put(spaces.META, b"anything", b"1")
+    assert responses(hand, [hand.new_put(written), direct_get(101, other)]) == [[], [101]]
+
+
+@pytest.mark.parametrize("engine", ["rocksdb", "sqlite"])
+def test_a_store_lists_the_keys_of_a_batch_that_has_only_rows(engine, tmp_path):
+    store = open_store(tmp_path / "n1", "fsync", cluster="ring", node="n1", engine=engine)
+    assert store.unsynced_keys() is None
+    store.put(spaces.OBJECTS, b"written", b"1")
+    store.delete(spaces.HINTS, b"deleted")
+    assert store.unsynced_keys() == [b"written", b"deleted"]
+    store.delete_range(spaces.OBJECTS, b"a", b"b")
+    assert store.unsynced_keys() is None
+    store.commit()
+    store.put(spaces.RING, b"key", b"1")
+    assert store.unsynced_keys() is None
+    store.close()
