@@ -42,6 +42,8 @@ def conflict_end_s(values: list[dvv.Value], superseded: Iterable[bytes] = ()) ->
     """
     if len(values) < 2:
         return 0
+    if not superseded and _differ_permanently(values[0], values[1]):  # as nearly all siblings do
+        return NEVER_S
     ends: dict[tuple[int, bytes], int] = {}
     by_put: dict[bytes, tuple[int, bytes]] = {}
     permanent: set[tuple[int, bytes]] = set()
@@ -60,6 +62,14 @@ def conflict_end_s(values: list[dvv.Value], superseded: Iterable[bytes] = ()) ->
             if len(permanent) > 1:
                 return NEVER_S  # no further value can change the result
     return sorted(ends.values())[-2] if len(ends) > 1 else 0
+
+
+def _differ_permanently(one: dvv.Value, other: dvv.Value) -> bool:
+    """Whether the first two values of a row conflict forever, whichever others follow."""
+    for _, flags, _, expires_ms, payload in (one, other):
+        if flags & dvv.TOMBSTONE or expires_ms or payload[:1] == crdt.CRDT_TAG:
+            return False
+    return one[dvv.PUT_ID] != other[dvv.PUT_ID] and one[dvv.PAYLOAD] != other[dvv.PAYLOAD]
 
 
 def bucket_tag(bucket: bytes) -> int:

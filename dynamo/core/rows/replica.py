@@ -12,8 +12,6 @@ Source: Dynamo §4.4.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Sequence
-from itertools import chain
-from operator import itemgetter
 from typing import Any
 
 from dynamo.core.base import groups
@@ -388,7 +386,7 @@ class Replica:
             self.retire_if_context_ahead(partition, clock, context)
         prefix, retired = self.identity.prefix(partition), self.identity.retired_actors
         taken = {a for a, n, values in clock if separate_actor and values and context.get(a, 0) < n}
-        for actor in chain(map(itemgetter(dvv.ACTOR), clock), context, [purged_actor]):
+        for actor in [*dvv.context_of(clock), *context, purged_actor]:
             is_free = actor.startswith(prefix) and actor not in taken
             if is_free and (final := retired.final(actor)) != UNKNOWN:
                 break
@@ -574,7 +572,7 @@ class Replica:
                 theirs, mine = dvv.decode(obj), dvv.decode(old[CHECKSUM_BYTES:]) if old else []
             except Malformed:
                 continue
-            partition = storage_key[0] * 256 + storage_key[1]
+            partition = partition_of_storage_key(storage_key)
             if self._prepare_overwrite(partition, storage_key, mine, theirs, superseded):
                 changes.append((storage_key, old, obj))
         self.write_many(changes)
@@ -588,32 +586,49 @@ class Replica:
         theirs: dvv.Clock,
         superseded: Iterable[bytes],
     ) -> bool:
-        """If one new value replaces the whole row, update all but the row, and return True.
+        """If `theirs` is a later state of the row, update all but the row, and return True.
 
-        Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
-        true of nearly every put. A full merge gives the same result three times slower.
+        Only one entry may have values or differ. Its coordinator has then replaced values or added
+        siblings, as nearly every put does. A full merge gives the same result three times slower.
         """
         at = 0 if len(theirs) == 1 and len(mine) < 2 else _changed_entry(mine, theirs)
         if at < 0:
             return False
         actor, n, values = theirs[at]
-        if len(values) != 1 or actor.startswith(self.identity.prefix(partition)):
+        if not values or actor.startswith(self.identity.prefix(partition)):
             return False
         put_id, flags, _, expires_ms, _ = values[0]
         if put_id in self.superseded_ids:
             return False
+        held: list[dvv.Value] = []
         if mine:
-            known, count, replaced = mine[at]
+            known, count, held = mine[at]
             if known != actor or count >= n:
                 return False
+            replaced, shared = held, values[n - count :]
+            if shared:
+                if shared != held[: len(shared)]:
+                    return False  # this node has superseded or released one of them
+                replaced = held[len(shared) :]
             lost = [value[dvv.PUT_ID] for value in replaced]
             superseded = lost if lost == superseded else [*superseded, *lost]
-            if len(replaced) > 1:
-                self._count_conflict(storage_key, mine, theirs)
+        if len(values) > 1 and not (mine and self._are_ordinary_siblings(values, superseded)):
+            return False
+        if len(values) > 1 or len(held) > 1:
+            self._count_conflict(storage_key, mine, theirs)
         if superseded:
             self.ids.remember_all(superseded, partition, storage_key)
         if expires_ms or flags not in _LIVE_FLAGS or not self.expiry_index.is_empty:
             self.expiry_index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
+        return True
+
+    def _are_ordinary_siblings(self, values: list[dvv.Value], superseded: Iterable[bytes]) -> bool:
+        """Whether no value is a tombstone or a CRDT, expires, or is of a superseded put (D5)."""
+        for put_id, flags, _, expires_ms, _ in values:
+            if flags not in _LIVE_FLAGS or expires_ms:
+                return False
+            if put_id in self.superseded_ids or put_id in superseded:
+                return False
         return True
 
     def retire_if_peer_ahead(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:

@@ -14,6 +14,7 @@ from dynamo.core.base.storage_keys import full_key_of, partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.buckets import change_bucket
 from dynamo.core.node import Node
+from dynamo.core.rows import conflict_counts
 from dynamo.core.rows.conflict_counts import ConflictCounts, entry_of_record
 from dynamo.core.rows.tree_rebuild import CONFLICTS_PREFIX, LONG_SLICE_FACTOR, SLICE_ROWS
 from dynamo.core.values import crdt, dvv, web_session
@@ -143,6 +144,19 @@ def test_the_count_is_right_after_a_restart_with_writes_during_the_recount(hand,
         hand.run(2)
     assert not node.components.inspection.status()["conflicts_uncounted"]
     assert counted(node) == conflicting_reads(node) == len(names) - 50
+
+
+def test_the_shortcut_for_permanent_siblings_changes_no_result(monkeypatch):
+    rng = random.Random(1)
+    fields = [b"a", b"b", b"c"], [0, dvv.PLAIN, dvv.TOMBSTONE], [0], [0, 0, 5_000]
+    payloads = [b"x", b"y", crdt.CRDT_TAG + b"11", crdt.CRDT_TAG + b"11 later"]
+    rows = [
+        [tuple(map(rng.choice, (*fields, payloads))) for _ in range(rng.randint(2, 4))]
+        for _ in range(3_000)
+    ]
+    expected = [conflict_counts.conflict_end_s(values) for values in rows]
+    monkeypatch.setattr(conflict_counts, "_differ_permanently", lambda *_: False)
+    assert [conflict_counts.conflict_end_s(values) for values in rows] == expected
 
 
 def test_counting_reads_no_row(hand, monkeypatch):

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from dynamo.core.base import messages as m
+from dynamo.core.base.spaces import DUE
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
@@ -19,29 +21,36 @@ def history(seed: int) -> list[Any]:
     replicas = [node.replica for node in hand.nodes.values()]
     partition, storage_key = hand.partition(), hand.storage_key()
     contexts: list[dvv.Context] = []
-    states = []
+    states, shares_actor = [], seed % 2 == 1
     for number in range(100):
-        replica = rng.choice(replicas)
-        if rng.random() < 0.03:
+        replica = replicas[0] if shares_actor else rng.choice(replicas)
+        if rng.random() < (0.01 if shares_actor else 0.03):
             replica.identity.retire(partition, "test")
         record = replica.record(storage_key)
         clock = dvv.decode(record[CHECKSUM_BYTES:])
         contexts.append(dvv.context_of(clock))
-        context = contexts[-1] if rng.random() < 0.8 else rng.choice(contexts)
-        value = (b"%16d" % number, 0, 0, 0, b"v")
+        context = contexts[-1] if rng.random() < 0.5 else rng.choice(contexts[-5:])
+        put_number = number - rng.choice([0] * 12 + [1, 2, 3])  # some puts are stored twice
+        flags = rng.choice([0] * 9 + [dvv.PLAIN] * 9 + [dvv.TOMBSTONE, dvv.UNREAD])
+        expires_ms = rng.choice([0] * 19 + [1 << 50])
+        value = (b"%16d" % put_number, flags, 0, expires_ms, rng.choice([b"v", b"w"]))
         _, obj, actor, n, gone = replica.put(
-            partition, storage_key, record, clock, context, value, None, True
+            partition, storage_key, record, clock, context, value, None, not shares_actor
         )
         for other in replicas:
             if other is not replica and rng.random() < 0.8:
                 other.accept(partition, storage_key, obj, rng.choice([gone, []]), actor)
-        states.append(
-            (actor, n, gone, [(x.record(storage_key), sorted(x.superseded_ids)) for x in replicas])
-        )
+        states.append((actor, n, gone, [state_of(x, storage_key) for x in replicas]))
     return states
 
 
-@pytest.mark.parametrize("seed", range(10))
+def state_of(replica: Replica, storage_key: bytes) -> tuple[Any, ...]:
+    conflicts = [counts.pack() for counts in replica.trees.conflicts().values()]
+    expiry_entries = [key for key, _ in replica._store.scan(DUE)]
+    return replica.record(storage_key), sorted(replica.superseded_ids), conflicts, expiry_entries
+
+
+@pytest.mark.parametrize("seed", range(16))
 def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     expected = history(seed)
     monkeypatch.setattr(Replica, "_overwrite_actor", lambda *_: b"")
@@ -60,3 +69,11 @@ def test_a_key_with_earlier_coordinators_needs_no_full_merge(
     hand.put("n3", "last", context=context)
     assert len(hand.row("n1")) == 3
     assert [hand.values(name) for name in hand.names] == [["last"]] * 3
+
+
+def test_a_new_sibling_needs_no_full_merge_on_the_other_replicas(monkeypatch) -> None:
+    hand = ManualRing(3)
+    hand.put("n1", "first")
+    monkeypatch.delattr(dvv, "merge")
+    hand.put("n1", "second", mode=m.BLIND)
+    assert [sorted(hand.values(name)) for name in hand.names] == [["first", "second"]] * 3
