@@ -72,8 +72,7 @@ def now_ms() -> int:
 
 def until_ms(timeout_ms: int) -> int:
     """The deadline of an operation that starts now."""
-    now_ns = time.monotonic_ns() if _CLOCK == -1 else time.clock_gettime_ns(_CLOCK)
-    end_ms = now_ns // 1_000_000 + timeout_ms  # `now_ms`, without the cost of its call
+    end_ms = now_ms() + timeout_ms
     block_ms = _until_ms.get()
     return end_ms if block_ms is None or end_ms < block_ms else block_ms
 

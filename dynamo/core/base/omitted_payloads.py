@@ -11,8 +11,6 @@ A client that asks for it gets each distinct payload once, and restores the othe
 from __future__ import annotations
 
 from contextlib import suppress
-from itertools import repeat
-from operator import itemgetter, setitem
 from typing import Any
 
 from msgspec.structs import replace
@@ -49,6 +47,5 @@ def without_repeats(response: m.PutOk) -> m.PutOk:
 def restore_repeats(values: list[Any], sources: list[int]) -> None:
     """Fill in the omitted payloads. The values of a malformed response fail when decoded."""
     with suppress(LookupError, TypeError):
-        # `map` runs no Python code for each of the many siblings.
-        payloads = map(itemgetter(m.VALUE_PAYLOAD), map(values.__getitem__, sources))
-        list(map(setitem, values, repeat(m.VALUE_PAYLOAD), payloads))
+        for value, source in zip(values, sources, strict=False):
+            value[m.VALUE_PAYLOAD] = values[source][m.VALUE_PAYLOAD]

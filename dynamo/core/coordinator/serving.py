@@ -126,7 +126,7 @@ class Serving:
         for row in batch.rows:
             _, key, ver, phase, _, _, _ = row
             storage_key = ring.storage_key(key, partitions)
-            ownership = ownerships[storage_key[0] * 256 + storage_key[1]]
+            ownership = ownerships[partition_of_storage_key(storage_key)]
             is_current = ownership.ver == ver and ownership.phase == phase  # F1
             if is_current and me in ownership.current and storage_key not in rows:
                 rows[storage_key] = row
@@ -189,7 +189,7 @@ class Serving:
         """
         table, replica = self._table, self._replica
         storage_key = ring.storage_key(request.key, table.partitions)
-        partition = storage_key[0] * 256 + storage_key[1]
+        partition = partition_of_storage_key(storage_key)
         local = table.local(partition)
         if not local.is_reader or request.pr or request.sites:
             return None

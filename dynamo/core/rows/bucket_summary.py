@@ -37,6 +37,7 @@ from dynamo.core.base import groups
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.storage_keys import (
     POSITION_BYTES,
+    full_key_of,
     leaf_of,
     partition_of_storage_key,
     partition_prefix_of,
@@ -69,10 +70,7 @@ def _tag(full: bytes) -> int:
 
 def tag_of(storage_key: bytes) -> int:
     """The tag of a row."""
-    try:  # `_tag`, inlined for speed
-        return _hash(storage_key[4 : 5 + (storage_key[4] or 1 + storage_key[5])]) & TAG_MASK
-    except IndexError:
-        return 0
+    return _tag(full_key_of(storage_key))
 
 
 def _position(shard: array[int], entry: int) -> int:

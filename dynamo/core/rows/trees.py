@@ -40,7 +40,12 @@ from array import array
 from collections.abc import Iterable
 
 from dynamo.core.base import groups
-from dynamo.core.base.storage_keys import POSITION_BYTES, full_key_of
+from dynamo.core.base.storage_keys import (
+    POSITION_BYTES,
+    full_key_of,
+    leaf_of,
+    partition_of_storage_key,
+)
 from dynamo.core.rows.bucket_summary import BucketSummary, tag_of
 from dynamo.core.rows.conflict_counts import ConflictCounts
 from dynamo.core.values.records import tree_hash, tree_hashes
@@ -116,7 +121,7 @@ class MerkleTree:
 
     def change_hashes(self, storage_key: bytes, delta: int) -> int:
         """Apply a checksum delta, and return the row's leaf."""
-        leaf = storage_key[2] * 256 + storage_key[3]  # `leaf_of`, inlined for speed
+        leaf = leaf_of(storage_key)
         number = leaf >> 6
         group = self.groups[number]
         if group is None:
@@ -268,7 +273,7 @@ class MerkleTrees:
 
     def change(self, storage_key: bytes, delta: int, rows: int) -> None:
         """Apply a checksum delta and a change in row count."""
-        partition = storage_key[0] * 256 + storage_key[1]  # likewise inlined
+        partition = partition_of_storage_key(storage_key)
         if partition not in self.unknown:
             tree = self._trees.get(partition)
             if tree is None:
@@ -287,7 +292,7 @@ class MerkleTrees:
         """Apply the `change` for each `replica.RowChange`, given the checksum of its new record."""
         trees, rebuilding, bucket, tag = self._trees, self.rebuilding, b"", -1
         for (storage_key, old, _), delta in zip(changes, tree_hashes(checksums), strict=True):
-            partition = storage_key[0] * 256 + storage_key[1]
+            partition = partition_of_storage_key(storage_key)
             tree = trees.get(partition)
             if tree is None or partition in rebuilding:
                 self.change(storage_key, delta ^ tree_hash(old), 0 if old else 1)
@@ -303,7 +308,7 @@ class MerkleTrees:
 
     def change_conflict(self, storage_key: bytes, old: int, new: int) -> None:
         """Replace a row's `conflict_entry`, after its `change`."""
-        partition = storage_key[0] << 8 | storage_key[1]
+        partition = partition_of_storage_key(storage_key)
         tree, rebuild = self._trees.get(partition), self.rebuilding.get(partition)
         rebuilt = rebuild.tree if rebuild is not None and storage_key < rebuild.at else None
         for each in (tree, rebuilt):
