@@ -26,7 +26,7 @@ from dynamo.admin.tasks import (
     task_progress,
 )
 from dynamo.admin.transfer_space import unchecked_notes
-from dynamo.client.errors import ConfigurationError
+from dynamo.client.errors import ConfigurationError, WrongType
 from dynamo.client.options import Seconds, seconds_ms
 from dynamo.core.base import reports
 from dynamo.core.base.config import check_site_name
@@ -99,6 +99,11 @@ class RingOperations:
     """Membership changes, drain, repair and backup."""
 
     def __init__(self, connection: AdminConnection) -> None:
+        if isinstance(connection, str):
+            raise WrongType(
+                f"{type(self).__name__}() does not take a URL",
+                hint="Create the client with dynamo.admin.connect(url)",
+            )
         self._connection = connection
 
     # --- staging ----------------------------------------------------------------------------------

@@ -187,7 +187,7 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
         name: str,
         type: type[D],
         codec: str | Codec | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[D]], D] | None = None,
     ) -> FakeBucket[D]: ...
     @overload
     def bucket(  # type: ignore[misc]
@@ -203,7 +203,7 @@ class FakeViews(FaultInjection[T], Generic[T, B]):
         name: str,
         type: type[D],
         codec: str | Codec | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[D]], D] | None = None,
     ) -> FakeAsyncBucket[D]: ...
     @overload
     def bucket(  # type: ignore[misc]

@@ -195,6 +195,8 @@ class FakeStore:
         self, request: m.Put, clock: dvv.Clock, given: dvv.Context, visible: list[dvv.Value]
     ) -> bool:
         """Whether a put with IF_SAME may be stored."""
+        if request.flags & m.IF_EXISTS and not visible:
+            return False
         has_siblings = request.mode == m.CAUSAL and not self._keeps_newest(request.key)
         if has_siblings and may_add_sibling(request, clock, given):
             return True

@@ -59,6 +59,8 @@ def test_pyright_reports_exactly_the_mistakes(project: dict[str, Any]) -> None:
 def test_the_accepted_code_runs() -> None:
     kv, async_kv = FakeClient(), FakeAsyncClient()
     typed_program.blocking(kv)
+    typed_program.modifying(kv, typed_program.Order(1), None, True)
+    typed_program.merging(kv)
     asyncio.run(typed_program.awaited(async_kv))
     orders = kv.bucket("orders", typed_program.Order)
     assert [entry.value.total for entry in typed_program.lazily(orders)] == [6]

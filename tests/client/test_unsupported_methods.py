@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 import copy
 import inspect
+import operator
 import re
 from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 
 import pytest
 
 import dynamo
+import dynamo.admin
 from dynamo.client.api.unsupported import INSTEAD
+from dynamo.client.options import resolve
 from dynamo.testing import FakeAsyncClient, FakeClient
 
 pytestmark = pytest.mark.thorough
@@ -77,3 +81,106 @@ def test_hint_wrappers_preserve_behavior_and_signatures() -> None:
     assert kv.set("s").value == {"x"}
     assert list(inspect.signature(dynamo.Bucket.set).parameters) == ["self", "key", "ttl"]
     assert inspect.iscoroutinefunction(dynamo.AsyncBucket.delete)
+
+
+@pytest.mark.parametrize("kind", [FakeClient, FakeAsyncClient])
+def test_a_group_is_advised_to_use_its_range(kind: type) -> None:
+    for name in ("keys", "items", "values", "size"):
+        with pytest.raises(AttributeError, match=r"range\(\).*count\(\)") as caught:
+            getattr(kind().group("g"), name)
+        assert "scan" not in str(caught.value)
+        with pytest.raises(AttributeError, match=r"scan\("):
+            getattr(kind(), name)
+        assert not hasattr(kind, name)
+    for call in (len, list):
+        with pytest.raises(dynamo.WrongType, match=r"range\(\).*count\(\)"):
+            call(kind().group("g"))
+        with pytest.raises(dynamo.WrongType, match=r"scan\("):
+            call(kind())
+    assert kind()
+
+
+@pytest.mark.parametrize(
+    ("kind", "factory"), [(dynamo.Client, "connect"), (dynamo.AsyncClient, "connect_async")]
+)
+def test_a_client_class_names_its_factory(kind: type, factory: str) -> None:
+    url = "dynamo://127.0.0.1:1"
+    for arguments, options in [((url,), {}), ((), {}), ((), {"url": url}), ((url,), {"r": 1})]:
+        with pytest.raises(dynamo.WrongType, match=rf"dynamo\.{factory}\("):
+            kind(*arguments, **options)
+    client = kind(options=resolve(url, {}, {"bucket": "b"}))
+    client._driver.close()
+    assert client.name == "b"
+
+
+def test_the_admin_client_class_names_its_factory() -> None:
+    with pytest.raises(dynamo.WrongType, match=r"dynamo\.admin\.connect\("):
+        dynamo.admin.AdminClient("dynamo://127.0.0.1:1")
+
+
+@pytest.mark.parametrize("kind", [FakeClient, FakeAsyncClient])
+@pytest.mark.parametrize(
+    ("call", "hint"),
+    [
+        (lambda kv: len(kv.set("s")), r"handle\.value"),
+        (lambda kv: list(kv.set("s")), r"handle\.value"),
+        (lambda kv: aiter(kv.set("s")), r"await handle\.value"),
+        (lambda kv: kv.set("s").remove(1), r"discard\("),
+        (lambda kv: kv.set("s").clear(), r"delete\(key\)"),
+        (lambda kv: kv.set("s").update([1]), r"add\(\*elements\)"),
+        (lambda kv: kv.set("s") | {1}, r"add\("),
+        (lambda kv: int(kv.counter("c")), r"handle\.value"),
+        (lambda kv: kv.counter("c") > 5, r"handle\.value"),
+        (lambda kv: operator.iadd(kv.counter("c"), 1), r"increment\("),
+        (lambda kv: kv.counter("c").incr(), r"increment\("),
+        (lambda kv: kv.register("r").get(), r"handle\.value"),
+        (lambda kv: kv.flag("f").set(True), r"enable\("),
+        (lambda kv: len(kv.map("m")), r"handle\.value"),
+        (lambda kv: "a" in kv.map("m"), r"handle\.value"),
+        (lambda kv: operator.setitem(kv.map("m"), "a", 1), "as fields"),
+        (lambda kv: kv.map("m").items(), r"handle\.value"),
+    ],
+)
+def test_a_handle_used_like_its_value_names_the_call(kind: type, call: Any, hint: str) -> None:
+    with pytest.raises((AttributeError, TypeError), match=hint) as caught:
+        call(kind())
+    assert isinstance(caught.value, dynamo.DynamoError)
+
+
+def test_the_fields_of_a_map_name_their_calls() -> None:
+    with FakeClient().map("m") as fields:
+        with pytest.raises(AttributeError, match=r"discard\("):
+            fields.set("tags").remove("a")
+        with pytest.raises(dynamo.WrongType, match=r"map's \.value"):
+            len(fields.set("tags"))
+        with pytest.raises(dynamo.WrongType, match=r"register\(name\)"):
+            fields["name"] = "Ada"
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_coroutine_is_refused_with_advice() -> None:
+    async def same(value: Any) -> Any:
+        return value
+
+    async def story() -> None:
+        kv = FakeAsyncClient()
+        await kv.put("k", 1)
+        for function, must_exist in [(same, False), (same, True), (lambda x: same([x]), False)]:
+            with pytest.raises(dynamo.WrongType, match=r"(?s)async def.*if_match="):
+                await kv.modify("k", function, must_exist=must_exist)
+        with closing(kv.get("k")) as pending, pytest.raises(dynamo.CodecError, match="await"):
+            await kv.put("k", pending)
+        assert await kv.get("k") == 1
+        kv.conflict("k", 1, 2)
+        with pytest.raises(dynamo.WrongType, match=r"(?s)async def.*resolve\("):
+            await kv.get("k", merge=same)
+
+    asyncio.run(story())
+
+
+def test_a_value_in_place_of_a_function_or_a_handle_in_place_of_a_value_has_a_hint() -> None:
+    kv: Any = FakeClient()
+    with pytest.raises(dynamo.WrongType, match=r"put\(key, value\)"):
+        kv.modify("k", 5)
+    with pytest.raises(dynamo.CodecError, match=r"handle's \.value"):
+        kv.put("k", kv.set("s"))

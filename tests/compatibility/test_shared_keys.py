@@ -1,6 +1,8 @@
 """The calls of this client on shared keys, on nodes that know no joined contexts or put ids."""
 
 import asyncio
+import time
+from contextlib import suppress
 
 import pytest
 
@@ -59,3 +61,47 @@ def test_a_write_back_and_modify_keep_a_default_ttl(ring):
         assert (kv["k"], kv.read("k").siblings) == (2, [2])
         assert kv.modify("k", lambda number: number + 1) == 3
         assert kv.ttl("k") == pytest.approx(600, abs=60)
+
+
+@pytest.mark.parametrize("conflicts", ["siblings", "newest"])
+def test_must_exist_keeps_an_expiry_and_does_not_undo_a_delete(ring, conflicts, request):
+    with ring.client(timeout=20, merge=max) as client, ring.client(timeout=20) as other:
+        kv = client.bucket(conflicts)
+        kv.set_properties(conflicts=conflicts, ttl=600)
+
+        def renews(ttl):
+            kv.put("k", 1, ttl=ttl)
+            before = kv.read("k").expires_at
+            time.sleep(0.01)
+            assert kv.modify("k", lambda number: number + 1, must_exist=True) == 2
+            return kv.read("k").expires_at > before
+
+        assert renews(None) == (request.node.callspec.params["ring"] != "0.4.0")
+        assert not renews(900)
+        with pytest.raises(dynamo.KeyMissing):
+            kv.modify("k", lambda _: other.bucket(conflicts).delete("k") and 3, must_exist=True)
+        assert "k" not in kv
+
+
+@pytest.mark.parametrize(
+    ("default", "ttl", "has_clock"),
+    [(None, None, False), (1, None, False), (None, 600, True), (1, None, True)],
+)
+def test_must_exist_does_not_revive_an_expired_value(ring, monkeypatch, default, ttl, has_clock):
+    """Old nodes do not check it, so a new `ttl` is safe only if the client notices the expiry."""
+    with ring.client(timeout=20) as client, ring.client(timeout=20) as other:
+        name = f"brief-{default}-{ttl}-{has_clock}".lower()
+        kv = client.bucket(name)
+        kv.set_properties(ttl=default)
+        if not has_clock:
+            monkeypatch.setattr(type(kv._calls.clock), "wall_ms", lambda _: 0)
+
+        def outlast(value):
+            while "k" in other.bucket(name):
+                time.sleep(0.05)
+            return value
+
+        kv.put("k", 1, ttl=None if default else 1)
+        with pytest.raises(dynamo.KeyMissing) if has_clock else suppress(dynamo.KeyMissing):
+            kv.modify("k", outlast, must_exist=True, ttl=ttl)
+        assert "k" not in kv

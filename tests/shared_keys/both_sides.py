@@ -105,6 +105,11 @@ class BothSides:
         expected = self.call.modify(increment, self.value, ttl)
         return Sides(lambda: self.kv.modify(KEY, increment, self.value, ttl=ttl), expected)
 
+    def modify_existing(self):
+        ttl = self.time_to_live if self.value[0] % 2 == 0 else None
+        expected = self.call.modify_existing(increment, ttl)
+        return Sides(lambda: self.kv.modify(KEY, increment, must_exist=True, ttl=ttl), expected)
+
     def pop(self):
         return Sides(lambda: self.kv.pop(KEY, None), self.call.pop())
 

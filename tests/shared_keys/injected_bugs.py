@@ -2,10 +2,11 @@
 
 from msgspec.structs import replace
 
-from dynamo.client.calls import own_siblings, write_back, writing
+from dynamo.client.calls import conditional, own_siblings, write_back, writing
 from dynamo.client.calls.responses import Expiry, left_ms
 from dynamo.client.causality.context_cache import CallerContexts
 from dynamo.client.causality.own_puts import OwnPuts
+from dynamo.client.errors import KeyMissing
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.fanout import Fanout
@@ -82,6 +83,22 @@ def touch_revives_an_expired_value(patch):
     patch.setattr(fakestore, "revives_expired_value", lambda *arguments: False)
 
 
+def must_exist_is_checked_only_by_the_read(patch):
+    patch.setattr(m, "IF_EXISTS", 0)
+
+
+def must_exist_only_guards_the_function(patch):
+    def modify_existing(calls, key, change, options, merge):
+        def guarded(value):
+            if value is None:
+                raise KeyMissing("no value")
+            return change(value)
+
+        return writing.modify(calls, key, guarded, None, options, merge)
+
+    patch.setattr(conditional, "modify_existing", modify_existing)
+
+
 def rewrite_undoes_a_delete(patch):
     patch.setattr(fakestore, "may_add_sibling", lambda *arguments: True)
 
@@ -107,6 +124,8 @@ BUGS = {
     put_leaves_overlapping_own_puts: "fake",
     response_hides_a_sibling_that_a_later_put_replaced: "ring",
     touch_revives_an_expired_value: "fake",
+    must_exist_is_checked_only_by_the_read: "fake",
+    must_exist_only_guards_the_function: "fake",
     rewrite_undoes_a_delete: "fake",
     plain_put_replaces_siblings_that_another_thread_read: "fake",
 }

@@ -28,7 +28,8 @@ CALLS = (
     *("get", "get", "get_many", "read", "scan", "contains", "ttl"),
     *("put", "put", "put_many", "delete", "delete_many", "delete_all"),
     *("put_with_context", "delete_with_context", "put_without_context", "resolve"),
-    *("add", "put_if_match", "delete_if_match", "touch", "modify", "modify", "pop", "setdefault"),
+    *("add", "put_if_match", "delete_if_match", "touch", "pop", "setdefault"),
+    *("modify", "modify", "modify_existing"),
 )
 SET_CALLS = ("add_element", "add_element", "discard", "delete_set", "get", "read", "ttl")
 NEED_AN_ENTRY = ("put_with_context", "delete_with_context", "put_if_match", "delete_if_match")

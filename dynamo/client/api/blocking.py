@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Iterable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, Never, Self, TypeVar, cast, overload
 
 from dynamo.client.api.batch import Batch
 from dynamo.client.api.crdts import Counter, Flag, Map, Register, Set
@@ -20,6 +20,7 @@ from dynamo.client.api.unsupported import (
     A_SET,
     DELETE_ALL,
     UnsupportedMethods,
+    created_by,
     one_key,
     only_a_key,
 )
@@ -76,7 +77,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[T]], T] | None = None,
     ) -> T | None: ...
     @overload
     def get(
@@ -89,7 +90,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[T]], T] | None = None,
     ) -> T | D: ...
     def get(
         self,
@@ -242,18 +243,90 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         options = ReadArgs(r=r, timeout=timeout, sites=sites)
         return self._driver.run(conditional.time_left(self._calls, key, options))
 
+    # An untyped bucket. Only Any matches Never, and `fn` need not accept None.
+    @overload
     def modify(
-        self,
+        self: Bucket[Never],
         key: Key,
-        fn: Callable[[Any], T],
+        fn: Callable[[Any], Any],
         default: Any = None,
         *,
+        must_exist: bool = False,
         w: Level | None = None,
         sites: Level | None = None,
         timeout: Seconds | None = None,
         merge: Merge | None = None,
         ttl: Seconds | None = None,
-    ) -> T:
+    ) -> Any: ...
+    @overload
+    def modify(
+        self,
+        key: Key,
+        fn: Callable[[T], T],
+        default: T,
+        *,
+        must_exist: Literal[False] = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+    ) -> T: ...
+    @overload
+    def modify(
+        self,
+        key: Key,
+        fn: Callable[[T], T],
+        default: None = None,
+        *,
+        must_exist: Literal[True],
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+    ) -> T: ...
+    @overload
+    def modify(
+        self,
+        key: Key,
+        fn: Callable[[T | None], T],
+        default: None = None,
+        *,
+        must_exist: bool = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+    ) -> T: ...
+    @overload
+    def modify(
+        self,
+        key: Key,
+        fn: Callable[[T | D], T],
+        default: D,
+        *,
+        must_exist: Literal[False] = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Callable[[list[T]], T] | None = None,
+        ttl: Seconds | None = None,
+    ) -> T: ...
+    def modify(
+        self,
+        key: Key,
+        fn: Callable[[Any], Any],
+        default: Any = None,
+        *,
+        must_exist: bool = False,
+        w: Level | None = None,
+        sites: Level | None = None,
+        timeout: Seconds | None = None,
+        merge: Merge | None = None,
+        ttl: Seconds | None = None,
+    ) -> Any:
         """Replace the value with `fn(value)` and return the result.
 
         `fn` receives `default` if the key has no value. If another client writes first, `fn` is
@@ -261,10 +334,16 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         This is not a lock: during node failures or network partitions, two calls can succeed and
         create siblings. The existing expiry is kept unless `ttl` is given. With a merge function
         that discards siblings, it needs a quorum even with `always_available` (see `dynamo.merge`).
+
+        With `must_exist=True`, it raises KeyMissing if the key has no value. In a healthy ring,
+        that includes a key that is deleted or expires before the result is stored. Such a call
+        takes no `default`, always needs a quorum, and raises Overtaken even with a merge function.
+
+        Type checkers check `fn` against the bucket's type. In an untyped bucket, any `fn` passes.
         """
         options = WriteArgs(w=w, ttl=ttl, timeout=timeout, sites=sites)
-        value: T = self._driver.run(writing.modify(self._calls, key, fn, default, options, merge))
-        return value
+        flow = operations.modify(self._calls, key, fn, default, must_exist, options, merge)
+        return self._driver.run(flow)
 
     @overload
     def pop(self, key: Key) -> T: ...
@@ -294,7 +373,7 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         sites: Level | None = None,
         sloppy: bool | None = None,
         timeout: Seconds | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[T]], T] | None = None,
         raise_on_error: bool = False,
         progress: Progress | None = None,
     ) -> Results:
@@ -433,8 +512,8 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     def group(self, name: str | bytes) -> Bucket[T]:
         """Return a view of one group of this bucket: keys that are stored together, in order.
 
-        The view has all the usual calls, and `range`. Its keys can also be integers or datetimes
-        with a time zone.
+        The view has all the usual calls, `range` and `count`. Its keys can also be integers or
+        datetimes with a time zone.
         """
         return cast(Bucket[T], self._grouped(name))
 
@@ -464,13 +543,35 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
         span = span_of(start, stop, prefix, after, reverse)
         return Range(self, self._calls.range(span, limit, ReadArgs(r=r, timeout=timeout)))
 
+    def count(
+        self,
+        start: Key | None = None,
+        stop: Key | None = None,
+        *,
+        prefix: str | bytes = "",
+        after: Key | None = None,
+        reverse: bool = False,
+        limit: int | None = None,
+        r: Level | None = None,
+        timeout: Seconds | None = None,
+    ) -> int:
+        """Return the number of entries that `range` would yield with the same arguments.
+
+        It costs as much as that range: one request for every 256 keys, and one read of each key
+        with its value. `limit` stops it early. The result is not a snapshot, and `timeout` applies
+        to each request. Values are not decoded, and a later put does not count as following a read.
+        """
+        span = span_of(start, stop, prefix, after, reverse)
+        flow = operations.count(self._calls, span, limit, ReadArgs(r=r, timeout=timeout))
+        return self._driver.run_batch(flow)
+
     @overload
     def bucket(
         self,
         name: str,
         type: type[D],
         codec: str | Codec | None = None,
-        merge: Merge | None = None,
+        merge: Callable[[list[D]], D] | None = None,
     ) -> Bucket[D]: ...
     @overload
     def bucket(
@@ -609,6 +710,7 @@ class Client(Bucket[Any]):
 
     __slots__ = ("__weakref__",)
 
+    @created_by("dynamo.connect", options=Options)
     def __init__(self, options: Options, merge: Merge | None = None, codec: Any = None) -> None:
         coder = Coder(options.codec if codec is None else codec)
         super().__init__(

@@ -11,6 +11,7 @@ from collections.abc import Coroutine, Hashable
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 
+from dynamo.client.calls import crdt_hints as hints
 from dynamo.client.calls.call_context import WriteArgs
 from dynamo.client.calls.changes import (
     Block,
@@ -86,8 +87,8 @@ class _Handle(CrdtChanges[R], Generic[V, R]):
     def __repr__(self) -> str:
         return repr(self._wire)
 
-    def _how_to_test(self) -> str:
-        return "Test handle.value instead, or `await handle.value` with asyncio"
+    def _how_to_read(self) -> str:
+        return "Read it with handle.value, or `await handle.value` with asyncio"
 
     def _value(self) -> V:
         current: V = self._wire.get()
@@ -141,10 +142,11 @@ class _Flag(_Handle[V, R], FlagChanges[R]):
         return self._value()
 
 
-class _Map(_Handle[V, R]):
+class _Map(_Handle[V, R], hints.NotACollection):
     __slots__ = ("_blocks",)
 
     KIND = cv.MAP
+    _NOUN, _HOW_TO_CHANGE = "map", hints.MAP
 
     def __init__(self, view: View[Any], key: Key, ttl: Seconds | None = None) -> None:
         super().__init__(view, key, ttl)
@@ -161,14 +163,6 @@ class _Map(_Handle[V, R]):
     def value(self) -> V:
         """The map's non-empty fields, as a dict by name."""
         return self._value()
-
-    if not TYPE_CHECKING:  # type checkers should still report unknown attributes
-
-        def __getattr__(self, name: str) -> Any:
-            raise AttributeError(
-                f"a map has no {name!r}. Update its fields in a block, `with kv.map(key) as fields:"
-                " fields.counter('visits').increment()`, and read them from `.value`"
-            )
 
     def _begin(self) -> MapChanges:
         block = Block()

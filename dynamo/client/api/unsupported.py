@@ -17,6 +17,8 @@ from dynamo.client.errors import NoSuchCall, WrongType
 F = TypeVar("F", bound=Callable[..., Any])
 
 DELETE_ALL = "use delete_all(prefix), which scans the bucket and deletes its keys one by one"
+SCAN = "use scan(prefix) to iterate over a bucket; each entry has .key and .value"
+RANGE = "use range() to iterate over a group, or count(); each entry has .key and .value"
 
 _INSTEAD = {
     "use counter(key).increment() or .decrement(), and read the total from .value": (
@@ -28,9 +30,9 @@ _INSTEAD = {
     ),
     "use ttl(key) or read(key).expires_at": ("pttl expiretime pexpiretime"),
     "use read(key).exists to check for a value": "exists has_key contains",
-    "use scan(prefix) to iterate over a bucket; each entry has .key and .value": (
+    SCAN: (
         "keys items values iterkeys iteritems itervalues scan_iter iter_keys popitem peekitem "
-        "randomkey dbsize size count"
+        "randomkey dbsize size"
     ),
     DELETE_ALL: ("flushdb flushall flush delete_pattern delete_prefix"),
     "use put_many({key: value}), which is not atomic": (
@@ -88,7 +90,12 @@ class Unsupported:
         self._hint = hint
 
     def __get__(self, bucket: Any, kind: type) -> Any:
-        raise NoSuchCall(f"{kind.__name__} has no {self._name}(): {self._hint}")
+        hint = RANGE if self._hint == SCAN and _is_group(bucket) else self._hint
+        raise NoSuchCall(f"{kind.__name__} has no {self._name}(): {hint}")
+
+
+def _is_group(bucket: Any) -> bool:
+    return bucket is not None and bool(bucket._calls.group_prefix)
 
 
 class UnsupportedMethods:
@@ -111,6 +118,35 @@ def refuse_dict_access(bucket: object, *_: object) -> NoReturn:
         "an asyncio client does not support [] or `in`, because they cannot be awaited",
         hint="Await get(key), put(key, value) or delete(key), or test (await read(key)).exists",
     )
+
+
+def refuse_iteration(bucket: object) -> NoReturn:
+    """Reject `len(kv)`, `for` and `async for` on an asyncio client."""
+    raise WrongType(
+        "an asyncio client does not support len() or iteration",
+        hint="Use `async for entry in group.range()`, or `await group.count()`"
+        if _is_group(bucket)
+        else "Use `async for entry in kv.scan(prefix)`",
+    )
+
+
+def created_by(factory: str, **first: type) -> Callable[[F], F]:
+    """Make a constructor name `factory`, unless its first argument has the given name and type."""
+    ((name, kind),) = first.items()
+
+    def decorate(init: F) -> F:
+        @wraps(init)
+        def checked(self: Any, *arguments: Any, **options: Any) -> None:
+            if not isinstance(arguments[0] if arguments else options.get(name), kind):
+                raise WrongType(
+                    f"{type(self).__name__}() does not take a URL or connection options",
+                    hint=f'Create the client with {factory}("dynamo://host:7001")',
+                )
+            init(self, *arguments, **options)
+
+        return cast(F, checked)
+
+    return decorate
 
 
 def only_a_key(hint: str) -> Callable[[F], F]:

@@ -16,6 +16,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from dynamo.client.calls import crdt_hints as hints
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import CallContext, WriteArgs
 from dynamo.client.calls.responses import response_of
@@ -46,18 +47,15 @@ _OTHER_NUMBERS = [
 CHANGES_PER_MS = 100
 
 
-class _AlwaysTrue:
+class _AlwaysTrue(hints.UsageHints):
     """A handle that warns when it is tested for truth, because the test does not read its value."""
 
     __slots__ = ()
 
     def __bool__(self) -> bool:
-        text = f"dynamo: this CRDT handle is always true, whatever its value. {self._how_to_test()}"
+        text = f"dynamo: this CRDT handle is always true, whatever its value. {self._how_to_read()}"
         warnings.warn(text, RuntimeWarning, stacklevel=2)
         return True
-
-    def _how_to_test(self) -> str:
-        return "A map's block only writes: read the field from the map's .value"
 
 
 class CrdtChanges(_AlwaysTrue, Generic[R]):
@@ -70,10 +68,12 @@ class CrdtChanges(_AlwaysTrue, Generic[R]):
         self._put = put
 
 
-class CounterChanges(CrdtChanges[R]):
+class CounterChanges(hints.NotANumber, CrdtChanges[R]):
     """An integer that clients can increment and decrement concurrently."""
 
     __slots__ = ()
+
+    _NOUN, _HOW_TO_CHANGE = "counter", hints.COUNTER
 
     def increment(self, by: int = 1) -> R:
         """Add `by`. This does not return the new total: read the handle's `value` for that."""
@@ -88,10 +88,12 @@ class CounterChanges(CrdtChanges[R]):
         return self.increment(-by)
 
 
-class SetChanges(CrdtChanges[R]):
+class SetChanges(hints.NotACollection, CrdtChanges[R]):
     """A set in which an add wins over a concurrent remove of the same element."""
 
     __slots__ = ()
+
+    _NOUN, _HOW_TO_CHANGE = "set", hints.SET
 
     def add(self, *elements: Hashable) -> R:
         """Add elements in one write."""
@@ -107,6 +109,8 @@ class RegisterChanges(CrdtChanges[R]):
 
     __slots__ = ()
 
+    _NOUN, _HOW_TO_CHANGE = "register", hints.REGISTER
+
     def set(self, value: Any) -> R:
         """Replace the value."""
         return self._put([[self._path, cv.WRITE, PLAIN.encode("", value)]])
@@ -117,6 +121,8 @@ class FlagChanges(CrdtChanges[R]):
 
     __slots__ = ()
 
+    _NOUN, _HOW_TO_CHANGE = "flag", hints.FLAG
+
     def enable(self) -> R:
         """Set the flag to True."""
         return self._put([[self._path, cv.ENABLE]])
@@ -126,10 +132,12 @@ class FlagChanges(CrdtChanges[R]):
         return self._put([[self._path, cv.REMOVE, None]])
 
 
-class MapChanges(_AlwaysTrue):
+class MapChanges(hints.NotACollection, _AlwaysTrue):
     """The fields of a map inside its block. Nothing is sent before the block ends."""
 
     __slots__ = ("_path", "_put")
+
+    _NOUN, _HOW_TO_CHANGE = "map", hints.FIELDS
 
     def __init__(self, path: Path, put: Put[None]) -> None:
         self._path = path

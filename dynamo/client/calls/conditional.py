@@ -1,4 +1,4 @@
-"""Conditional writes: the flows behind `add`, `touch` and `if_match=`.
+"""Conditional writes: the flows behind `add`, `touch`, `if_match=` and `must_exist=`.
 
 Each one reads the key at R, checks its condition in the client, and writes with IF_SAME and the
 context of that read. Clients send a key's writes to its first reachable replica, which accepts one
@@ -23,18 +23,20 @@ from dynamo.client.calls import deleting, writing
 from dynamo.client.calls.batch import Flow, Key
 from dynamo.client.calls.call_context import CallContext, ReadArgs, WriteArgs
 from dynamo.client.calls.overwrite import is_last_round, next_round
-from dynamo.client.calls.responses import left_ms, own_context, response_of
+from dynamo.client.calls.responses import Expiry, left_ms, own_context, response_of
 from dynamo.client.calls.results import Entry, Written, etag_of, etag_of_payload, expiry_of
 from dynamo.client.causality.context import AUTO, Auto, Context
-from dynamo.client.causality.context_cache import ContextCache
+from dynamo.client.causality.context_cache import ContextCache, logical_time
 from dynamo.client.errors import (
     BadContext,
     ConfigurationError,
     KeyMissing,
     Overtaken,
     PreconditionFailed,
+    QuorumUnavailable,
     WrongType,
 )
+from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds
 from dynamo.client.protocol.op import Op, QueueTicket
 from dynamo.client.protocol.outcomes import OLD_READ, shown_key
@@ -130,6 +132,62 @@ def _matches(read: m.GetOk, etag: str) -> bool:
     return etag == etag_of(context, [stamp_ms / 1000 for stamp_ms, *_ in values]) or (
         len(values) == 1 and etag == etag_of_payload(context, values[0][m.VALUE_PAYLOAD])
     )
+
+
+def modify_existing(
+    calls: CallContext,
+    key: Key,
+    change: Callable[[Any], Any],
+    options: WriteArgs,
+    merge: Merge | None = None,
+) -> Flow[Any]:
+    """Apply `change` to the key's value, or raise KeyMissing. Every write has IF_EXISTS."""
+    chosen, contexts = calls.merge_function(merge), calls.context_cache()
+    full, params = calls.full_key(key), calls.put_params(options, flags=m.IF_EXISTS | m.RESERVE)
+    began, changed = logical_time(), None
+
+    def decide(read: m.GetOk) -> PutParams | None:
+        nonlocal began, changed
+        if read.no_replica:
+            text = f"no replica can confirm that {key!r} has a value; nothing was done"
+            raise QuorumUnavailable(text, op="put", key=key, hint="Try again later")
+        contexts.read(full, began, read.context, calls.clock.now_ms(), len(read.values))
+        if not read.values:
+            return None
+        changed = writing.changed_value(calls, key, read, change, None, chosen)
+        began = logical_time()
+        proposed = structs.replace(params, payload=calls.coder.encode(key, changed))
+        return writing.with_expiry(proposed, _expiry_if_live(read))
+
+    op = yield from write_if(
+        calls, Target(full, params, calls.deadline_ms(options.timeout)), decide
+    )
+    if op is None:
+        raise KeyMissing(f"{key!r} has no value; nothing was stored", op="put", key=key)
+    writing.record_write(calls, key, full, op, response_of(op), contexts)
+    return changed
+
+
+def _expiry_if_live(read: m.GetOk) -> Expiry:
+    """Keep an expiry so that a node before 0.10.0 does not restart a TTL that has ended."""
+    expiry = Expiry.of(read)
+    if not expiry.ttl_ms:
+        return expiry
+    return expiry._replace(expires_ms=max(value[m.VALUE_EXPIRES_MS] for value in read.values))
+
+
+def _has_expired(calls: CallContext, target: Target, read: m.GetOk) -> Flow[bool]:
+    """Whether a value has expired since it was read. Nodes before 0.10.0 ignore IF_EXISTS.
+
+    The local clock may be wrong, so it only decides whether to read again.
+    """
+    expires_at = expiry_of(read.values)
+    if expires_at is None or round(expires_at * 1000) > calls.clock.wall_ms():
+        return False
+    op = calls.get_before(target.params, target.full, target.until, 0)
+    yield op
+    latest: m.GetOk = response_of(op)
+    return not (latest.values or latest.no_replica)
 
 
 def touch(calls: CallContext, key: Key, options: WriteArgs) -> Flow[bool]:
@@ -239,7 +297,8 @@ def put_if_same(
     op.ticket = ticket
     yield op
     conflict = op.response if isinstance(op.response, m.Conflict) else None
-    is_expired = conflict is not None and params.stamp_ms and payload and not conflict.values
+    needs_value = flags & m.IF_EXISTS or (params.stamp_ms and payload)
+    is_expired = conflict is not None and needs_value and not conflict.values
     if conflict is not None and conflict.context == context and not is_expired:
         # A 0.1.0 node ignores the context and reports a conflict although nothing has changed.
         op = next_round(op, context, m.CAUSAL, op.flags & ~m.IF_SAME)
@@ -259,14 +318,17 @@ def write_if(
     release = writing.release_op(full, ticket)
     out_of_time, flags = False, calls.conditional_availability
     target = target._replace(params=target.params.with_flags(flags))
+    must_exist = target.params.flags & m.IF_EXISTS
     try:
         while True:
             op = calls.get_before(target.params, full, target.until, flags | target.read_flags)
             op.ticket = ticket
             yield op
             read: m.GetOk = response_of((yield from calls.fresh(full, op)))
+            if out_of_time and must_exist and read.values:  # do not call the user's function again
+                raise overtaken(full, False)
             change = decide(read)
-            if change is None:
+            if change is None or (must_exist and (yield from _has_expired(calls, target, read))):
                 yield release
                 return None
             if out_of_time:

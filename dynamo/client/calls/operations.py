@@ -9,7 +9,7 @@ The rounds of a write are in `writing`. `callers` decides which reads they are b
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import cache, partial
 from typing import Any, TypeVar
 
@@ -37,7 +37,13 @@ from dynamo.client.calls.trace import summary
 from dynamo.client.calls.write_back import write_back
 from dynamo.client.causality.context import AUTO, Auto, Context
 from dynamo.client.causality.context_cache import ContextCache, logical_time
-from dynamo.client.errors import ConflictError, DynamoError, KeyMissing, WrongType
+from dynamo.client.errors import (
+    ConfigurationError,
+    ConflictError,
+    DynamoError,
+    KeyMissing,
+    WrongType,
+)
 from dynamo.client.merge import Merge
 from dynamo.client.options import Seconds, bucket_prefix
 from dynamo.client.protocol.binding import Binding
@@ -207,6 +213,25 @@ def delete(
     return writing.put(calls, key, full, None, context, params, calls.deadline_ms(options.timeout))
 
 
+def modify(
+    calls: CallContext,
+    key: Key,
+    change: Callable[[Any], Any],
+    default: Any,
+    must_exist: bool,
+    options: WriteArgs,
+    merge: Merge | None,
+) -> Flow[Any]:
+    """Replace a key's value with the result of `change`."""
+    if type(must_exist) is not bool:
+        raise ConfigurationError(f"must_exist must be True or False, not {must_exist!r}")
+    if not must_exist:
+        return writing.modify(calls, key, change, default, options, merge)
+    if default is not None:
+        raise ConfigurationError("must_exist=True cannot be combined with a default")
+    return conditional.modify_existing(calls, key, change, options, merge)
+
+
 def put_keeping_expiry(
     calls: CallContext,
     key: Key,
@@ -335,6 +360,18 @@ def delete_all(
     return Binding("delete_all").apply(clearing.delete_all(calls, prefix, rate, progress))
 
 
+def count(
+    calls: CallContext, span: m.Span, limit: int | None, options: ReadArgs
+) -> Generator[list[Op], list[Op], int]:
+    """Count the entries of a range. The keys do not count as read by the caller."""
+    if not calls.group_prefix:
+        raise WrongType(
+            "count() needs a group, because a bucket's other keys are spread over the whole ring",
+            hint="Use bucket.group(name).count(), or count the entries of scan()",
+        )
+    return Binding("count").apply(calls.range(span, limit, options).count())
+
+
 def wait_converged(
     calls: CallContext, timeout: Seconds, bucket: str | None
 ) -> Generator[list[Op], list[Op], Any]:
@@ -348,7 +385,9 @@ def wait_converged(
 def refuse_scan(what: str, grouped: bool) -> DynamoError:
     """The error for calls that would have to visit every key of the ring or of a group."""
     if grouped:
-        return WrongType(f"{what} is not supported on a group: iterate over its range() instead")
+        return WrongType(
+            f"{what} is not supported on a group: iterate over its range(), or call count()"
+        )
     return WrongType(
         f"{what} would read the whole ring, which spans all nodes and can change meanwhile: "
         "iterate with scan(), which is lazy and resumable, or store the keys that you need "

@@ -150,6 +150,15 @@ class RangeWalk:
             yield from self._list()
         return [self._head + key for key in self._keys]
 
+    def count(self) -> Generator[list[Op], list[Op], int]:
+        """Take all remaining entries, and return their number."""
+        total = 0
+        while not self.complete:
+            yield from self.fetch()
+            total += len(self._ready)
+            self._ready.clear()
+        return total
+
     def _wanted(self) -> int:
         return PAGE_KEYS if self._left is None else min(self._left + self._absent, PAGE_KEYS)
 

@@ -23,7 +23,7 @@ from dynamo.client import merge as merges
 from dynamo.client.calls import deleting, own_siblings
 from dynamo.client.calls.batch import MISSING, Flow
 from dynamo.client.calls.call_context import DEFAULT_WRITE, CallContext, WriteArgs
-from dynamo.client.calls.merging import call_merge
+from dynamo.client.calls.merging import call_merge, refuse_coroutine
 from dynamo.client.calls.overwrite import (
     continue_overwrite,
     is_last_round,
@@ -85,6 +85,10 @@ MERGE_NOT_APPLIED = (
     "function with entry.siblings"
 )
 MERGE_UNDECIDED = "The merge function raised Undecided. Inspect .siblings and call .resolve(value)"
+AWAIT_OUTSIDE = (
+    "Define it with `def`, also for an asyncio client, and await what it needs before modify(). "
+    "Or call read(key), await your function, and call put(key, value, if_match=entry)"
+)
 
 # Returns the payload and flags that replace a response's values, or None to leave them unchanged.
 Choose = Callable[[ValuesResponse], tuple[bytes, int] | None]
@@ -496,24 +500,7 @@ def modify(
     changed: list[Any] = []
 
     def choose(read: ValuesResponse) -> tuple[bytes, int]:
-        values = read.values
-        # A function that mutates its argument must not change the caller's default.
-        start = deepcopy(default) if isinstance(default, MUTABLE) else default
-        given = single_value(calls, key, read, chosen, start, False)
-        can_change = isinstance(given, MUTABLE)
-        before = calls.coder.encode(key, given) if can_change and values else b""
-        changed[:] = [inherit(change(given), given)]
-        # Compare a default directly, because the bucket may be unable to encode it.
-        if (
-            changed[0] is None
-            and can_change
-            and (calls.coder.encode(key, given) != before if values else given != default)
-        ):
-            raise WrongType(
-                f"the function has changed its argument and returned None, so {key!r} would have "
-                "lost its value; nothing was stored",
-                hint="Return the new value: lambda items: [*items, item], not items.append(item)",
-            )
+        changed[:] = [changed_value(calls, key, read, change, default, chosen)]
         return calls.coder.encode(key, changed[0]), 0
 
     params, flags = calls.put_params(options), calls.conditional_availability
@@ -546,6 +533,42 @@ def modify(
     else:  # the change is still stored
         record_unknown_outcome(calls, repeat, contexts)
     return value
+
+
+def changed_value(
+    calls: CallContext,
+    key: Key,
+    read: ValuesResponse,
+    change: Callable[[Any], Any],
+    default: Any,
+    merge: Merge,
+) -> Any:
+    """Call the function of `modify` with a response's value, and return its result."""
+    if not callable(change):
+        raise WrongType(
+            f"modify() takes a function of the current value, not {type(change).__name__}",
+            hint="To store a value, use put(key, value)",
+        )
+    values = read.values
+    # A function that mutates its argument must not change the caller's default.
+    start = deepcopy(default) if isinstance(default, MUTABLE) else default
+    given = single_value(calls, key, read, merge, start, False)
+    can_change = isinstance(given, MUTABLE)
+    before = calls.coder.encode(key, given) if can_change and values else b""
+    changed = change(given)
+    refuse_coroutine(changed, "the function of modify()", AWAIT_OUTSIDE)
+    # Compare a default directly, because the bucket may be unable to encode it.
+    if (
+        changed is None
+        and can_change
+        and (calls.coder.encode(key, given) != before if values else given != default)
+    ):
+        raise WrongType(
+            f"the function has changed its argument and returned None, so {key!r} would have "
+            "lost its value; nothing was stored",
+            hint="Return the new value: lambda items: [*items, item], not items.append(item)",
+        )
+    return inherit(changed, given)
 
 
 def pop(calls: CallContext, key: Key, default: Any) -> Flow[Any]:

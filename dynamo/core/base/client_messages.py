@@ -70,6 +70,9 @@ EDIT = 1 << 18  # PUT with UPDATE: `value` holds an edit instead of CRDT operati
 NO_HINTS = 1 << 19  # GET: fail unless no fallback node has a hint for the key (see `hint_check`)
 WITH_EDITS = 1 << 20  # PUT: forward it to the replica that coordinates edits; ignored before 0.7.0
 WITH_DOTS = 1 << 21  # GET: fill in `GetOk.dots`; ignored before 0.8.0
+# PUT with AUTO and IF_SAME: also respond with CONFLICT if the key has no live value. With KEEP_TTL,
+# `expires_ms` is only for nodes before 0.10.0, which ignore this flag.
+IF_EXISTS = 1 << 22
 
 
 def is_plain_overwrite(flags: int) -> bool:

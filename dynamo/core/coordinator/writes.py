@@ -19,6 +19,9 @@ siblings that are also UNREAD, so any number of such puts adds just one value.
 In a last-write-wins bucket, every put replaces the stored values (see `last_write_wins`). With
 IF_SAME, it is stored only if its context covers them. `rewrites` has the other conditions.
 
+A put with IF_EXISTS is stored only in place of a live value, and never beside a version that its
+client has not read. A coordinator that lacks what the client has read first asks the replicas.
+
 A retry first asks R replicas whether they know its put id (see `id_lookup`). D5 handles any
 duplicate dots that remain. Non-idempotent CRDT updates are instead deduplicated by a single node
 (see `updates`). A conditional put that a replica may have stored is not stored again beside a
@@ -49,6 +52,7 @@ from dynamo.core.base.messages import (
     DURABLE,
     EDIT,
     EXPLAIN,
+    IF_EXISTS,
     IF_SAME,
     INVALID,
     KEEP_TTL,
@@ -534,6 +538,8 @@ class Writes:
             if self._asks_about_crdt(op):
                 return None
             refuse_plain(op.value, self._visibility.visible_values(clock, op.last_write_wins))
+        if flags & IF_EXISTS and not self._replaces_live_value(op, clock):
+            return None
         if op.value[dvv.EXPIRES_MS] or flags & (KEEP_TTL | UPDATE):
             self._set_expiry(op, clock)
         if not clock or (
@@ -565,6 +571,21 @@ class Writes:
             return self._context_to_supersede(op, clock)
         self._report_conflict(op, clock)
         return None
+
+    def _replaces_live_value(self, op: PutOperation, clock: dvv.Clock) -> bool:
+        """Check a put with IF_EXISTS. Return False after CONFLICT or the start of a lookup."""
+        if clock and self._is_applied(op, clock):
+            return True
+        may_ask = op.is_owner and op.row_lookup is None
+        if may_ask and dvv.lacks_versions(clock, op.context) and self.lookup.ask_for_row(op):
+            return False
+        visible = self._visibility.visible_values(clock, op.last_write_wins)
+        if visible and dvv.is_covered(clock, op.context):
+            return True
+        if op.maybe_applied:  # CONFLICT would tell the client that no replica has stored it
+            raise Rejected(TIMED_OUT, "the value was not current when the write was resent")
+        self._report_conflict(op, clock)
+        return False
 
     @staticmethod
     def _must_be_same(op: PutOperation, clock: dvv.Clock) -> bool:
@@ -618,7 +639,8 @@ class Writes:
             else []
         )
         default_ms = properties_of(self._cluster.properties, op.key).ttl_ms
-        flags, is_fixed = op.options.flags, op.request.expires_ms > 0
+        flags = op.options.flags
+        is_fixed = op.request.expires_ms > 0 and not flags & IF_EXISTS
         op.value = with_expiry(
             op.value, flags, clock, op.context, visible, default_ms, op.ttl_start_ms, is_fixed
         )

@@ -111,6 +111,12 @@ def touch_revives_an_expired_value(patcher: Patcher) -> None:
     patcher.set(writes, "revives_expired_value", lambda request, clock, context, visible: False)
 
 
+@bug("must_exist never recreates a key", "I36", trigger=OUTLIVING)
+def must_exist_ignored_by_the_node(patcher: Patcher) -> None:
+    """A put with IF_EXISTS is stored although the value has expired since its read."""
+    patcher.set(writes.Writes, "_replaces_live_value", lambda self, op, clock: True)
+
+
 @bug(
     "0.9.0: ttl and modify broke on a busy last-write-wins key",
     "L3",

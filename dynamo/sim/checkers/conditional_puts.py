@@ -2,7 +2,8 @@
 
     I17  a conditional put or a rewrite is not stored beside a delete that it has not seen
     I17  under last write wins, `modify` replaces no value that it has not read
-    I36  a `touch` does not revive a value that has expired on its coordinator
+    I36  a `touch` or a put with IF_EXISTS does not revive a value that has expired on its
+         coordinator
 
 Clients cannot tell these cases from a put that another node stored before the other write arrived
 there, so the checks use the coordinator's row before and after the step.
@@ -57,8 +58,8 @@ class ConditionalPutChecker(Checker):
                 self.oracle.accuse("I17", write.key, text)
             if write.change and write.key.startswith(lww.PREFIX):
                 self._check_modify(host, write, put, self._row_before(write.key, first))
-            if write.is_touch and not put.is_resent:
-                self._check_touch(node, write, put, self._row_before(write.key, first))
+            if (write.is_touch and not put.is_resent) or put.request.flags & m.IF_EXISTS:
+                self._check_live(node, write, put, self._row_before(write.key, first))
 
     def _row_before(self, key: bytes, first: Changes) -> dvv.Clock:
         storage_key = ring.storage_key(key, self.world.config.partitions)
@@ -71,7 +72,7 @@ class ConditionalPutChecker(Checker):
             text = f"{write} replaces {erased} on {host.name}, which its modify has not read"
             self.oracle.accuse("I17", write.key, text, Exemption.NOT_A_LOCK.when(put.is_resent))
 
-    def _check_touch(self, node: Node, write: Write, put: NewPut, before: dvv.Clock) -> None:
+    def _check_live(self, node: Node, write: Write, put: NewPut, before: dvv.Clock) -> None:
         has_read_values = before and not dvv.lacks_versions(before, peek(put.request.context))
         if has_read_values and not dvv.live(before, node.turn.wall_ms):
             self.oracle.accuse("I36", write.key, f"{write} revives a value that has expired")

@@ -35,7 +35,7 @@ class WorldClock:
         return self._world.now_ms + timeout_ms
 
     def wall_ms(self) -> int:
-        raise AssertionError("only the nodes of a world have wall clocks")
+        return 0  # only the nodes of a world have wall clocks, so only they notice an expiry
 
 
 class ManualDriver:

@@ -4,7 +4,7 @@ expire  write a key with a TTL or its bucket's default, and read it several time
         `touch` extends, shortens or removes the expiry, and `modify` keeps it. With last write
         wins, a `touch` also races with a delete on another node
 outlive write one or two values with a short TTL, which may end between the read and the put of a
-        `touch`, `modify`, `resolve` or merging get
+        `touch`, `modify` with or without `must_exist`, `resolve` or merging get
 
 The key is a plain one, or is in a group or a last-write-wins bucket. Some TTLs outlast the run.
 """
@@ -25,7 +25,12 @@ from dynamo.sim.clients.basic_calls import get, put
 from dynamo.sim.clients.call_contexts import STRICT, StrictReadCalls
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.groups import group_key
-from dynamo.sim.clients.modifying import ModifyCall, add_by_modify, modify_or_resolve
+from dynamo.sim.clients.modifying import (
+    ModifyCall,
+    add_by_modify,
+    modify_if_exists,
+    modify_or_resolve,
+)
 from dynamo.sim.clients.updates import LastWriteCall
 from dynamo.sim.clients.workload import OWN_LEVELS, Lane, Levels, SimClient
 
@@ -84,6 +89,8 @@ def outlive(client: SimClient) -> Lane:
         yield from _touch(client, key, call)
     elif verb == "get":
         yield from get(client, key, call=call)
+    elif verb == "modify" and modifier.stall_ms % 2:
+        yield from modify_if_exists(key, modifier)
     else:
         yield from (add_by_modify if verb == "modify" else modify_or_resolve)(client, key, modifier)
     yield from get(client, key, call=ObservedCall.new(client, STRICT, is_separate=True))

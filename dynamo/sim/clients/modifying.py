@@ -9,6 +9,8 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from dynamo.client.calls.call_context import DEFAULT_WRITE
+from dynamo.client.calls.conditional import modify_existing
 from dynamo.client.calls.writing import modify
 from dynamo.client.errors import ConflictError, DynamoError
 from dynamo.client.protocol.op import Op
@@ -52,6 +54,12 @@ def add_by_modify(client: SimClient, key: bytes, call: ModifyCall | None = None)
     except DynamoError:
         if may_degrade(op := call.ops[-1]) and not key.startswith(lww.PREFIX):
             availability_checker(client.world).check(client, op, began_ms, is_write=True)
+
+
+def modify_if_exists(key: bytes, call: ModifyCall) -> Lane:
+    """Modify a key with `must_exist=True`."""
+    with suppress(DynamoError):
+        yield from call.run(modify_existing(call.calls, key, call.change, DEFAULT_WRITE))
 
 
 def modify_or_resolve(client: SimClient, key: bytes, call: ModifyCall | None = None) -> Lane:

@@ -203,6 +203,21 @@ class Call(Steps):
             self.store_merged(request, read, value, expiry(read))
         return value
 
+    def modify_existing(self, change, ttl=None):
+        """With `must_exist`, only a live value is replaced, and a late call gives up."""
+
+        def has_value(read):
+            value, self.began = self.merged(self.count_read(read)), tick()
+            return value
+
+        read, request = yield from self._write_if(has_value, needs_value=True)
+        if not request:
+            raise Raises("KeyMissing")
+        expiry = self.key.new_expiry(ttl) if ttl else self.key.kept_expiry(read)
+        self.store(request, version := Version(change(self.merged(read)), expiry), read.versions)
+        self.count_write(version)
+        return version.value
+
     def pop(self):
         read, request = yield from self._read_and_write(lambda read: read.live)
         if request:
