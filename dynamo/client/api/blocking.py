@@ -557,9 +557,10 @@ class Bucket(Picklable, UnsupportedMethods, View[T], Generic[T]):
     ) -> int:
         """Return the number of entries that `range` would yield with the same arguments.
 
-        It costs as much as that range: one request for every 256 keys, and one read of each key
-        with its value. `limit` stops it early. The result is not a snapshot, and `timeout` applies
-        to each request. Values are not decoded, and a later put does not count as following a read.
+        `start`, `stop`, `prefix`, `after` and `reverse` select the keys, and `limit` stops the
+        count early. It costs as much as that range: one request for every 256 keys, and one read
+        of each key with its value. The result is not a snapshot, and `timeout` applies to each
+        request. Values are not decoded, and a later put does not count as following a read.
         """
         span = span_of(start, stop, prefix, after, reverse)
         flow = operations.count(self._calls, span, limit, ReadArgs(r=r, timeout=timeout))
