@@ -10,8 +10,9 @@ therefore crosses the link once, either directly or as a hint:
 
 Invariant
   H7  While a replica in another site responds, a put or hint for it is sent again only if a later
-      probe has overtaken it, its lifetime has ended, or the node is short of memory or stopping.
-      A put with `sites` is also sent again while probes meet no queue.
+      probe has overtaken it, its lifetime has ended, a large value's transfer has stalled or cannot
+      finish in time, or the node is short of memory or stopping. A put with `sites` is also sent
+      again while probes meet no queue.
 """
 
 from __future__ import annotations

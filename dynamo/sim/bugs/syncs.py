@@ -1,4 +1,4 @@
-"""Injected bugs in background syncs."""
+"""Injected bugs in the order of syncs and messages."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from dynamo.core.base.sync_queue import SyncQueue
 from dynamo.core.node import Node
 from dynamo.sim.bugs.registry import BugRegistry, Patcher
 from dynamo.sim.bugs.triggers import scenario_with
+from dynamo.sim.hardware.machine import Disk
 from dynamo.storage.contract import StoreFailed
 
 bug = BugRegistry("swarm")
@@ -24,6 +25,12 @@ def sent_before_the_background_sync(patcher: Patcher) -> None:
         return real(self, now_ms)
 
     patcher.set(SyncQueue, "on_synced", on_synced)
+
+
+@bug("N1", "I12", trigger=scenario_with())
+def read_sent_before_its_row(patcher: Patcher) -> None:
+    """A read is sent before the commit, although its step has written its key."""
+    patcher.set(Disk, "unsynced_keys", lambda self: [])
 
 
 @bug("S3: fsyncgate", "I12", trigger=scenario_with("fsync", sync_ms=8))

@@ -15,7 +15,7 @@ options of the overwritten put apply, whatever those of the other were.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
 from msgspec.structs import replace
@@ -133,14 +133,16 @@ class AckChecker:
         known = self._needed(put, host.node.table, host.node.cluster.is_force_removed)
         return {site: w for site, w in known.items() if site in isolated}
 
-    def check_reads(self, host: Host, outbox: list[tuple[Any, Message]]) -> None:
-        """Check that no response to a read shows a row whose background sync has not ended."""
+    def check_reads(
+        self, host: Host, outbox: list[tuple[Any, Message]], unsynced: Callable[[], list[bytes]]
+    ) -> None:
+        """Check that no response to a read shows one of the records that are not synced yet."""
         for _, message in outbox:
             if isinstance(message, m.Fetched | m.GetOk):
                 shown = message.obj if isinstance(message, m.Fetched) else message.check
                 if shown and any(
                     shown in (record[:CHECKSUM_BYTES], record[CHECKSUM_BYTES:])
-                    for record in host.disk.unsynced_rows()
+                    for record in unsynced()
                 ):
                     self._world.oracle.accuse("I12", b"", f"{host.name} returns an unsynced row")
 

@@ -461,6 +461,7 @@ class World:
                 outbox = _single_read(node, clock_ms, inbox, now_ms + host.wall_ms)
             if not outbox:
                 outbox = node.prepare(clock_ms, inbox, now_ms + host.wall_ms)
+                self.acks.check_reads(host, outbox, disk.uncommitted_rows)
                 outbox += node.commit()
         except (SimulatedCrash, StoreError) as error:
             if outbox:
@@ -592,7 +593,7 @@ class World:
             self._crash(host)
             return
         if host.disk.slow_syncs and host.disk.unsynced:
-            self.acks.check_reads(host, outbox)
+            self.acks.check_reads(host, outbox, host.disk.unsynced_rows)
         batches: dict[str, list[Message]] = {}
         once: dict[str, None] = {}  # receivers of forwarded client requests
         named, clones = self._client_scheduler.names, self.clones

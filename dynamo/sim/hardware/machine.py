@@ -284,6 +284,12 @@ class Disk(MemoryStore):
             if record != self.synced(space, key)
         ]
 
+    def uncommitted_rows(self) -> list[bytes]:
+        """Return the object records that the open batch has changed."""
+        committed = {key: old for space, key, old in reversed(self._undo) if space == OBJECTS}
+        records = [(self.peek(OBJECTS, key), old) for key, old in committed.items()]
+        return [record for record, old in records if record and record != old]
+
     def restore(self, snapshot: Snapshot) -> None:
         self._unsynced.clear()
         super().restore(snapshot)
