@@ -127,7 +127,8 @@ def test_a_queued_put_is_overwritten_only_by_one_with_the_same_options(name):
 
 @pytest.mark.parametrize("name", names_of(GetParams))
 def test_a_get_with_an_option_goes_to_a_coordinator(name):
-    direct, ring = DirectReads(None, None, None), SimpleNamespace(r=2, n=3)
+    direct = DirectReads(None, None, None, SimpleNamespace(is_shared=False))
+    ring = SimpleNamespace(r=2, n=3)
     op = Op(m.Get, KEY, DEADLINE_MS, GetParams(r=2, flags=m.SLOPPY))
     assert direct.replicas(op, ring, ("n1", "n2", "n3"))
     op.params = changed(op.params, name)
