@@ -275,6 +275,16 @@ def test_health_exits_0_on_a_healthy_ring(ring: Ring, capsys: Out) -> None:
     assert result["problems"] == []
 
 
+@pytest.mark.parametrize(("width", "mentions"), [(100, 2), (50, 0)])
+def test_status_explains_the_primary_column_if_it_is_shown(
+    capsys: Out, monkeypatch: pytest.MonkeyPatch, width: int, mentions: int
+) -> None:
+    monkeypatch.setenv("COLUMNS", str(width))
+    out, _ = run_text(capsys, "status")
+    assert out.count("PRIMARY") == mentions
+    assert ("not a leader" in out) == bool(mentions)
+
+
 def test_ring_layout_and_key_placement(capsys: Out) -> None:
     result = run_json(capsys, "ring")
     assert {"cluster", "version", "partitions", "n", "nodes", "owners"} <= set(result)

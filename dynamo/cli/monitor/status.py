@@ -39,6 +39,7 @@ from dynamo.core.base.messages import SERVING
 from dynamo.storage.engines import SQLITE, TITLES
 
 WARNINGS_SHOWN = 5
+ONE_PRIMARY = "PRIMARY is the replica tried first, not a leader: 100 % on one node is normal."
 LEVEL_STYLES = {
     HEALTHY: "bold green",
     CHANGING: "bold cyan",
@@ -86,8 +87,7 @@ def status(shell: Shell) -> None:
     if survey.ring.is_multi_site:
         shell.print(_site_table(survey, membership))
         shell.print()
-    shell.print(_node_table(survey, membership))
-    shell.print()
+    _print_nodes(shell, survey, membership)
     for site, scatter in membership.scatter.items():
         where = f" in {site}" if survey.ring.is_multi_site else ""
         shell.print(
@@ -140,6 +140,18 @@ def _print_head(shell: Shell, survey: Survey, membership: Membership) -> None:
         )
     )
     shell.print()
+
+
+def _print_nodes(shell: Shell, survey: Survey, membership: Membership) -> None:
+    """Print the table of nodes, and explain it if it shows one node as every key's primary."""
+    table = _node_table(survey, membership)
+    shell.print(table)
+    shell.print()
+    is_shown = any(column.header == "PRIMARY" for column in table.columns)
+    primary_shares = [primary for primary, _ in survey.shares().values()]
+    if is_shown and 1 in primary_shares and 0 in primary_shares:
+        shell.print(show.text(ONE_PRIMARY))
+        shell.print()
 
 
 def _print_outliers(shell: Shell, survey: Survey) -> None:
