@@ -257,8 +257,9 @@ def failures(run: Json, outage: Json) -> Blocks:
 def slow_member(slow: Json, majority_down: Json) -> Blocks:
     def cell(phase: Json) -> str:
         failed = phase["failed"] / (phase["ok"] + phase["failed"])
-        shown = "<1%" if 0 < failed < 0.01 else f"{failed:.0%}"
-        return f"{shown}, " + ("timeouts" if failed > 0.01 else f"{rounded(phase['p99_ms'])} ms")
+        if failed >= 0.01:  # the p99 is then the timeout
+            return f"{failed:.0%} of calls failed"
+        return f"{'<1% of' if failed else 'no'} calls failed, p99 {rounded(phase['p99_ms'])} ms"
 
     def cells(result: Json, role: str) -> list[str]:
         phases = {row["store"]: row["faulty"] for row in result["rows"] if row["role"] == role}

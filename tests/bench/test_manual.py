@@ -194,7 +194,11 @@ def test_the_readme_repeats_rows_of_the_table_of_faults():
     down = rows("both followers", ok=100, failed=0, p99_ms=204.2)
     blocks = tables.slow_member({"rows": slow}, {"rows": down})
     lines = blocks["slow-member"].splitlines()
-    assert [x.split(" | ")[1] for x in lines[2:]] == ["<1%, 7.3 ms", "41%, timeouts", "0%, 204 ms"]
+    assert [x.split(" | ")[1] for x in lines[2:]] == [
+        "<1% of calls failed, p99 7.3 ms",
+        "41% of calls failed",
+        "no calls failed, p99 204 ms",
+    ]
     assert blocks["faults"].splitlines() == lines[:2] + lines[3:]
 
 
