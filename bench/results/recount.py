@@ -56,7 +56,7 @@ class Line:
             "ops/s": median(served),
             "failed": 100 * failed / max(1, len(due)),
             **{name: _percentile(response, at) for name, at in PERCENTILES.items()},
-            "serv p99": _percentile(service, 99.0),
+            "service p99": _percentile(service, 99.0),
         }
 
     def _took(self, op: LoggedOperation, since_s: float) -> float:
@@ -66,7 +66,7 @@ class Line:
     def differences(self) -> Iterator[tuple[float, str, float, float]]:
         """Yield (relative difference, column, printed, recomputed) for each value."""
         counted = self.counted()
-        times = {*PERCENTILES, "serv p99"}
+        times = {*PERCENTILES, "service p99"}
         for column, text in self.cells.items():
             name = column.removesuffix(" ms")
             if name in counted:

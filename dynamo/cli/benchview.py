@@ -20,7 +20,7 @@ STYLES = {True: "bold green", False: "bold red", None: "yellow"}
 
 def print_table(table: Table) -> None:
     names = [name if i < table.text_columns else f">{name}" for i, name in enumerate(table.names)]
-    spare = [name for name in ("p95", "serv p99", "p99.9", "max") if name in table.names]
+    spare = [name for name in ("p95", "service p99", "p99.9", "max") if name in table.names]
     show.draw(show.table(names, table.rows, spare))
 
 

@@ -120,6 +120,12 @@ def test_a_single_repeat_shows_no_spread(tmp_path: Path) -> None:
         assert ("±ops/s" in names) == (repeats > 1)
 
 
+def test_a_run_without_failures_has_no_panel_for_them(tmp_path: Path) -> None:
+    (axis,) = plots.throughput(result_of([calm(100)], tmp_path)).figure.axes
+    assert axis.get_title() == "Throughput over time"
+    assert axis.get_xlabel()
+
+
 def test_one_bad_repeat_of_three_is_not_hidden(tmp_path: Path) -> None:
     bad = [("read", "timeout", due, sent, sent + TIMEOUT_S) for _, _, due, sent, _ in calm(67)]
     slow = ("update", "ok", 1.0, 1.0, 1.882)
@@ -127,7 +133,7 @@ def test_one_bad_repeat_of_three_is_not_hidden(tmp_path: Path) -> None:
     names, rows, _ = report.run_table(result)
     read, update, everything = (dict(zip(names, row, strict=True)) for row in rows)
     assert (read["ops"], read["failed"], read["max"]) == ("300", "22.3%", "≥2,000")
-    assert read["p95"] == "≥2,000"
+    assert read["p95"] == read["service p99"] == "≥2,000"
     assert update["max"] == "882"  # a kind that only one repeat has
     assert everything["ops"] == "301"
     picture = plots.throughput(result)

@@ -210,26 +210,32 @@ def search(result: Json) -> Plot:
 
 
 def throughput(result: Json) -> Plot:
-    """Acknowledged operations and failures per second, over time."""
-    figure, (top, bottom) = canvas(2, 4.6, sharex=True, height_ratios=(3, 1))
+    """Acknowledged operations per second over time, and the failures if there were any."""
     times = _times(result)
+    failed = [sum(row) for row in zip(*(_failed(result, k) for k in _kinds(result)), strict=True)]
+    if any(failed):
+        figure, axes = canvas(2, 4.6, sharex=True, height_ratios=(3, 1))
+        draw_failures(axes[1], times, failed, result["repeats"][0]["series"]["every_s"])
+        title, total = "Throughput and failures", f"{sum(failed):,} operations failed in total."
+    else:
+        figure, axes = canvas()
+        title, total = "Throughput", "No operation failed."
+    top = axes[0]
     for number, kind in enumerate(_kinds(result)):
         columns = _across(result, kind, "ok_s")
         top.plot(times, [median(c) for c in columns], color=colour(number), label=kind)
         bounds = list(map(min, columns)), list(map(max, columns))
         top.fill_between(times, *bounds, color=colour(number), alpha=0.15, linewidth=0)
-    failed = [sum(row) for row in zip(*(_failed(result, k) for k in _kinds(result)), strict=True)]
-    draw_failures(bottom, times, failed, result["repeats"][0]["series"]["every_s"])
-    top.set_title("Throughput and failures over time")
+    top.set_title(f"{title} over time")
     top.set_ylabel("acknowledged [ops/s]")
     top.yaxis.set_major_formatter(plain)
     top.set_ylim(bottom=0)
     top.legend(loc="lower right", ncols=4)
-    bottom.set_xlabel("time since the end of warm-up [s]")
-    draw_marks([top, bottom], result)
+    axes[-1].set_xlabel("time since the end of warm-up [s]")
+    draw_marks(axes, result)
     many = len(result["repeats"])
     text = f"Median and range of {many} repeats. " if many > 1 else ""
-    return Plot("throughput", f"{text}{sum(failed):,} operations failed in total.", figure)
+    return Plot("throughput", text + total, figure)
 
 
 def draw_failures(axis: Any, times: Sequence[float], failed: Sequence[int], width: float) -> None:
@@ -239,6 +245,8 @@ def draw_failures(axis: Any, times: Sequence[float], failed: Sequence[int], widt
     axis.set_ylim(0, max(10, *failed) * 1.3)
     axis.yaxis.set_major_formatter(plain)
     axis.set_ylabel("failed [ops]")
+    if not any(failed):
+        axis.text(0.5, 0.5, "no operation failed", ha="center", transform=axis.transAxes)
 
 
 def latency(result: Json) -> Plot:

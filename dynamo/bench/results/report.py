@@ -109,7 +109,7 @@ def _cells(row: Json, times: Mapping[str, float]) -> list[str]:
     return [share(failed_of(row), row["due"]), *(latency(row, times, name) for name in names)]
 
 
-_COLUMNS = ("failed", "p50 ms", "p95", "p99", "p99.9", "max", "serv p99")
+_COLUMNS = ("failed", "p50 ms", "p95", "p99", "p99.9", "max", "service p99")
 
 
 def run_table(result: Json) -> Table:
@@ -196,6 +196,7 @@ def _notes(result: Json) -> list[str]:
     def values(section: str, name: str) -> list[Any]:
         return [each[section][name] for each in repeats if each.get(section)]
 
+    lines.append("Latencies are in ms. Service p99 excludes waiting in the load generator.")
     if failed_of(result["median"]["all"]):
         rule = "are excluded from" if result["format"] < 2 else "count as their timeout (≥) in"
         lines.append(f"Failed operations {rule} the latencies.")
