@@ -11,6 +11,7 @@ from msgspec import UNSET, UnsetType
 from starlette.responses import Response
 
 from dynamo.client.api.aio import AsyncBucket
+from dynamo.client.calls.results import Entry
 from dynamo.client.deadlines import deadline
 from dynamo.client.errors import DynamoError
 from dynamo.core.base.sort_keys import SortKey
@@ -20,6 +21,7 @@ from dynamo.gateway.conditions import NONE, Conditions
 from dynamo.gateway.errors import http_error
 from dynamo.gateway.keys import Write, parse_context
 from dynamo.gateway.offload import convert
+from dynamo.gateway.pacing import Pacer
 from dynamo.gateway.schemas import Outcome
 from dynamo.web.responses import HttpError, json_response
 
@@ -44,7 +46,7 @@ async def post(call: Call) -> Response:
     steps = await _steps(call.view, batch.operations)
     run = _BatchRun(call, steps)
     with deadline(limits.WORK_S_MAX):
-        await asyncio.gather(*(run.lane() for _ in steps[:IN_FLIGHT]))
+        await run.execute()
     results = [run.outcomes[index] for index in range(len(steps))]
     call.degraded = any(outcome.degraded is True for outcome in results)
     failures = [outcome.status for outcome in results if outcome.error is not UNSET]
@@ -96,17 +98,28 @@ def _given(field: T | UnsetType) -> T | None:
     return None if field is UNSET else field
 
 
+def _size(key: SortKey) -> int:
+    return len(key) if isinstance(key, str | bytes) else 0
+
+
 class _BatchRun:
     """Executes steps in concurrent lanes, and limits the size of the values that it returns."""
 
     def __init__(self, call: Call, steps: list[Step]) -> None:
         self.outcomes: dict[int, Outcome] = {}
+        writes = sum(isinstance(step, Write) for step in steps)
+        self._pacer = Pacer(call.view, reads=writes < len(steps), writes=writes > 0)
         self._call = call
         self._view = call.view
         self._remaining = enumerate(steps)
+        self._lanes = min(len(steps), IN_FLIGHT)
         self._bytes = 0
 
-    async def lane(self) -> None:
+    async def execute(self) -> None:
+        await asyncio.gather(*(self._lane() for _ in range(self._lanes)))
+        self._pacer.finish()
+
+    async def _lane(self) -> None:
         for index, step in self._remaining:
             try:
                 outcome = await (self._write(step) if isinstance(step, Write) else self._get(step))
@@ -116,7 +129,8 @@ class _BatchRun:
             self.outcomes[index] = outcome
 
     async def _write(self, write: Write) -> Outcome:
-        written = await write.apply(self._view)
+        size = _size(write.key) + len(write.payload or b"")
+        written = await self._pacer.run(partial(write.apply, self._view), size)
         degraded = written.degraded or UNSET
         if written.context is None:
             return Outcome(status=204, siblings=len(written.siblings), degraded=degraded)
@@ -125,7 +139,7 @@ class _BatchRun:
 
     async def _get(self, key: SortKey) -> Outcome:
         self._check_size()
-        entry = await self._view.read(key)
+        entry = await self._pacer.run(partial(self._read, key), _size(key))
         self._check_size()
         size = sum(map(len, entry.siblings))
         self._call.hold(size)
@@ -133,6 +147,12 @@ class _BatchRun:
         status = 409 if entry.conflict else 200 if entry.exists else 404
         described = await convert(entry.siblings, partial(values.entry_json, entry))
         return Outcome(status=status, entry=described, degraded=entry.degraded or UNSET)
+
+    async def _read(self, key: SortKey) -> Entry[bytes]:
+        self._check_size()  # again, because it may have waited
+        entry = await self._view.read(key)
+        self._pacer.record_values(sum(map(len, entry.siblings)))
+        return entry
 
     def _check_size(self) -> None:
         if self._bytes >= limits.RESPONSE_BYTES_MAX:

@@ -72,7 +72,8 @@ class _NameScan:
             if (name := self._name_of(full_key_of(storage_key))) and name not in self.found:
                 new.setdefault(name, []).append(storage_key)
         flows = ((name, self._has_value(keys)) for name, keys in new.items())
-        results = await self._view._driver.run_batch(batch(flows, False, self._view._calls.options))
+        pacing = self._view._calls.pacing()
+        results = await self._view._driver.run_batch(batch(flows, False, pacing))
         for error in results.failed.values():
             raise error
         self.found |= {name: keys[0] for name, keys in new.items() if results.found[name]}

@@ -229,7 +229,7 @@ def test_an_import_that_stops_says_so_and_can_be_repeated(cause, redis, kv, copy
 
 def test_large_values_are_read_only_as_fast_as_they_are_stored(redis, kv, copy, monkeypatch):
     monkeypatch.setattr(redis_import, "FETCH_BYTES", 256 << 10)
-    monkeypatch.setattr("dynamo.client.calls.batch.BATCH_BYTES", 512 << 10)
+    monkeypatch.setattr("dynamo.client.calls.pacing.BATCH_BYTES", 512 << 10)
     redis.pipeline(*(("SETRANGE", number, 100_000, "x") for number in range(40)))
     stored = []
     before("GET", lambda: stored.append(len(contents(kv))), monkeypatch, skip=15)

@@ -108,7 +108,7 @@ def test_a_simulated_call_that_waits_for_a_cancelled_one_starts_at_once():
 
 def in_batch(kv, change):
     flow = writing.modify(kv._calls, "k", change, 0)
-    return kv._driver.run_batch(batch.batch([("k", flow)], True, kv._calls.options))
+    return kv._driver.run_batch(batch.batch([("k", flow)], True, kv._calls.pacing()))
 
 
 RUNS = {"alone": lambda kv, change: kv.modify("k", change, 0), "in a batch": in_batch}

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from dynamo.client import errors
 from dynamo.client.calls.batch import BATCH_OPS, BATCH_OPS_MIN, GROWS_EVERY, stream
+from dynamo.client.calls.pacing import LastCall, Pacing
+from dynamo.client.deadlines import SystemClock
 from dynamo.client.options import Options
 from dynamo.client.protocol.budget import RETRIES
 from dynamo.client.protocol.direct_reads import DirectReads
@@ -349,7 +351,9 @@ def test_batch_window_shrinks_on_overload_and_then_grows() -> None:
     under_way: list[Op] = []
     lengths = []
     refusal = (NodeState(A1), failed(1, m.OVERLOADED))
-    run = stream(((i, flow()) for i in range(100_000)), lambda *_: None, Options())
+    pacing = Pacing(Options(), SystemClock())
+    pacing.record_call(LastCall(100))
+    run = stream(((i, flow()) for i in range(100_000)), lambda *_: None, pacing)
     issued = next(run)
     for turn in range(2_000):
         under_way += issued

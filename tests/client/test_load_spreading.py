@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter, deque
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import dynamo
 from dynamo.client.calls.batch import BATCH_OPS, SLICE_OPS, stream
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.deadlines import now_ms as clock_ms
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -117,15 +119,17 @@ def queue_of_batch(put_ms: float, link_ms: int) -> tuple[float, int]:
     """The longest wait and the largest window of a batch on a node with this cost per put."""
 
     def flow() -> Any:
-        yield Op(m.Put, KEYS[0], 0, PUT)
+        yield Op(m.Put, KEYS[0], now_ms + 1_000, PUT)
 
-    run = stream(((i, flow()) for i in range(10**6)), lambda *_: None, Options())
-    issued, in_flight = next(run), deque[Op]()
     now_ms, free_ms, longest_ms, largest = 0, 0.0, 0.0, 0
+    clock = SimpleNamespace(now_ms=lambda: now_ms, until_ms=lambda timeout_ms: now_ms + timeout_ms)
+    run = stream(((i, flow()) for i in range(10**6)), lambda *_: None, Pacing(Options(), clock))
+    issued, in_flight = next(run), deque[Op]()
     for _ in range(5_000):
         for op in issued:
             free_ms = max(free_ms, now_ms) + put_ms
-            op.asked_ms, op.ended_ms, op.response = now_ms, int(free_ms) + link_ms, "stored"
+            op.started_ms = op.asked_ms = now_ms
+            op.ended_ms, op.response = int(free_ms) + link_ms, m.PutOk(0, b"", [], [], [])
             in_flight.append(op)
         longest_ms, largest = max(longest_ms, free_ms - now_ms), max(largest, len(in_flight))
         now_ms = in_flight[0].ended_ms

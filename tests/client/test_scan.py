@@ -10,7 +10,9 @@ from msgspec.structs import astuple, replace
 
 import dynamo
 import dynamo.sim
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.scan import ScanWalk, _Listing, from_cursor, to_cursor
+from dynamo.client.deadlines import SystemClock
 from dynamo.client.errors import ConfigurationError, QuorumTimeout, ScanUnavailable
 from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
@@ -336,7 +338,8 @@ class Walker:
         self.hand = hand
         self.asked: list[tuple[str, Op]] = []
         self.walk = ScanWalk(
-            match, after, level, Options(**options), until=lambda timeout: hand.now + 1_000,
+            match, after, level, Pacing(Options(**options), SystemClock()),
+            until=lambda timeout: hand.now + 1_000,
             get=lambda full, count: Op(
                 m.Get, full, hand.now + 1_000, GetParams(count or level, 0, m.SLOPPY)
             ),

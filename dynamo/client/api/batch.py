@@ -72,7 +72,7 @@ class BatchBase(Generic[T]):
 
     def _all(self) -> BatchFlow:
         flows = ((key, deferred(begin)) for key, begin in self._flows.values())
-        return batch(flows, False, self._view._calls.options)
+        return batch(flows, False, self._view._calls.pacing())
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {len(self._flows)} changes>"

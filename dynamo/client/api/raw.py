@@ -251,4 +251,4 @@ class Raw:
         ended: Callable[[Any, Any, Exception | None], None],
     ) -> None:
         """Run flows concurrently, starting each when the batch has capacity."""
-        self._driver.run_batch(stream(flows, ended, self._calls.options))
+        self._driver.run_batch(stream(flows, ended, self._calls.pacing(), will_write=True))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from dynamo.client import merge as merges
 from dynamo.client.calls.batch import Flow, Key
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.ranges import RangeWalk, encoded
 from dynamo.client.calls.responses import Identical, response_of
 from dynamo.client.calls.scan import Position, ScanWalk
@@ -166,6 +167,11 @@ class CallContext:
     def context_cache(self) -> ContextCache:
         """Return the current caller's context cache."""
         return self.callers.current_cache() if self.session is None else self.session
+
+    def pacing(self) -> Pacing:
+        """Return what a bulk call on this bucket needs to size its window."""
+        last_calls = self.callers.shared.last_bulk_calls
+        return Pacing(self.options, self.clock, self.driver.engine, last_calls, self.prefix)
 
     def has_switched_ring(self) -> bool:
         """Whether this client has ever switched to a recreated ring."""
@@ -359,7 +365,7 @@ class CallContext:
             match,
             after,
             self.options.r if r is None else level("r", r),
-            self.options,
+            Pacing(self.options, self.clock, self.driver.engine),
             until=self.deadline_ms,
             get=get,
             clock=logical_time,
@@ -385,7 +391,7 @@ class CallContext:
             span,
             limit,
             self.options.r if read.r is None else level("r", read.r),
-            self.options,
+            self.pacing(),
             until=partial(self.deadline_ms, read.timeout),
             get=get,
             clock=logical_time,

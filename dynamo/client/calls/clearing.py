@@ -67,7 +67,7 @@ def delete_all(
                     next_ms = calls.clock.now_ms() + round(1000 * len(group) / rate)
                 group = [scanned._replace(pr=walk.covering_pr(scanned.full)) for scanned in group]
                 flows = ((scanned.full, flow_of(calls, scanned)) for scanned in group)
-                results = yield from batch(flows, False, calls.options)
+                results = yield from batch(flows, False, calls.pacing())
                 deleted += sum(results.found.values())
                 if progress is not None:
                     progress(deleted)

@@ -51,6 +51,7 @@ import msgspec
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import BatchFlow, Flow, batch
+from dynamo.client.calls.pacing import FIRST_READS, Pacing
 from dynamo.client.calls.results import Results
 from dynamo.client.calls.spare_requests import cancelling_spare
 from dynamo.client.errors import (
@@ -60,7 +61,6 @@ from dynamo.client.errors import (
     OperationError,
     ScanUnavailable,
 )
-from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.protocol.params import RingParams, ScanParams
@@ -158,7 +158,7 @@ class ScanWalk:
         match: bytes,
         after: Position | str | None,
         level: int,
-        options: Options,
+        pacing: Pacing,
         until: Callable[[float | None], int],
         get: Callable[[bytes, int | None], Op],
         clock: Callable[[], int],
@@ -173,7 +173,8 @@ class ScanWalk:
         self.lost = 0  # partitions with no remaining replica
         self.match = match
         self._level = level
-        self._options = options
+        self._options = pacing.options
+        self._pacing = pacing
         self._until = until
         self._get = get
         self._clock = clock
@@ -198,7 +199,6 @@ class ScanWalk:
         self._left_out: dict[str, int] = {}  # replica -> fetches that skip it
         self._pace = PACE_MIN
         self._window = 1
-        self._value_bytes = 0  # average per key
 
     # --- for drivers --------------------------------------------------------------------------
 
@@ -352,7 +352,7 @@ class ScanWalk:
         def has_enough() -> bool:
             return all(self._enough(partition, _of(partition, heard)) for partition, _ in spots)
 
-        flow = batch(flows, False, self._options)
+        flow = batch(flows, False, self._pacing)
         results = yield from cancelling_spare(flow, m.Scan, has_enough)
         for error in results.failed.values():
             if isinstance(error, _CannotRelay):
@@ -558,8 +558,8 @@ class ScanWalk:
 
     def _read(self) -> Fetch:
         """Read the next keys, and list further ones meanwhile."""
-        agreed = self._agreed
-        affordable = READ_BYTES // self._value_bytes if self._value_bytes else PACE_MIN
+        agreed, value_bytes = self._agreed, self._pacing.last_call.value_bytes
+        affordable = READ_BYTES // value_bytes if value_bytes else FIRST_READS
         count = max(affordable, READ_KEYS_MIN)
         # Remove keys only once they are read, because the caller may be interrupted and resume.
         storage_keys = list(islice(self._keys, self._pace))
@@ -576,25 +576,19 @@ class ScanWalk:
             if ahead:
                 self._absorb(spots, heard)
             self._grow()
-        size, self._began, last = 0, began, b""
+        self._began, last = began, b""
         for storage_key in storage_keys:
             read = agreed.pop(storage_key, None) or results.found.get(storage_key)
             if read is None:
                 break
             last = self._keys.popleft()
-            if isinstance(read, Op):
-                values = read.response.values
-                size += sum(len(value[m.VALUE_PAYLOAD]) for value in values)
-            else:
-                values = read[0].values
+            values = read.response.values if isinstance(read, Op) else read[0].values
             if values:
                 self._ready.append((storage_key, read))
         if last:
             self._read_upto = (partition_of_storage_key(last), last)
         if read is None and not self._ready:
             raise self._unreadable(storage_key, results.failed[storage_key])
-        if unread and read is not None:
-            self._value_bytes = max(size // len(unread), 1)
 
     def read_key(self, storage_key: bytes) -> Flow[Op]:
         """Read a listed key from as many replicas as had to list it, or raise the error."""

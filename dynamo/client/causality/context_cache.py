@@ -216,6 +216,7 @@ class SharedContexts:
         "archive",
         "has_overflowed",
         "is_shared",
+        "last_bulk_calls",
         "limit",
         "overflowed",
         "own_ms",
@@ -239,6 +240,7 @@ class SharedContexts:
         self._lock = lock
         self.archive = Archive(lock)
         self.resent = ResentPuts(lock)
+        self.last_bulk_calls: dict[bytes, Any] = {}  # by bucket; see `calls.pacing`
         self.is_shared = False  # whether any caller has used a key that another one had read
         self.put_ended = 0  # of the latest put; a read that began later overlaps no put
         self.has_overflowed = False  # whether `overflowed` has ever had an entry

@@ -2,6 +2,9 @@
 
 Between nodes, they are sent in chunks (see `streams`). To a client, they follow an IN_PROGRESS in a
 frame of its own, so that the client does not ask another node for the same value meanwhile.
+
+A frame of many smaller values is announced too. On a slow link, a bulk call could otherwise not
+tell its transfer from a node that has stopped responding.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
 LARGE_BYTES = 200_000
+ANNOUNCED_BYTES = 32_000  # of several responses; a quarter of a second at 1 Mbit/s
 PREVIEW_BYTES = 100  # what a CONFLICT contains of a value that the client does not use
 SLOW_LINK_BYTES_PER_MS = 1_000  # assumed for a client's link, whose progress is not known
 # A transfer or put that has made progress has stalled after this many replica timeouts without any.
@@ -48,7 +52,10 @@ def value_bytes(message: Message) -> int:
 
 
 def announcements(responses: Iterable[Message]) -> list[Message]:
-    """Return the messages to send to a client before these, if any of them is large."""
+    """Return the messages to send to a client before these, if they take long to arrive."""
     batch = [(x.req, value_bytes(x)) for x in responses if isinstance(x, m.WithValues)]
-    wait_ms = sum([size for _, size in batch]) // SLOW_LINK_BYTES_PER_MS
-    return [m.InProgress(req, wait_ms) for req, size in batch if size > LARGE_BYTES]
+    total = sum([size for _, size in batch])
+    announced = [req for req, size in batch if size > LARGE_BYTES]
+    if not announced and len(batch) > 1 and total > ANNOUNCED_BYTES:
+        announced = [max(batch, key=lambda response: response[1])[0]]
+    return [m.InProgress(req, total // SLOW_LINK_BYTES_PER_MS) for req in announced]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import NamedTuple, TypeVar
 
@@ -243,16 +243,33 @@ async def ttl(option: bytes, database: Reader, key: bytes) -> Reply:
 
 
 async def for_each(
-    keys: Iterable[bytes], action: Callable[[bytes], Awaitable[T]], writes: bool
+    database: Reader,
+    keys: Iterable[bytes],
+    action: Callable[[bytes], Awaitable[tuple[T, Item | None]]],
+    writes: bool,
+    values: Mapping[bytes, bytes] | None = None,
 ) -> dict[bytes, T]:
-    """Run an action once for each key, several at a time, and stop after the first failure."""
+    """Run an action once for each key, several at a time, and stop after the first failure.
+
+    The action returns its result and any item that it has read. `values` are those that it sends.
+    """
     unique = [*dict.fromkeys(keys)]
     if len(unique) == 1:
-        return {unique[0]: await action(unique[0])}
+        return {unique[0]: (await action(unique[0]))[0]}
+    pacer = database.pacer(reads=values is None, writes=writes)
+
+    async def measured(key: bytes) -> T:
+        result, item = await action(key)
+        pacer.record_values(len(item.payload) if item else 0)
+        return result
+
+    def paced(key: bytes) -> Awaitable[T]:
+        return pacer.run(partial(measured, key), len(key) + (len(values[key]) if values else 0))
+
     results: dict[bytes, T] = {}
     for start in range(0, len(unique), limits.PIPELINE_MAX):
         chunk, errors = unique[start : start + limits.PIPELINE_MAX], []
-        outcomes = await asyncio.gather(*map(action, chunk), return_exceptions=True)
+        outcomes = await asyncio.gather(*map(paced, chunk), return_exceptions=True)
         for key, outcome in zip(chunk, outcomes, strict=True):
             if isinstance(outcome, BaseException):
                 errors.append(outcome)
@@ -264,21 +281,22 @@ async def for_each(
                 text = f"{len(results):,} of {len(unique):,} keys succeeded, and then: {error}"
                 raise DynamoError(text, maybe_applied=True)
             raise error
+    pacer.finish()
     return results
 
 
 async def mget(database: Reader, *keys: bytes) -> Reply:
     size, repeats, memory = 0, Counter(keys), Reservation.current()
 
-    async def read(key: bytes) -> bytes | None:
+    async def read(key: bytes) -> tuple[bytes | None, Item | None]:
         nonlocal size
         item = await database.get(key)
         string = item and strings.from_payload(item.payload)
         size += repeats[key] * len(string or b"")
         memory.grow_to(size, "ask for fewer keys")
-        return string
+        return string, item
 
-    found = await for_each(keys, read, writes=False)
+    found = await for_each(database, keys, read, writes=False)
     return [found[key] for key in keys]
 
 
@@ -286,21 +304,41 @@ async def mset(database: Store, *pairs: bytes) -> Reply:
     if len(pairs) % 2:
         raise wrong_arity("mset")
     values = dict(zip(pairs[::2], pairs[1::2], strict=True))
-    await for_each(values, lambda key: set_(database, key, values[key]), writes=True)
+
+    async def write(key: bytes) -> Outcome:
+        return await set_(database, key, values[key]), None
+
+    await for_each(database, values, write, writes=True, values=values)
     return OK
 
 
 async def exists(database: Reader, *keys: bytes) -> Reply:
-    async def has_value(key: bytes) -> bool:
-        return await database.get(key) is not None
+    async def has_value(key: bytes) -> tuple[bool, Item | None]:
+        item = await database.get(key)
+        return item is not None, item
 
-    found = await for_each(keys, has_value, writes=False)
+    found = await for_each(database, keys, has_value, writes=False)
     return sum(found[key] for key in keys)
 
 
 async def delete(database: Store, *keys: bytes) -> Reply:
-    remove = partial(database.update, change=lambda item: (item is not None, None), deletes=True)
-    return sum(map(bool, (await for_each(keys, remove, writes=True)).values()))
+    return sum(map(bool, (await delete_each(database, keys)).values()))
+
+
+async def delete_each(database: Store, keys: Iterable[bytes]) -> dict[bytes, Reply]:
+    """Delete keys, and return for each whether it had a value."""
+
+    async def remove(key: bytes) -> Outcome:
+        removed = None
+
+        def change(item: Item | None) -> Outcome:
+            nonlocal removed
+            removed = item
+            return item is not None, None
+
+        return await database.update(key, change, deletes=True), removed
+
+    return await for_each(database, keys, remove, writes=True)
 
 
 # --- the whole database ---------------------------------------------------------------------------

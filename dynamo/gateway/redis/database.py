@@ -33,6 +33,7 @@ from dynamo.client.errors import DynamoError, Overtaken
 from dynamo.client.protocol.params import PutParams
 from dynamo.core.base import messages as m
 from dynamo.gateway import limits
+from dynamo.gateway.pacing import Pacer
 from dynamo.gateway.redis import refusals
 from dynamo.gateway.redis.replies import Reply, ReplyError
 
@@ -118,6 +119,10 @@ class Database:
         self._run = self.view._driver.run
         self._waiting: dict[bytes, list[_Update]] = {}  # for the keys with an update in progress
         self._tasks: set[asyncio.Task[None]] = set()
+
+    def pacer(self, *, reads: bool, writes: bool) -> Pacer:
+        """Return the pacer for one command on several keys."""
+        return Pacer(self.view, reads=reads, writes=writes)
 
     def check_nx(self) -> None:
         """Raise if NX is refused. The ring's sites are unknown until the client's first request."""

@@ -6,12 +6,15 @@ from collections.abc import Mapping
 from typing import Protocol
 
 from dynamo.gateway import limits
+from dynamo.gateway.pacing import Pacer
 from dynamo.gateway.redis.database import Change, Database, Item, wall_ms
 from dynamo.gateway.redis.replies import Reply
 
 
 class Reader(Protocol):
     async def get(self, key: bytes) -> Item | None: ...
+
+    def pacer(self, *, reads: bool, writes: bool) -> Pacer: ...
 
 
 class Store(Reader, Protocol):
@@ -44,6 +47,9 @@ class SharedRead:
             self._items[key] = item
         return item
 
+    def pacer(self, *, reads: bool, writes: bool) -> Pacer:
+        return self._database.pacer(reads=reads, writes=writes)
+
 
 class Draft:
     """The keys of a transaction in memory, before they are written. Its methods never wait."""
@@ -66,3 +72,6 @@ class Draft:
 
     def check_nx(self) -> None:
         self._database.check_nx()
+
+    def pacer(self, *, reads: bool, writes: bool) -> Pacer:
+        return self._database.pacer(reads=reads, writes=writes)

@@ -9,7 +9,6 @@ The commands run against a `Draft`, which gives their replies and the final stat
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from functools import partial
 from typing import Any
 
 from dynamo.gateway import limits
@@ -152,16 +151,17 @@ class Transaction:
                     return await self._update(database)
                 raise refused(f"nothing was written, because a command is invalid: {reply}")
 
-        async def write(key: bytes) -> Reply:
+        async def write(key: bytes) -> Outcome:
             item = draft.items[key]
             await (commands.delete(database, key) if item is None else database.set(key, item))
-            return OK
+            return OK, None
 
-        await commands.for_each(self._keys, write, writes=True)
+        values = {key: item.payload if item else b"" for key, item in draft.items.items()}
+        await commands.for_each(database, self._keys, write, writes=True, values=values)
         return replies
 
     async def _delete(self, database: Database) -> Reply:
-        counts = await commands.for_each(self._keys, partial(commands.delete, database), True)
+        counts = await commands.delete_each(database, self._keys)
         deleted = {key: Item(b"", NEVER) for key, count in counts.items() if count}
         return await self._replies(Draft(database, deleted), Reservation.current())
 

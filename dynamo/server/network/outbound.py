@@ -10,7 +10,7 @@ import zmq
 from dynamo.core.base.frames import (
     encode_frame,
 )
-from dynamo.core.base.large_messages import LARGE_BYTES, announcements
+from dynamo.core.base.large_messages import ANNOUNCED_BYTES, announcements
 from dynamo.core.base.messages import (
     Message,
 )
@@ -99,7 +99,7 @@ class Outbound:
                 self._stats["frames_dropped_full"] += 1
                 continue
             frame = encode_frame(self._tag, self._name, self._node.boot, now_ms, batch)
-            if len(frame) > LARGE_BYTES and (notices := announcements(batch)):
+            if len(frame) > ANNOUNCED_BYTES and (notices := announcements(batch)):
                 notice = encode_frame(self._tag, self._name, self._node.boot, now_ms, notices)
                 self.clients.send(client, notice, now_ms)
             self.clients.send(client, frame, now_ms)

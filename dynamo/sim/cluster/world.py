@@ -254,7 +254,7 @@ class World:
                 self._transmit(source, boot, sent_ms, target, [message], again)
             return
         is_large = is_limited and any(value_bytes(x) > LARGE_BYTES for x in messages)
-        if is_large and (notices := announcements(messages)):
+        if is_limited and (notices := announcements(messages)):
             self._transmit(source, boot, sent_ms, target, notices, again)
         body: Any = messages
         sender = self.clones.names.get(source, source)

@@ -1,0 +1,53 @@
+"""Waits until the responses to requests that have timed out no longer occupy the client's link.
+
+They cannot be cancelled, and a repeated request would queue behind them and time out again. Each
+connection delivers in order, so it is free once its node has responded to a new, small request.
+
+That can take many timeouts. The wait continues while frames arrive, and allows for the size of any
+frame that a node has announced (see `core.base.large_messages`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+
+from dynamo.client.calls.pacing import Pacing
+from dynamo.client.protocol.op import NodeState, Op
+from dynamo.client.protocol.params import RingParams
+from dynamo.core.base import messages as m
+
+ANNOUNCED_TIMES = 16  # nodes assume 8 Mbit/s. This allows for half of 1 Mbit/s
+WAITS_MAX = 2_048  # enough for one frame from each attempt of the largest window
+
+
+def wait_for_backlog(
+    pacing: Pacing, since_ms: int, timeout_ms: int
+) -> Generator[list[Op], list[Op], int | None]:
+    """Wait for the nodes that have sent anything since `since_ms`.
+
+    Return the time taken, or None if none of them has responded.
+    """
+    began_ms = pacing.clock.now_ms()
+    free: list[NodeState] = []
+    for _ in range(WAITS_MAX):
+        nodes = [node for node in pacing.responsive_nodes(since_ms) if node not in free]
+        before = [node.responded_ms for node in nodes]
+        # The connections share the link, so each one's frame can take as long as all together.
+        until_ms = pacing.clock.until_ms(sum(timeout_ms + _announced_ms(node) for node in nodes))
+        probes = [Op(m.Ring, b"", until_ms, RingParams(), tries=1, pin=x.address) for x in nodes]
+        unsent, unfinished = probes, len(probes)
+        while unfinished:
+            unfinished -= len((yield unsent))
+            unsent = []
+        if before == [node.responded_ms for node in nodes]:
+            if nodes and not free:
+                return None
+            break
+        free += [node for node, op in zip(nodes, probes, strict=True) if op.response is not None]
+    return pacing.clock.now_ms() - began_ms
+
+
+def _announced_ms(node: NodeState) -> int:
+    """Return the time to allow for a frame that a node has announced, unless it has arrived."""
+    at_ms, wait_ms = node.announcement
+    return ANNOUNCED_TIMES * wait_ms if at_ms == node.responded_ms else 0
