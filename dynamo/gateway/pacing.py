@@ -13,7 +13,7 @@ from typing import TypeVar
 from dynamo.client.api.aio import AsyncBucket
 from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.pacing import TIMEOUTS, ByteWindow
-from dynamo.client.errors import DynamoError
+from dynamo.client.errors import DynamoError, QuorumUnavailable
 from dynamo.client.protocol.resends import RETRY_SHARE
 
 T = TypeVar("T")
@@ -91,11 +91,14 @@ class Pacer:
 
     def _record_failure(self, error: DynamoError, started_ms: int, was_alone: bool) -> bool:
         """Record an error, and return whether to repeat its action."""
+        if isinstance(error, QuorumUnavailable):
+            self._window.stop_pacing()
         took_ms = self._clock.now_ms() - started_ms
         if type(error) not in TIMEOUTS or took_ms < self._timeout_ms // RETRY_SHARE:
             return False
         is_reported = bool(getattr(error, "coordinator", ""))
         if not self._window.timed_out(was_alone, is_reported):
             return False
-        self._late_ms.append(self._window.began_ms)
-        return getattr(error, "op", "") == "get" and not (error.maybe_applied or was_alone)
+        self._late_ms.append(self._window.since_ms)
+        is_read = getattr(error, "op", "") == "get" and not error.maybe_applied
+        return is_read and self._window.may_repeat

@@ -76,6 +76,11 @@ def test_writes_succeed_if_the_links_between_nodes_are_slow_too(ring, sizes):
     assert not kv.delete_many(items).failed
 
 
+def test_a_read_that_meets_a_backlog_between_nodes_is_repeated(ring):
+    items = stored(ring, [10_000] * 60)
+    assert slow_client(ring, link="nodes").get_many(items).found == items
+
+
 def test_a_call_does_not_rely_on_the_speed_that_the_previous_one_has_found(ring):
     kv, items = ring.client(), values_of(LARGE)
     kv.put_many(items).check()
@@ -168,16 +173,30 @@ def test_a_deadline_block_limits_the_waiting_and_the_repeats(ring, call):
     assert {error.timeout for error in results.failed.values()} == {True}
 
 
-@pytest.mark.parametrize("paused", [["n1", "n2", "n3"], ["n2", "n3"]])
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+@pytest.mark.parametrize("nodes", [["n1", "n2", "n3"], ["n2", "n3"]])
 @pytest.mark.parametrize("call", ["get_many", "put_many"])
-def test_an_outage_does_not_cost_one_timeout_per_key(ring, call, paused):
+def test_an_outage_does_not_cost_one_timeout_per_key(ring, call, nodes, fault):
     kv, items = ring.client(sloppy=False), stored(ring, [20_000] * 100)
     kv.ping()
-    for name in paused:
-        ring.pause(name)
+    for name in nodes:
+        getattr(ring, fault)(name)
     began = ring.now
     assert len(getattr(kv, call)(items).failed) == len(items)
     assert ring.now - began < 3.5
+
+
+@pytest.mark.parametrize("paused", [["n1", "n2", "n3"], ["n2", "n3"]])
+def test_an_outage_during_a_call_does_not_cost_one_timeout_per_key(ring, paused):
+    kv, items = ring.client(sloppy=False), stored(ring, [100] * 1_000)
+
+    def pause(done):
+        for name in paused if done == 100 else []:
+            ring.pause(name)
+
+    began = ring.now
+    assert kv.get_many(items, progress=pause).failed
+    assert ring.now - began < 12
 
 
 def test_small_values_on_a_fast_link_take_one_round_trip(ring, monkeypatch):

@@ -16,6 +16,7 @@ from dynamo.client.calls.backlog import wait_for_backlog
 from dynamo.client.calls.pacing import BATCH_BYTES as BATCH_BYTES
 from dynamo.client.calls.pacing import TIMEOUTS, ByteWindow, Pacing
 from dynamo.client.calls.results import Results
+from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.resends import RETRY_SHARE
 from dynamo.core.base.large_messages import value_bytes
@@ -96,19 +97,17 @@ class _Batch:
 
     @property
     def must_recover(self) -> bool:
-        """Whether operations were late, and all others have finished since."""
-        return not self.active and bool(self._late)
+        """Whether operations were late, and others wait to be sent after them."""
+        return bool(self._late and (self._held or self._repeats))
 
     # --- starting operations ------------------------------------------------------------------
 
     def start(self, flows: Iterator[tuple[Any, Flow[Any]]]) -> None:
         """Start the held operations and then new flows, as far as there is room."""
-        if self._late:
-            return
-        if self._held:
+        if self._held and not self._late:
             self._release()
-        while not self.active or (
-            self.active < self.window and self._room > self._overhead and not self._held
+        while (self.active < self.window and self._room > self._overhead) or not (
+            self.active or self._held or self._repeats
         ):
             job = next(flows, None)
             if job is None:
@@ -254,12 +253,17 @@ class _Batch:
 
     def _record_failure(self, op: Op) -> bool:
         """Record an operation that has not succeeded, and return whether it will be repeated."""
-        if self.byte_window is None or not op.key or not op.sent or type(op.error) not in TIMEOUTS:
+        if self.byte_window is None or not op.key:
+            return False
+        if isinstance(op.error, QuorumUnavailable):
+            self.byte_window.stop_pacing()
+        is_timeout = type(op.error) in TIMEOUTS and (op.sent or op.ended_ms >= op.deadline_ms)
+        if not is_timeout:
             return False
         if not self.byte_window.timed_out(op is self._lone, op.failure is not None):
             return False
         self._late.append(op)
-        is_repeated = op.kind is Get and op.ticket is None and op is not self._lone
+        is_repeated = op.kind is Get and op.ticket is None and self.byte_window.may_repeat
         if is_repeated:
             self._repeats.append(op)
         return is_repeated
@@ -270,7 +274,7 @@ class _Batch:
         late, self._late = self._late, []
         repeats, self._repeats = self._repeats, []
         # After a successful retry, the node that was asked first may be down.
-        since_ms = min(self.byte_window.began_ms if op.error else op.asked_ms for op in late)
+        since_ms = min(self.byte_window.since_ms if op.error else op.asked_ms for op in late)
         timeout_ms = max(op.deadline_ms - op.started_ms for op in late)
         waited_ms = yield from wait_for_backlog(self._pacing, since_ms, timeout_ms)
         self.byte_window.waited(waited_ms)
@@ -302,13 +306,14 @@ def stream(
     """
     state, waiting = _Batch(ended, pacing, will_write), iter(flows)
     while True:
-        if state.must_recover:
-            yield from state.recover()
         state.start(waiting)
-        if not state.active:
+        if state.active:
+            issue, state.issue = state.issue, []
+            state.resume((yield issue))
+        elif state.must_recover:
+            yield from state.recover()
+        else:
             break
-        issue, state.issue = state.issue, []
-        state.resume((yield issue))
     if state.byte_window is not None:
         state.byte_window.finish()
 

@@ -9,7 +9,7 @@ burst through at full speed.
 
 The size of a response is not known in advance, so it is estimated from recent ones. If that is too
 low, reads time out. The call then waits for their responses to leave the link (see `backlog`), and
-repeats them, starting with one alone. A timeout that the call's own traffic cannot explain ends the
+repeats them, starting with one alone. A failure that the call's own traffic cannot explain ends the
 pacing, so that an outage does not cost one timeout per key.
 """
 
@@ -35,6 +35,7 @@ GROWTH = 0.25  # per completed byte or request
 FIRST_READS = 16  # in flight until as many have completed, if their size is unknown
 FIRST_READ_MS = 64  # of the timeout for each of them
 RECENT_RESPONSES = 16  # over which the estimate of their size falls
+LONE_TIMEOUTS_MAX = 3  # in a row
 BUCKETS_MAX = 1_000  # whose last call a client remembers
 # The errors of a request that has used up its time. Their subclasses have other causes.
 TIMEOUTS = (QuorumTimeout, ConnectionFailed, Overloaded)
@@ -122,9 +123,9 @@ class ByteWindow:
         "_slowest_ms",
         "_timeout_ms",
         "_trusts_latency",
-        "began_ms",
         "is_paced",
         "requests_max",
+        "since_ms",
     )
 
     def __init__(self, pacing: Pacing, timeout_ms: int, reads_first: bool) -> None:
@@ -150,8 +151,9 @@ class ByteWindow:
         self._trusts_latency = last_call.was_fast
         self._round_trip_ms = 0
         # The start of the current period, and the bytes and the highest latency since then.
-        self.began_ms = self._period_ms = pacing.clock.now_ms()
+        self._period_ms = pacing.clock.now_ms()
         self._period_bytes = self._slowest_ms = 0
+        self.since_ms = self._period_ms  # nodes that have been silent since then have no backlog
 
     @property
     def overhead_bytes(self) -> int:
@@ -222,16 +224,23 @@ class ByteWindow:
     def timed_out(self, was_alone: bool, is_reported: bool) -> bool:
         """Record a timeout, and return whether the caller must wait for a backlog.
 
-        `is_reported` means that a coordinator has reported it. Without that, a request that was
-        alone may only be too large for the link, so it takes two in a row to end the pacing.
+        `is_reported` means that a coordinator has reported it. A request that was alone may have
+        met a backlog between nodes, or be too large for the link, so one does not end the pacing.
         """
         self._lone_timeouts += was_alone
-        is_unexplained = was_alone and (is_reported or self._lone_timeouts > 1)
-        if not self.is_paced or is_unexplained or not self._pacing.responsive_nodes(self.began_ms):
-            self._stop_pacing()
+        is_outage = self._lone_timeouts >= LONE_TIMEOUTS_MAX or (
+            was_alone and is_reported and not self._completed
+        )
+        if not self.is_paced or is_outage or not self._pacing.responsive_nodes(self.since_ms):
+            self.stop_pacing()
             return False
         self._restart()
         return True
+
+    @property
+    def may_repeat(self) -> bool:
+        """Whether to repeat the read that has just timed out. If it was alone, only once."""
+        return self._lone_timeouts <= (1 if self._completed else 0)
 
     def waited(self, backlog_ms: int | None) -> None:
         """Record the wait for a backlog, or None if the nodes have stopped responding.
@@ -240,15 +249,17 @@ class ByteWindow:
         been fast, because nodes also queue for each other.
         """
         if backlog_ms is None:
-            self._stop_pacing()
+            self.stop_pacing()
             return
+        self.since_ms = self._pacing.clock.now_ms() - backlog_ms - 1
         is_uncertain = min(self._fastest_ms.values(), default=0) > self._queue_ms
         if self.is_paced and (
             backlog_ms > self._queue_ms or (is_uncertain and not self._has_restarted)
         ):
             self._restart()
 
-    def _stop_pacing(self) -> None:
+    def stop_pacing(self) -> None:
+        """Lift the limits for the rest of the call, because nodes are unavailable."""
         self.is_paced, self.requests_max = False, inf
 
     def _restart(self) -> None:
