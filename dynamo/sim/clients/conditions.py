@@ -16,6 +16,7 @@ from typing import Any, cast
 from dynamo.client.calls import clearing, conditional, operations
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import WriteArgs
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.scan import Position, ScannedKey, ScanWalk
 from dynamo.client.causality.context import AUTO
 from dynamo.client.causality.context_cache import logical_time
@@ -63,7 +64,8 @@ class ConditionalCalls(StrictReadCalls):
             return self.get_op(full, self.deadline_ms())
 
         options = Options(tries=self.options.tries, via=self.options.via)
-        walk = ObservedWalk(match, after, m.QUORUM, options, self.deadline_ms, get, logical_time)
+        pacing = Pacing(options, self.clock, self.driver.engine)
+        walk = ObservedWalk(match, after, m.QUORUM, pacing, self.deadline_ms, get, logical_time)
         walk.on_listed = self.on_listed
         return walk
 
