@@ -284,7 +284,7 @@ def _batch(
     progress: Progress | None,
 ) -> BatchFlow:
     """Run one flow per key. If the client switches rings, all remaining keys fail."""
-    flow = batch(flows, bool(raise_on_error), calls.options, progress)
+    flow = batch(flows, bool(raise_on_error), calls.pacing(), progress)
     return Binding("batch").apply(flow, interrupt=False)
 
 

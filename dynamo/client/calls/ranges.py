@@ -16,6 +16,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from dynamo.client.calls.batch import Flow, batch
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.calls.responses import response_of
 from dynamo.client.calls.scan import READ_BYTES, Fetch, ScannedKey
 from dynamo.client.errors import (
@@ -25,7 +26,6 @@ from dynamo.client.errors import (
     QuorumTimeout,
     WrongType,
 )
-from dynamo.client.options import Options
 from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.outcomes import refused
 from dynamo.client.protocol.params import GetParams, RangeParams
@@ -102,7 +102,7 @@ class RangeWalk:
         span: m.Span,
         limit: int | None,
         level: int,
-        options: Options,
+        pacing: Pacing,
         until: Callable[[], int],
         get: Callable[[bytes], Flow[Op]],
         clock: Callable[[], int],
@@ -119,7 +119,8 @@ class RangeWalk:
         self._span = span  # not listed yet
         self._left = limit
         self._level = level
-        self._options = options
+        self._options = pacing.options
+        self._pacing = pacing
         self._until = until
         self._get = get
         self._clock = clock
@@ -194,7 +195,7 @@ class RangeWalk:
         keys = list(islice(self._keys, min(self._wanted(), affordable(self.largest))))
         began = self._clock()
         reads = ((key, self._get(self._head + key)) for key in keys)
-        results = yield from batch(reads, False, self._options)
+        results = yield from batch(reads, False, self._pacing)
         for key in keys:
             error = results.failed.get(key) or results.found[key].error
             if self._left == 0 or (error is not None and self._ready):

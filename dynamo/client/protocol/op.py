@@ -391,6 +391,7 @@ class NodeState:
 
     __slots__ = (
         "address",
+        "announcement",
         "avoided",
         "blocked_ms",
         "blocked_ops",
@@ -436,6 +437,7 @@ class NodeState:
         self.blocked_ms = 0  # no send is attempted before this time
         self.refused_ms = -1  # the first failed send since it was last reachable
         self.responded_ms = -1
+        self.announcement = (-1, 0)  # the time and the `wait_ms` of its latest IN_PROGRESS
         self.responded_req = 0  # the request number of its latest response on the general path
         self.silent_ms = -1  # since when it has accepted requests without responding
         self.outside_ms = 0  # treated as a non-member until this time

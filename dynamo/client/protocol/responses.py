@@ -131,6 +131,7 @@ class ResponseHandler:
             self._resume_hedging(now_ms, op, response)
 
     def _on_progress(self, now_ms: int, node: NodeState, message: m.InProgress) -> None:
+        node.announcement = now_ms, message.wait_ms
         item = node.waiting.get(message.req)
         if item is not None and item.op is not None and item.op.kind in (m.Put, m.Get):
             self._attempts.extend(now_ms, item.op, message.wait_ms)

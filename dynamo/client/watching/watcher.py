@@ -281,7 +281,7 @@ class Watcher:
         def ended(full: bytes, state: ScannedKey | None, error: Exception | None) -> None:
             outcomes[full] = state if error is None else error
 
-        yield from stream(((full, self._read(full)) for full in page), ended, self._calls.options)
+        yield from stream(((full, self._read(full)) for full in page), ended, self._calls.pacing())
         self._page_keys = min(2 * self._page_keys, PAGE_KEYS)
         for full, event in page.items():
             outcome = outcomes[full]
