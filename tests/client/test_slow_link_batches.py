@@ -210,6 +210,21 @@ def test_small_values_on_a_fast_link_take_one_round_trip(ring, monkeypatch):
         assert len({op.started_ms for op in ops}) == 1
 
 
+def test_a_repeated_call_on_a_fast_link_sends_the_rest_after_its_first_round(ring):
+    kv, items = ring.client(), values_of([1_000] * 100)
+    kv.put_many({f"earlier{key}": value for key, value in items.items()}).check()
+    one = seconds(ring, lambda: kv.put("single", 1))
+    assert seconds(ring, lambda: kv.put_many(items).check()) < 3 * one
+
+
+@pytest.mark.parametrize("sizes", [[1_000] * 300, [5_000] * 100, [20_000] * 30])
+def test_repeated_writes_succeed_at_1_mbit(ring, sizes):
+    kv = slow_client(ring)
+    for call in range(2):
+        items = {f"{call}{key}": value for key, value in values_of(sizes).items()}
+        assert not kv.put_many(items).failed
+
+
 @pytest.mark.parametrize("slowness", [{"disk": 0.2}, {"network": 0.05}])
 def test_latency_alone_does_not_reduce_a_batch_to_single_requests(ring, slowness):
     for name in ring.nodes:

@@ -3,9 +3,10 @@
 The limit is the number of bytes that have recently completed in a *period*: an eighth of the
 timeout, or longer if no request is that fast. A request that exceeds the limit is sent alone.
 
-A write is never repeated, so each call starts with what a link of 1 Mbit/s carries in time. The
-limit for writes grows by a quarter per round trip at most, because a traffic shaper lets a first
-burst through at full speed.
+A write is never repeated, so each call starts with what a link of 1 Mbit/s carries in a period.
+The limit for writes grows by a quarter per round trip at most, because a traffic shaper lets a
+first burst through at full speed. That does not apply up to the size that an earlier call has sent
+quickly, so on a fast link, a repeated call needs only one more round trip.
 
 The size of a response is not known in advance, so it is estimated from recent ones. If that is too
 low, reads time out. The call then waits for their responses to leave the link (see `backlog`), and
@@ -49,10 +50,11 @@ class PacingClock(Protocol):
 
 
 class LastCall(NamedTuple):
-    """The average size of a key with its values, or 0, and whether the link was fast."""
+    """What the calls on a bucket have found."""
 
-    value_bytes: int = 0
+    value_bytes: int = 0  # the average size of a key with its values, or 0
     was_fast: bool = False
+    sent_bytes: int = 0  # the most that one call has sent, since the last call that was not fast
 
 
 _UNKNOWN = LastCall()
@@ -112,6 +114,7 @@ class ByteWindow:
         "_fastest_ms",
         "_first_bytes",
         "_has_restarted",
+        "_known_bytes",
         "_limit",
         "_lone_timeouts",
         "_pacing",
@@ -120,6 +123,7 @@ class ByteWindow:
         "_read_limit",
         "_response_bytes",
         "_round_trip_ms",
+        "_sent_bytes",
         "_slowest_ms",
         "_timeout_ms",
         "_trusts_latency",
@@ -135,6 +139,7 @@ class ByteWindow:
         last_call = pacing.last_call
         self._first_bytes = min(FIRST_WRITE_BYTES, FIRST_WRITE_BYTES_PER_MS * timeout_ms)
         self._limit = self._first_bytes if last_call.was_fast else self._first_bytes // 2
+        self._known_bytes = int((1 + GROWTH) * last_call.sent_bytes)
         self._read_limit = FIRST_READ_BYTES  # until requests queue
         self._response_bytes = last_call.value_bytes if reads_first else 0  # the estimate
         self.requests_max = inf
@@ -145,7 +150,7 @@ class ByteWindow:
         self.is_paced = True
         self._has_restarted = False
         self._lone_timeouts = 0  # in a row
-        self._completed = self._completed_bytes = 0
+        self._completed = self._completed_bytes = self._sent_bytes = 0
         self._fastest_ms: dict[type, int] = {}  # by response, since only some wait for a disk
         # The first latencies may include a queue, which the limit of the second period removes.
         self._trusts_latency = last_call.was_fast
@@ -175,7 +180,8 @@ class ByteWindow:
         limit = max(self._limit, least)
         if has_writes:
             small = self._first_bytes + GROWTH * SMALL_WRITE_BYTES * self._completed
-            return min(limit, int(max(small, GROWTH * self._completed_bytes)), self._bytes_max)
+            grown = int(max(small, GROWTH * self._completed_bytes))
+            return min(limit, max(grown, self._known_bytes), self._bytes_max)
         return min(max(limit, self._read_limit), self._bytes_max)
 
     def record(
@@ -185,6 +191,7 @@ class ByteWindow:
         size = sent_bytes + received_bytes + count * REQUEST_BYTES
         self._completed += count
         self._completed_bytes += size
+        self._sent_bytes += size - received_bytes
         self._lone_timeouts = 0
         average = received_bytes // count
         weight = min(count / min(self._completed, RECENT_RESPONSES), 1)
@@ -265,7 +272,8 @@ class ByteWindow:
     def _restart(self) -> None:
         """Continue with one request, which also finds the latency without a queue."""
         self._has_restarted, self.requests_max = True, 1
-        self._limit = self._read_limit = self._period_bytes = self._slowest_ms = 0
+        self._limit = self._read_limit = self._known_bytes = 0
+        self._period_bytes = self._slowest_ms = 0
         self._period_ms = self._pacing.clock.now_ms()
 
     @property
@@ -278,4 +286,6 @@ class ByteWindow:
         if self._completed:
             average = self._completed_bytes // self._completed
             was_fast = not self._has_restarted and self._limit >= self._first_bytes
-            self._pacing.record_call(LastCall(average - REQUEST_BYTES, was_fast))
+            sent_bytes = max(self._sent_bytes, self._pacing.last_call.sent_bytes)
+            sent_bytes = min(sent_bytes, self._limit) if was_fast else 0
+            self._pacing.record_call(LastCall(average - REQUEST_BYTES, was_fast, sent_bytes))
