@@ -56,7 +56,7 @@ from dynamo.server.network.discovery import Discovery
 from dynamo.server.parts import NodeParts
 from dynamo.server.restarts import Attempt, serve_and_rebuild, serve_when_reachable
 from dynamo.server.security.secret_rotation import with_current_secret
-from dynamo.server.signals import catch_signals, stop_requested
+from dynamo.server.signals import catch_signals, stop_requested, watch_stdin
 from dynamo.server.startup import launch_detection
 from dynamo.server.startup.memory_pid import record_pid
 from dynamo.server.startup.start_check import StartCheck
@@ -120,7 +120,7 @@ def start(
         settings = replace(settings, launch=launch)
         # A parent that holds stdin is told immediately if a port is in use, and can pick another.
         tries = 1 if exit_with_stdin else ports.TRIES
-        stops = [wake, 0] if exit_with_stdin else [wake]
+        stops = [wake, watch_stdin()] if exit_with_stdin else [wake]
         run = partial(_run, files, stops)
         code = serve_and_rebuild(settings, partial(serve_when_reachable, run, stops, tries))
         if code == STOPPED and exit_with_stdin:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
+import threading
 from contextlib import suppress
 from types import FrameType
 
@@ -28,11 +30,31 @@ def _ignore_signal(number: int, frame: FrameType | None) -> None:
     """Do nothing: the signal is reported through the wakeup pipe."""
 
 
+def watch_stdin() -> int:
+    """Return a descriptor that is at its end, and therefore readable, once stdin is.
+
+    Stdin may be a named pipe. On macOS, `select` reports the end of one, but `poll` does not.
+    """
+    reader, writer = os.pipe()
+    os.set_blocking(reader, False)
+    threading.Thread(target=_close_after_stdin, args=[writer], name="stdin", daemon=True).start()
+    return reader
+
+
+def _close_after_stdin(descriptor: int) -> None:
+    with suppress(OSError):  # an unreadable stdin counts as ended
+        while True:
+            select.select([0], [], [])
+            with suppress(BlockingIOError):
+                if not os.read(0, 4096):
+                    break
+    os.close(descriptor)
+
+
 def stop_requested(descriptor: int) -> bool:
-    """Read from stdin or the descriptor of `catch_signals`, and return whether to stop."""
+    """Read from a descriptor of `catch_signals` or `watch_stdin`, and return whether to stop."""
     with suppress(BlockingIOError):
         data = os.read(descriptor, 4096)
-        # On stdin, only end of file matters. In the signal pipe, only stop signals do, because a
-        # profiler's timer writes to it as well.
-        return not data if descriptor == 0 else any(number in STOP_SIGNALS for number in data)
+        # Only stop signals count, because a profiler's timer writes to the signal pipe as well.
+        return not data or any(number in STOP_SIGNALS for number in data)
     return False

@@ -16,6 +16,7 @@ import pytest
 
 import dynamo
 from dynamo.cli.common import exits
+from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import free_ports
 from tests.support import ROOT, releases
 from tests.support.engines import ENGINES
@@ -42,6 +43,12 @@ with dynamo.local(nodes=3, path=sys.argv[1], engine=sys.argv[2]) as ring:
     kv.close()
 with dynamo.local(path=sys.argv[1]) as ring, ring.client(timeout=30) as kv:
     print(kv.get("a", r="all"))
+"""
+SHARING = """
+import sys, dynamo
+ring = dynamo.local(nodes=1, path=sys.argv[1]).open()
+print(flush=True)
+sys.stdin.read()
 """
 LOCKER = """
 import fcntl, sys
@@ -131,6 +138,20 @@ class TestProcesses:
             expected = (exits.OK, holder.pid) if system == "Linux" else (exits.REFUSED, None)
             assert node.stop(SYSTEMS[system], "--force") == expected
             assert unrelated.poll() is None
+
+    def test_an_embedded_node_stops_when_its_last_user_is_killed(self, tmp_path):
+        command = [sys.executable, "-c", SHARING, str(tmp_path)]
+        with running(command, HIDDEN) as first, running(command, HIDDEN) as last:
+            assert (tmp_path / "ring.run" / "users").is_fifo()
+            node = PidFile(tmp_path / "n1" / "node.pid")
+            pid = int((tmp_path / "n1" / "node.pid").read_text().split()[0])
+            first.kill()
+            first.wait()
+            assert not until(lambda: not node.runs, 0.5)
+            last.kill()
+            if not until(lambda: not node.runs, 30):
+                os.kill(pid, signal.SIGKILL)
+                pytest.fail("the node outlived its users")
 
     @pytest.mark.heavy
     @pytest.mark.rocksdb

@@ -1,6 +1,7 @@
 """Hides the interfaces that macOS lacks from Python processes with this directory on their path.
 
-It also provides F_FULLFSYNC, and logs each sync to the file that SYNC_LOG names.
+It also provides F_FULLFSYNC, and logs each sync to the file that SYNC_LOG names. As on macOS,
+`poll` does not report the end of a named pipe.
 """
 
 import errno
@@ -65,6 +66,33 @@ def socketpair(family=socket.AF_UNIX, kind=socket.SOCK_STREAM, proto=0):
     return real_socketpair(family, kind, proto)
 
 
+def is_named_pipe(file):
+    status = os.fstat(file if isinstance(file, int) else file.fileno())
+    return stat.S_ISFIFO(status.st_mode) and status.st_dev != UNNAMED_PIPES
+
+
+def device_of_unnamed_pipes():
+    reader, writer = os.pipe()
+    with open(reader), open(writer, "w"):
+        return os.fstat(reader).st_dev
+
+
+class Poll:
+    """Ignores named pipes. Nothing is written to those of a ring, so only their end is lost."""
+
+    def __init__(self, real=select.poll):
+        self._real = real()
+
+    def register(self, file, *events):
+        if not is_named_pipe(file):
+            self._real.register(file, *events)
+
+    def __getattr__(self, name):
+        return getattr(self._real, name)
+
+
+UNNAMED_PIPES = device_of_unnamed_pipes()
+select.poll = Poll
 sys.addaudithook(audit)
 fcntl.flock = flock
 os.stat, os.lstat, os.readlink = Checked(os.stat), Checked(os.lstat), Checked(os.readlink)
