@@ -14,6 +14,7 @@ from importlib import import_module
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
 import dynamo
 from dynamo.server.exit_codes import REFUSED, exit_code
@@ -48,6 +49,36 @@ def test_setuptools_is_capped_alike_for_isolated_and_compiled_builds() -> None:
     (requirement,) = PROJECT["build-system"]["requires"]
     assert ",<" in requirement
     assert requirement in PROJECT["project"]["optional-dependencies"]["test"]
+
+
+def requirements(extra: str, machine: dict[str, str]) -> set[str]:
+    """Return the names of the packages that an extra, or "" for none, requires directly."""
+    project, names = PROJECT["project"], set()
+    lines = project["optional-dependencies"][extra] if extra else project["dependencies"]
+    for needed in map(Requirement, lines):
+        if needed.marker is None or needed.marker.evaluate(machine):
+            names.add(needed.name)
+            if needed.name == project["name"]:
+                names.update(*(requirements(other, machine) for other in needed.extras))
+    return names
+
+
+@pytest.mark.parametrize(
+    ("system", "processor", "python", "expected"),
+    [
+        ("linux", "x86_64", "3.14", {"rocksdict", "hdrhistogram"}),
+        ("linux", "x86_64", "3.15", set()),
+        ("linux", "aarch64", "3.14", {"rocksdict"}),
+        ("darwin", "x86_64", "3.14", {"rocksdict"}),
+        ("win32", "ARM64", "3.14", set()),
+    ],
+)
+def test_compiled_packages_are_required_only_where_they_have_wheels(
+    system: str, processor: str, python: str, expected: set[str]
+) -> None:
+    machine = {"sys_platform": system, "platform_machine": processor, "python_version": python}
+    names = requirements("", machine) | requirements("test", machine)
+    assert names & {"rocksdict", "hdrhistogram"} == expected
 
 
 def test_the_licence_that_the_metadata_names_is_there_word_for_word() -> None:

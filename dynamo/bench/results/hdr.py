@@ -75,6 +75,6 @@ class Latencies:
 
 
 def _histogram() -> Any:
-    from hdrh.histogram import HdrHistogram  # type: ignore[import-untyped]
+    from hdrh.histogram import HdrHistogram
 
     return HdrHistogram(LOWEST_US, HIGHEST_US, DIGITS)
