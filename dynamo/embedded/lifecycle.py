@@ -20,13 +20,14 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
+from importlib.util import find_spec
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
 from dynamo.admin.transport import AdminTransport
 from dynamo.client.drivers.sockets import read_key
-from dynamo.client.errors import ConnectionFailed
+from dynamo.client.errors import ConfigurationError, ConnectionFailed
 from dynamo.client.origin import after_atexit
 from dynamo.core.base import reports
 from dynamo.embedded import access_keys, copies, data_checks, layout
@@ -59,6 +60,15 @@ DEPARTED = ("left", "removed")
 NOT_OPEN = "this ring is not open: it was closed. Call open() or use a with block to restart it"
 
 
+def _check_platform() -> None:
+    if not hasattr(os, "register_at_fork") or find_spec("fcntl") is None:
+        raise ConfigurationError(
+            "dynamo.local requires Linux or another POSIX system",
+            hint="On Windows, run the nodes in WSL or in a container, and use dynamo.connect. "
+            "Tests can use dynamo.testing.FakeClient",
+        )
+
+
 class RingLifecycle:
     """Opens, shares and closes a ring, and tracks its node processes."""
 
@@ -74,6 +84,7 @@ class RingLifecycle:
         zones: Sequence[str] = (),
         sites: Mapping[str, int] | None = None,
     ) -> None:
+        _check_platform()
         self._has_fixed_size = nodes is not None  # otherwise an existing ring may have any size
         self._site_sizes = {} if sites is None else layout.check_sites(sites, nodes, options)
         if self._site_sizes:
@@ -621,4 +632,5 @@ def _after_fork() -> None:
         ring._forked()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_after_fork)

@@ -6,7 +6,6 @@ file is stale, and its pid is never signalled. Neither is a pid from another pid
 
 from __future__ import annotations
 
-import fcntl
 import os
 import signal
 import subprocess
@@ -15,6 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 
 from dynamo.admin.progress import wait_until
+
+with suppress(ImportError):  # Windows can import this module, but runs no node
+    import fcntl
 
 POLL_S = 0.01  # polling interval
 # How long to retry a lock, because a process that tests the lock holds it briefly.

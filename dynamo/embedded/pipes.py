@@ -12,7 +12,6 @@ they remain, the pipe is found as a node's stdin. Without /proc, the pipe stays 
 
 from __future__ import annotations
 
-import fcntl
 import os
 import stat
 from collections.abc import Iterable
@@ -21,6 +20,9 @@ from pathlib import Path
 
 from dynamo.embedded.pidfile import ACQUIRE_S, lock, until
 from dynamo.osutil.file_owners import file_uid
+
+with suppress(ImportError):  # Windows can import this module, but runs no node
+    import fcntl
 
 
 class HoldersNotVisible(Exception):

@@ -8,8 +8,8 @@ hit, and `_keep` contains no call or loop at which the interpreter could switch 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
-from time import CLOCK_REALTIME, clock_gettime_ns
 from typing import Any
 
 import msgspec
@@ -26,6 +26,9 @@ from dynamo.client.protocol.wheel import NEVER_MS
 from dynamo.core.base import messages as m
 from dynamo.embedded.layout import HOST
 from dynamo.server.cache_table import TableReader, port_of
+
+with suppress(ImportError):  # Windows can import this module, but runs no node
+    from time import CLOCK_REALTIME, clock_gettime_ns
 
 # The memory of an entry and of each of its values, apart from the key, context and payloads.
 ENTRY_BYTES, VALUE_BYTES = 600, 200

@@ -12,7 +12,6 @@ recognized as stale. Other accounts cannot access these files.
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import sys
@@ -28,6 +27,9 @@ from dynamo.embedded.layout import HOST, NodeEntry
 from dynamo.embedded.pidfile import PidFile, lock, until
 from dynamo.embedded.processes import START_S, STOP_S, NodeFailed
 from dynamo.osutil.file_owners import acting_as, check_links, check_may_write, owner_of
+
+with suppress(ImportError):  # Windows can import this module, but runs no node
+    import fcntl
 
 # The process that opens a ring holds the lock until the nodes are serving.
 LOCK_S = START_S + STOP_S

@@ -16,7 +16,6 @@ The file is not mapped, because access to a truncated mapping raises SIGBUS.
 
 from __future__ import annotations
 
-import fcntl
 import logging
 import os
 import random
@@ -32,6 +31,9 @@ from dynamo.core.cluster.cluster_state import ClusterState
 from dynamo.server.monitoring.logs import RateLimitedLog
 from dynamo.storage import Store
 
+with suppress(ImportError):  # Windows can import this module, but runs no node
+    import fcntl
+
 log = logging.getLogger("dynamo.server")
 
 PATH_VARIABLE = "DYNAMO_CACHE_TABLE"  # set by `dynamo.local` for a node that starts alone
@@ -43,7 +45,6 @@ REOPEN_MS = 10
 WARNING_INTERVAL_MS = 3_600_000
 # Items of the cluster state that change routinely and do not affect reads: boots, collection marks.
 _ROUTINE_ITEMS = b"l/", b"c/"
-_LOCK_TEST = fcntl.LOCK_SH | fcntl.LOCK_NB
 
 
 class _OpenTable:
@@ -62,7 +63,7 @@ class _OpenTable:
             token = os.pread(self.file, TOKEN_BYTES, crc32(key) % SLOTS * TOKEN_BYTES)
             if len(token) == TOKEN_BYTES:  # otherwise the node may not have locked it yet
                 try:
-                    fcntl.flock(self.file, _LOCK_TEST)
+                    fcntl.flock(self.file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
                     return token
         except OSError:
