@@ -53,9 +53,10 @@ COMMANDS = {
     "completion": "dynamo.cli.about:completion",
     "version": "dynamo.cli.version:version",
 }
-# Commands that run nodes or worker processes, open data directories, or share SSH connections.
+# Commands that run nodes or worker processes, use data directories, or share SSH connections.
 POSIX_ONLY = (
-    *("demo", "bench", "gateway", "hosts", "node", "restore", "rollback", "salvage", "verify"),
+    *("backup", "bench", "demo", "gateway", "hosts", "node"),
+    *("restore", "rollback", "salvage", "verify"),
 )
 # The sections of `dynamo --help`, defined here so that help does not import the commands. They list
 # every command except hidden aliases.

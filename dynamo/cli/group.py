@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Mapping
 from contextvars import copy_context
@@ -15,6 +14,7 @@ import click
 from dynamo.admin import suggest
 from dynamo.cli.command_table import COMMANDS, COMPLETE, POSIX_ONLY, SECTIONS
 from dynamo.cli.common import exits, show
+from dynamo.cli.common.platforms import explaining_missing_modules, is_windows, require_posix
 from dynamo.cli.common.shared import CONTEXT, CommandGroup, Shell, error_json, error_text
 from dynamo.client.formatting import escaped_lines
 
@@ -33,8 +33,10 @@ class LazyGroup(CommandGroup):
         target = self._table.get(cmd_name)
         if target is None:
             return None
-        if os.name == "nt" and cmd_name in POSIX_ONLY and not ctx.resilient_parsing:
-            raise click.UsageError(f"dynamo {cmd_name} requires Linux or another POSIX system")
+        if cmd_name in POSIX_ONLY:
+            if ctx.resilient_parsing and is_windows():
+                return click.Command(cmd_name, hidden=True)  # tab completion omits it
+            require_posix(f"dynamo {cmd_name}")
         module, _, name = target.partition(":")
         try:
             command: click.Command = getattr(import_module(module), name)
@@ -93,7 +95,7 @@ def dispatch(args: list[str]) -> int:
 
 def _dispatch(args: list[str]) -> int:
     try:
-        with cli.make_context("dynamo", args) as ctx:
+        with explaining_missing_modules(), cli.make_context("dynamo", args) as ctx:
             code = cli.invoke(ctx)
         sys.stdout.flush()
         return code if isinstance(code, int) else exits.OK

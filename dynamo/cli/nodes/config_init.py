@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from dynamo.cli.common.nearby import is_free
+from dynamo.cli.common.platforms import require_posix
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.nodes import config_steps
 from dynamo.client.formatting import join_words
@@ -43,6 +44,7 @@ def write(
 
 def write_copy(shell: Shell, directory: Path, backup: Path, **options: Any) -> None:
     """Configure a separate ring for a backup, then print how to restore it."""
+    require_posix("dynamo config init --from-backup")
     from dynamo.configfiles import from_backup
 
     with _usage_errors():

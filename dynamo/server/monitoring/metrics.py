@@ -33,7 +33,6 @@ from dynamo.server.backups import last_backup
 from dynamo.server.clock import monotonic_ms
 from dynamo.server.config import Settings
 from dynamo.server.monitoring.timing import BOUNDS_MS, Histogram, RequestStats
-from dynamo.storage.disk_store import DiskStore
 
 Family = tuple[str, str, str, list[list[Any]]]
 
@@ -184,9 +183,8 @@ class NodeMetrics:
             yield _counter(name, text, stats[key])
         yield from _disk(settings.data_dir)
         yield from _disk_forecast(status)
-        read_us = self._store.read_speed.read_us if isinstance(self._store, DiskStore) else 0
         text = "Typical duration of a read that waits for the disk; 0 while reads are fast"
-        yield _gauge("slow_read_seconds", text, read_us / 1e6)
+        yield _gauge("slow_read_seconds", text, _slow_read_us(self._store) / 1e6)
         yield from _process_limits(status)
         yield from _process(self._began_s)
 
@@ -338,6 +336,13 @@ def _tombstones(deleted: reports.Tombstones) -> Iterable[Family]:
     yield _gauge(
         "tombstones_kept_by", text, _top_samples("blocker", dict.fromkeys(deleted["kept_by"], 1))
     )
+
+
+def _slow_read_us(store: object) -> float:
+    # Windows cannot import the stores, and imports this module for `dynamo version`.
+    from dynamo.storage.disk_store import DiskStore
+
+    return store.read_speed.read_us if isinstance(store, DiskStore) else 0
 
 
 def _disk(path: Path) -> Iterable[Family]:
