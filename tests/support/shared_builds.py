@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import atexit
-import fcntl
 import os
 import shutil
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
+
+with suppress(ImportError):  # tests that run under Wine import this module
+    import fcntl
 
 VARIABLE = "SHARED_BUILDS_DIR"
 

@@ -1,24 +1,55 @@
-"""Clients, commands, the simulator and the fakes on a Windows build of Python, under Wine.
+"""The client's tests, the fakes and every command on a Windows build of Python, under Wine.
 
-Needs `wine` and `micromamba`, and downloads Python and the Windows wheels. The nodes run on Linux.
+Run them with `.ci/wine`, which installs that Python. The nodes run on Linux.
 """
 
 import json
 import os
-import shutil
 import subprocess
-import sys
-import tomllib
+from contextlib import closing
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 import pytest
 
 import dynamo
 from dynamo.cli.common import exits
-from tests.support import ROOT, pages
+from tests.cli import test_windows_commands
+from tests.support import ROOT, pages, remote_rings
 
-pytestmark = [pytest.mark.slow, pytest.mark.net, pytest.mark.timeout(900)]
+PYTHON = os.environ.get("WINDOWS_PYTHON", "")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.net,
+    pytest.mark.timeout(900),
+    pytest.mark.skipif(not PYTHON, reason="needs the Windows Python that .ci/wine installs"),
+]
 
-VERSION = "3.12"
+SUITES = {
+    # The ignored file imports the storage engines.
+    "client": ["--quick", "tests/client", "--ignore=tests/client/test_hidden_siblings.py"],
+    "fakes": [
+        *("-m", "not heavy and not slow"),
+        *("tests/testing/test_contract.py", "tests/testing/test_testing_kit.py"),
+    ],
+    "real nodes": [
+        *("-m", "net and not heavy and not slow"),
+        *("tests/client/test_watch_processes.py", "tests/client/test_writes.py"),
+    ],
+}
+# The beginnings of the ids of tests in tests/client that cannot pass on Windows.
+DESELECTED = (
+    # They fork, or send POSIX signals.
+    "test_snapshots.py::test_copies_of_a_snapshot",
+    "test_client_drivers.py::test_ctrl_c_in_the_leading_thread",
+    "test_watch_processes.py::test_a_signal_handler_closes_a_waiting_watch",
+    # The helper thread of the default event loop keeps the client until shortly after the test.
+    "test_client_drivers.py::test_unclosed_client_warns",
+    # Without `poll`, a single call waits on the general path.
+    "test_single_call.py::test_a_single_call_",
+    "test_single_call.py::test_closing_the_client_ends_a_single_call",
+    "test_single_call.py::test_other_threads_do_not_wait_for_a_single_call",
+)
 BLOCKING = """
 import pickle, sys
 from concurrent.futures import ThreadPoolExecutor
@@ -57,10 +88,9 @@ asyncio.run(main(), loop_factory=getattr(asyncio, sys.argv[1]))
 """
 FAKES = """
 import dynamo.sim
-from dynamo.testing import FakeClient
 
-def test_fake():
-    kv = FakeClient()
+def test_fake(dynamo_fake):
+    kv = dynamo_fake
     kv.put("a", 1, ttl=5)
     kv.advance(6)
     assert "a" not in kv
@@ -71,42 +101,30 @@ def test_ring():
 """
 
 
-@pytest.fixture(scope="module")
-def windows(tmp_path_factory):
-    """A function that runs the Windows interpreter in an empty directory, and returns stdout."""
-    if not (shutil.which("wine") and shutil.which("micromamba")):
-        pytest.skip("needs wine and micromamba")
-    root = tmp_path_factory.mktemp("windows")
-    create = ["micromamba", "create", "-qy", "-p", root / "python", "--platform", "win-64"]
-    conda = os.environ | {"CONDA_OVERRIDE_WIN": "10"}
-    subprocess.run([*create, "-c", "conda-forge", f"python={VERSION}"], env=conda, check=True)
-    needed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    install = [sys.executable, "-m", "pip", "install", "-q", "--target", root / "site"]
-    wheels = ["--platform", "win_amd64", "--python-version", VERSION, "--only-binary", ":all:"]
-    subprocess.run([*install, *wheels, *needed, "pytest", "colorama"], check=True)
-    (root / "work").mkdir()
-    env = os.environ | {
-        "WINEPREFIX": str(root / "wine"),
-        "WINEDEBUG": "-all",
-        "WINEDLLOVERRIDES": "mscoree,mshtml=",  # otherwise Wine offers to download them
-        "PYTHONPATH": f"Z:{ROOT};Z:{root / 'site'}",
-        "PYTHONPYCACHEPREFIX": f"Z:{root / 'bytecode'}",
-    }
+def start(arguments, directory, url="", **variables):
+    """Start the Windows interpreter. Wine cannot give it files as its streams, but only pipes."""
+    env = os.environ | {"PYTHONPATH": f"Z:{ROOT}", "DYNAMO_URL": url.replace("key=", "key=Z:")}
+    env = {name: x for name, x in env.items() if not name.startswith("PYTEST_")} | variables
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    command = ["wine", PYTHON, *arguments]
+    return subprocess.Popen(command, env=env, cwd=directory, encoding="cp1252", **pipes)
 
-    def run(*arguments, ring=None, code=0, stdin=""):
-        settings = {"DYNAMO_URL": ring.url.replace("key=", "key=Z:")} if ring else {}
-        done = subprocess.run(
-            ["wine", root / "python/python.exe", *arguments],
-            input=stdin, env=env | settings, cwd=root / "work", capture_output=True,
-            encoding="cp1252",
-        )  # fmt: skip
-        assert done.returncode == code, done.stdout + done.stderr
-        assert "Traceback" not in done.stderr
-        return done.stdout.strip()
 
-    run.directory = root / "work"
-    yield run
-    subprocess.run(["wineserver", "--kill"], env=env)  # only the server of this prefix
+@pytest.fixture
+def windows(tmp_path):
+    """A function that runs the Windows interpreter in `tmp_path`, and returns stdout."""
+
+    def run(*arguments, url="", stdin="", code=0, directory=tmp_path, **variables):
+        with start(arguments, directory, url, **variables) as process:
+            try:
+                output, errors = process.communicate(stdin)
+            finally:
+                process.kill()
+        assert process.returncode == code, output + errors
+        assert "Traceback" not in errors
+        return output.strip()
+
+    return run
 
 
 @pytest.fixture(scope="module")
@@ -120,45 +138,63 @@ def tutorial():
     return "\n".join(block.text for block in pages.programs(page, slow=False))
 
 
-def test_the_tutorial(windows):
-    (windows.directory / "tutorial.py").write_text(tutorial())
+@pytest.mark.parametrize("suite", SUITES)
+def test_a_part_of_the_test_suite(windows, suite):
+    options = ["-n", "0", "-q", "--tb=short", "-p", "no:cacheprovider"]
+    options += [f"--deselect=tests/client/{test}" for test in DESELECTED]
+    with remote_rings.serving() as variables:
+        output = windows("-m", "pytest", *options, *SUITES[suite], directory=ROOT, **variables)
+    print(output.splitlines()[-1])
+
+
+class TestCommandsAndNames(test_windows_commands.TestOnWindows):
+    """The same tests as in the imitation of Windows."""
+
+
+def test_the_tutorial(windows, tmp_path):
+    (tmp_path / "tutorial.py").write_text(tutorial())
     windows("tutorial.py")
 
 
 def test_the_blocking_client(windows, ring):
     port = str(ring._process("n1").client.port)
-    assert windows("-c", BLOCKING, port, ring=ring).splitlines() == ["refused", "POSIX only"]
+    assert windows("-c", BLOCKING, port, url=ring.url).splitlines() == ["refused", "POSIX only"]
     with ring.client() as kv:
         assert (kv["cart"], kv.counter("hits").value) == (["tea", "jam"], 200)
 
 
 @pytest.mark.parametrize("loop", ["ProactorEventLoop", "SelectorEventLoop"])
 def test_the_asyncio_client(windows, ring, loop):
-    assert windows("-c", ASYNCIO, loop, ring=ring) == "199"
+    assert windows("-c", ASYNCIO, loop, url=ring.url) == "199"
 
 
-def test_client_commands(windows, ring):
+def test_commands_with_pipes_and_files(windows, ring, tmp_path):
     def command(line, **options):
-        return windows("-m", "dynamo", *line.split(), ring=ring, **options)
+        return windows("-m", "dynamo", *line.split(), url=ring.url, **options)
 
     command("import - -b people --key id", stdin="id,name\n7,Ada\n")
     command("put greeting hello -b people")
     assert command("get greeting -b people") == "hello"
     command("export people.jsonl -b people")
-    assert (windows.directory / "people.jsonl").read_bytes().count(b"}\n") == 2
+    assert (tmp_path / "people.jsonl").read_bytes().count(b"}\n") == 2
     command("delete greeting -b people")
     command("get greeting -b people", code=exits.ABSENT)
     assert len(json.loads(command("status --json"))["nodes"]) == 3
-    for line in (
-        *("--help", "version", "health --wait 60s", "doctor", "status", "ring", "hints"),
-        *("scan -b people", "explain 7 -b people", "bucket list", "keys list", "docs tutorial"),
-        *("keys new app --allow read", "repair", "transfers", "gossip", "top --help"),
-    ):
-        command(line)
     command("node start", code=exits.USAGE)
 
 
-def test_the_simulator_and_the_fakes(windows):
-    (windows.directory / "test_fakes.py").write_text(FAKES)
-    assert "2 passed" in windows("-m", "pytest", "-p", "dynamo.testing.plugin", "test_fakes.py")
-    assert "Clean" in windows("-m", "dynamo", "sim", "run", "--profile", "calm", "--seeds", "0..1")
+def test_the_console(ring, tmp_path):
+    with start(["-m", "dynamo", "console"], tmp_path, ring.url) as process:
+        try:
+            link = urlsplit(process.stdout.readline().strip())
+            assert link.netloc, process.stderr.read()
+            with closing(HTTPConnection(link.netloc, timeout=60)) as http:
+                http.request("GET", "/")
+                assert b"<title>" in http.getresponse().read()
+        finally:
+            process.kill()
+
+
+def test_the_installed_pytest_plugin(windows, tmp_path):
+    (tmp_path / "test_fakes.py").write_text(FAKES)
+    assert "2 passed" in windows("-m", "pytest", "test_fakes.py")
