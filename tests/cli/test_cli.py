@@ -342,6 +342,16 @@ def test_shell_completion_suggests_commands(
     assert "status" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize("words", ["dynamo nosuch", "dynamo cluster nosuch"])
+def test_shell_completion_after_an_unknown_command_raises_nothing(
+    words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("_DYNAMO_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", f"{words} ")
+    monkeypatch.setenv("COMP_CWORD", str(len(words.split())))
+    assert main([]) == exits.OK
+
+
 # --- node configuration files -------------------------------------------------------------------
 
 

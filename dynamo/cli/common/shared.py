@@ -427,7 +427,7 @@ class CommandGroup(HelpFirst, click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args and self.get_command(ctx, args[0]) is None:
+        if args and not ctx.resilient_parsing and self.get_command(ctx, args[0]) is None:
             commands = {name: self.get_command(ctx, name) for name in self.list_commands(ctx)}
             known = [name for name, each in commands.items() if each and not each.hidden]
             raise click.UsageError(unknown_command(ctx.command_path, args[0], known), ctx)
