@@ -185,6 +185,7 @@ def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> N
     async def story() -> None:
         async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await connected(kv)
+            await kv.get_many(["first"])  # the first bulk call on a bucket has a smaller window
             ring.frames.clear()
             await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(100)))
             assert [(name, len(batch)) for name, batch in ring.frames] == [("n1", 100)]
@@ -224,7 +225,7 @@ def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(ring: 
 
 def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
-        kv.ping()
+        kv.put_many({f"first{i}": i for i in range(100)})  # this one has a smaller window
         ring.frames.clear()
         kv.put_many({f"k{i}": i for i in range(100)})
         assert [(name, len(batch)) for name, batch in ring.frames] == [("n1", 100)]

@@ -199,6 +199,17 @@ def test_an_outage_during_a_call_does_not_cost_one_timeout_per_key(ring, paused)
     assert ring.now - began < 12
 
 
+def test_a_node_that_responds_without_a_ring_does_not_prolong_a_call():
+    with quiet_ring(sites={"eu": 3, "us": 1}) as ring:
+        ring.wipe("n4")
+        ring.cut_off("us")
+        ring.start("n4")
+        kv, items, began = ring.client(via="n4"), values_of([100] * 100), ring.now
+        with dynamo.deadline(30):
+            assert len(kv.get_many(items).failed) == len(items)
+        assert ring.now - began < 3.5
+
+
 def test_small_values_on_a_fast_link_take_one_round_trip(ring, monkeypatch):
     kv, items = ring.client(), values_of([100] * 100)
     kv.put_many({f"earlier{key}": value for key, value in items.items()}).check()

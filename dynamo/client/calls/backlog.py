@@ -39,11 +39,15 @@ def wait_for_backlog(
         while unfinished:
             unfinished -= len((yield unsent))
             unsent = []
-        if before == [node.responded_ms for node in nodes]:
+        # A probe is not sent while the ring is unknown, although nodes may respond meanwhile.
+        is_sent = any(op.sent for op in probes)
+        if not is_sent or before == [node.responded_ms for node in nodes]:
             if nodes and not free:
                 return None
             break
-        free += [node for node, op in zip(nodes, probes, strict=True) if op.response is not None]
+        for node, op in zip(nodes, probes, strict=True):
+            if op.response is not None or op.failure is not None:
+                free.append(node)
     return pacing.clock.now_ms() - began_ms
 
 
