@@ -86,7 +86,7 @@ class Pacer:
         now_ms = self._clock.now_ms()
         self._window.record(1, size, self._received, now_ms - started_ms, kind)
         self._received = 0
-        if now_ms - started_ms >= self._timeout_ms // RETRY_SHARE and self._window.is_paced:
+        if self._window.was_queued(now_ms - started_ms):
             self._late_ms.append(now_ms - 1)  # it may have been sent twice
 
     def _record_failure(self, error: DynamoError, started_ms: int, was_alone: bool) -> bool:

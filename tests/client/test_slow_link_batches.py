@@ -243,3 +243,13 @@ def test_latency_alone_does_not_reduce_a_batch_to_single_requests(ring, slowness
     kv = ring.client(timeout=2)
     one = seconds(ring, lambda: kv.put("first", 1))
     assert seconds(ring, lambda: kv.put_many(values_of([100] * 500)).check()) < 20 * one
+
+
+@pytest.mark.parametrize("call", ["get_many", "put_many"])
+def test_a_latency_that_causes_retries_does_not_reduce_a_batch_to_single_requests(ring, call):
+    kv, items = ring.client(), stored(ring, [1_000] * 100)
+    kv.ping()
+    ring.world.network.slow(kv._driver.transport.line.name, 200)
+    if call == "put_many":
+        items = {f"new{key}": value for key, value in items.items()}
+    assert seconds(ring, lambda: getattr(kv, call)(items).check()) < 15 * 0.4

@@ -18,7 +18,6 @@ from dynamo.client.calls.pacing import TIMEOUTS, ByteWindow, Pacing
 from dynamo.client.calls.results import Results
 from dynamo.client.errors import QuorumUnavailable
 from dynamo.client.protocol.op import Op
-from dynamo.client.protocol.resends import RETRY_SHARE
 from dynamo.core.base.large_messages import value_bytes
 from dynamo.core.base.messages import OVERLOADED, VALUE_PAYLOAD, Conflict, Get, GetOk, Put, PutOk
 from dynamo.core.base.sort_keys import SortKey
@@ -241,15 +240,10 @@ class _Batch:
             count = len(finished) - len(others)
             self.byte_window.record(count, sent, received, took_ms, type(oldest.response))
             self._received = 0
-            if oldest.asked_ms > oldest.started_ms and self._may_have_left_copies(oldest):
+            was_resent = oldest.asked_ms > oldest.started_ms and oldest.failure is None
+            if was_resent and self.byte_window.was_queued(took_ms):
                 self._late.append(oldest)
         return [op for op in others if self._record_failure(op)]
-
-    def _may_have_left_copies(self, op: Op) -> bool:
-        """Whether an operation with several attempts took long enough for a queue to be why."""
-        assert self.byte_window is not None, "it has recorded the operation"
-        is_slow = op.ended_ms - op.started_ms >= (op.deadline_ms - op.started_ms) // RETRY_SHARE
-        return is_slow and self.byte_window.is_paced and op.failure is None
 
     def _record_failure(self, op: Op) -> bool:
         """Record an operation that has not succeeded, and return whether it will be repeated."""

@@ -11,7 +11,8 @@ quickly, so on a fast link, a repeated call needs only one more round trip.
 The size of a response is not known in advance, so it is estimated from recent ones. If that is too
 low, reads time out. The call then waits for their responses to leave the link (see `backlog`), and
 repeats them, starting with one alone. A failure that the call's own traffic cannot explain ends the
-pacing, so that an outage does not cost one timeout per key.
+pacing, so that an outage does not cost one timeout per key. If the lone request is slower than its
+size explains, that *base latency* is due to distance or disks, and no longer counts as a queue.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from dynamo.client.errors import ConnectionFailed, Overloaded, QuorumTimeout
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
 from dynamo.client.protocol.op import NodeState
+from dynamo.client.protocol.resends import RETRY_SHARE
 
 BATCH_BYTES = 16 << 20
 REQUEST_BYTES = 64  # besides the key, the context and the values
@@ -36,6 +38,7 @@ GROWTH = 0.25  # per completed byte or request
 FIRST_READS = 16  # in flight until as many have completed, if their size is unknown
 FIRST_READ_MS = 64  # of the timeout for each of them
 RECENT_RESPONSES = 16  # over which the estimate of their size falls
+SLOWEST_BYTES_PER_MS = 12  # 1 Mbit/s, for a value that replication and retries send ten times
 LONE_TIMEOUTS_MAX = 3  # in a row
 BUCKETS_MAX = 1_000  # whose last call a client remembers
 # The errors of a request that has used up its time. Their subclasses have other causes.
@@ -108,12 +111,14 @@ class ByteWindow:
     """The limits of one bulk call, which follow the requests that complete."""
 
     __slots__ = (
+        "_base_ms",
         "_bytes_max",
         "_completed",
         "_completed_bytes",
         "_fastest_ms",
         "_first_bytes",
         "_has_restarted",
+        "_is_next_alone",
         "_known_bytes",
         "_limit",
         "_lone_timeouts",
@@ -148,7 +153,8 @@ class ByteWindow:
         elif not reads_first and not last_call.was_fast:
             self.requests_max = min(FIRST_WRITES, max(1, self._limit // SMALL_WRITE_BYTES))
         self.is_paced = True
-        self._has_restarted = False
+        self._has_restarted = self._is_next_alone = False
+        self._base_ms = 0
         self._lone_timeouts = 0  # in a row
         self._completed = self._completed_bytes = self._sent_bytes = 0
         self._fastest_ms: dict[type, int] = {}  # by response, since only some wait for a disk
@@ -197,6 +203,9 @@ class ByteWindow:
         weight = min(count / min(self._completed, RECENT_RESPONSES), 1)
         estimate = self._response_bytes
         self._response_bytes = max(average, int(estimate + weight * (average - estimate)))
+        self._base_ms = min(self._base_ms, took_ms)
+        if self._is_next_alone:
+            self._record_lone_request(took_ms, size)
         if self._has_restarted:
             self.requests_max += GROWTH * count
         elif self._completed >= FIRST_READS:
@@ -204,6 +213,20 @@ class ByteWindow:
         else:
             self.requests_max += count
         self._measure(size, size // count, took_ms, kind)
+
+    def _record_lone_request(self, took_ms: int, size: int) -> None:
+        """Undo a restart if the first request after it shows that the link was not the cause."""
+        self._is_next_alone = False
+        unexplained_ms = took_ms - self._round_trip_ms - size // SLOWEST_BYTES_PER_MS
+        if unexplained_ms > self._timeout_ms // (2 * TIMEOUT_SHARE):
+            self._base_ms, self._has_restarted, self._trusts_latency = took_ms, False, True
+            self._limit, self.requests_max = self._first_bytes // 2, FIRST_WRITES
+
+    def was_queued(self, took_ms: int) -> bool:
+        """Whether a queue has delayed a successful request for long enough to be sent again."""
+        queued_ms = took_ms - max(self._base_ms, self._round_trip_ms)
+        is_late = took_ms >= self._timeout_ms // RETRY_SHARE
+        return self.is_paced and is_late and queued_ms > self._timeout_ms // TIMEOUT_SHARE
 
     def _measure(self, size: int, request_bytes: int, took_ms: int, kind: type) -> None:
         """Update the limit. After the first period, it falls only when a period ends."""
@@ -264,6 +287,7 @@ class ByteWindow:
             backlog_ms > self._queue_ms or (is_uncertain and not self._has_restarted)
         ):
             self._restart()
+        self._is_next_alone = self.requests_max < 2
 
     def stop_pacing(self) -> None:
         """Lift the limits for the rest of the call, because nodes are unavailable."""
@@ -279,7 +303,7 @@ class ByteWindow:
     @property
     def _queue_ms(self) -> int:
         """The acceptable latency. A distant client must be able to go from one request to two."""
-        return self._timeout_ms // TIMEOUT_SHARE + 2 * self._round_trip_ms
+        return self._timeout_ms // TIMEOUT_SHARE + max(2 * self._round_trip_ms, self._base_ms)
 
     def finish(self) -> None:
         """Remember what the next call starts with."""
