@@ -586,49 +586,32 @@ class Replica:
         theirs: dvv.Clock,
         superseded: Iterable[bytes],
     ) -> bool:
-        """If `theirs` is a later state of the row, update all but the row, and return True.
+        """If one new value replaces the whole row, update all but the row, and return True.
 
-        Only one entry may have values or differ. Its coordinator has then replaced values or added
-        siblings, as nearly every put does. A full merge gives the same result three times slower.
+        Other entries, left by earlier coordinators, must be empty and equal in both clocks. That is
+        true of nearly every put. A full merge gives the same result three times slower.
         """
         at = 0 if len(theirs) == 1 and len(mine) < 2 else _changed_entry(mine, theirs)
         if at < 0:
             return False
         actor, n, values = theirs[at]
-        if not values or actor.startswith(self.identity.prefix(partition)):
+        if len(values) != 1 or actor.startswith(self.identity.prefix(partition)):
             return False
         put_id, flags, _, expires_ms, _ = values[0]
         if put_id in self.superseded_ids:
             return False
-        held: list[dvv.Value] = []
         if mine:
-            known, count, held = mine[at]
+            known, count, replaced = mine[at]
             if known != actor or count >= n:
                 return False
-            replaced, shared = held, values[n - count :]
-            if shared:
-                if shared != held[: len(shared)]:
-                    return False  # this node has superseded or released one of them
-                replaced = held[len(shared) :]
             lost = [value[dvv.PUT_ID] for value in replaced]
             superseded = lost if lost == superseded else [*superseded, *lost]
-        if len(values) > 1 and not (mine and self._are_ordinary_siblings(values, superseded)):
-            return False
-        if len(values) > 1 or len(held) > 1:
-            self._count_conflict(storage_key, mine, theirs)
+            if len(replaced) > 1:
+                self._count_conflict(storage_key, mine, theirs)
         if superseded:
             self.ids.remember_all(superseded, partition, storage_key)
         if expires_ms or flags not in _LIVE_FLAGS or not self.expiry_index.is_empty:
             self.expiry_index.update(storage_key, mine, theirs, self.superseded_ids, self._now)
-        return True
-
-    def _are_ordinary_siblings(self, values: list[dvv.Value], superseded: Iterable[bytes]) -> bool:
-        """Whether no value is a tombstone or a CRDT, expires, or is of a superseded put (D5)."""
-        for put_id, flags, _, expires_ms, _ in values:
-            if flags not in _LIVE_FLAGS or expires_ms:
-                return False
-            if put_id in self.superseded_ids or put_id in superseded:
-                return False
         return True
 
     def retire_if_peer_ahead(self, partition: int, mine: dvv.Clock, theirs: dvv.Clock) -> bool:

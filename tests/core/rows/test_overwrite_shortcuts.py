@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import DUE
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
@@ -69,11 +68,3 @@ def test_a_key_with_earlier_coordinators_needs_no_full_merge(
     hand.put("n3", "last", context=context)
     assert len(hand.row("n1")) == 3
     assert [hand.values(name) for name in hand.names] == [["last"]] * 3
-
-
-def test_a_new_sibling_needs_no_full_merge_on_the_other_replicas(monkeypatch) -> None:
-    hand = ManualRing(3)
-    hand.put("n1", "first")
-    monkeypatch.delattr(dvv, "merge")
-    hand.put("n1", "second", mode=m.BLIND)
-    assert [sorted(hand.values(name)) for name in hand.names] == [["first", "second"]] * 3
