@@ -10,8 +10,8 @@ overloaded. If a replica rejects its part, the read keeps the others, waits like
 request, and asks for that part again, preferably from another replica.
 
 While many direct reads fail, most reads go to a coordinator from the start. That includes a heavy
-overload, in which few reads would be admitted by R replicas. So do the reads that can
-share the frames of a client's puts (see `read_routing`).
+overload, in which few reads would be admitted by R replicas. A read is also coordinated if it can
+then share the frames of the client's puts (see `read_routing`).
 """
 
 from __future__ import annotations
