@@ -34,7 +34,7 @@ class LazyGroup(CommandGroup):
         if target is None:
             return None
         if cmd_name in POSIX_ONLY:
-            if ctx.resilient_parsing and is_windows():
+            if is_windows() and ctx.resilient_parsing:
                 return click.Command(cmd_name, hidden=True)  # tab completion omits it
             require_posix(f"dynamo {cmd_name}")
         module, _, name = target.partition(":")
