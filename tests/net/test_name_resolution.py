@@ -86,6 +86,9 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
     ignore_stalls(monkeypatch)
     yield made
     made.released.set()
+    # A later test may fork, and must not copy the locks of these threads.
+    for lookups in names._instance:
+        await_(lambda running=lookups._running: not running)
 
 
 def port_of(ring: FakeRing) -> int:
