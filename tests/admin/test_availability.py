@@ -13,7 +13,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.embedded.ring import Ring
 from tests.support.commands import run_json, run_text
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 from tests.support.gateway import until
 from tests.support.large_ring import admin_of
 
@@ -21,7 +21,7 @@ KEYS = [f"key:{number}" for number in range(400)]
 
 
 def test_nodes_that_are_down_count_toward_the_prediction(monkeypatch) -> None:
-    fake = FakeRing({"n1": "a", "n2": "b", "n3": "c"})
+    fake = AdminFakeRing({"n1": "a", "n2": "b", "n3": "c"})
     monkeypatch.setattr(fake, "_buckets", lambda name: {"buckets": []}, raising=False)
     admin = admin_of(fake)
     assert admin.availability("n1").ok
@@ -35,7 +35,7 @@ def test_nodes_that_are_down_count_toward_the_prediction(monkeypatch) -> None:
 @pytest.mark.parametrize("item", ["n9", "zone=x", "zone=", "", "site=a"])
 def test_an_unknown_node_or_zone_is_refused(item: str) -> None:
     with pytest.raises(dynamo.admin.Refused):
-        admin_of(FakeRing({"n1": "a", "n2": "b", "n3": ""})).availability("n1", item)
+        admin_of(AdminFakeRing({"n1": "a", "n2": "b", "n3": ""})).availability("n1", item)
 
 
 @pytest.fixture

@@ -26,7 +26,7 @@ from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_text
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = pytest.mark.thorough
@@ -76,7 +76,7 @@ def test_a_proxy_without_a_node_is_not_blamed_on_the_key() -> None:
             proxy.shutdown(socket.SHUT_RDWR)
 
 
-def test_a_distant_node_gets_time_to_connect(ring: SecureRing) -> None:
+def test_a_distant_node_gets_time_to_connect(ring: SecureProcessRing) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()
     with closing(AdminConnection(None, None)) as connection, closing(Link(rtt_s=0.6)) as link:
@@ -88,7 +88,7 @@ def test_a_distant_node_gets_time_to_connect(ring: SecureRing) -> None:
         assert wait_until(lambda: connection.transport.status(nodes, reports.STATUS, 1.5), 60, 0)
 
 
-def test_commands_name_a_failed_handshake(ring: SecureRing, capsys, monkeypatch) -> None:
+def test_commands_name_a_failed_handshake(ring: SecureProcessRing, capsys, monkeypatch) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()
     key = json.loads(Path("ring/admin.key").read_text())

@@ -8,13 +8,13 @@ import pytest
 
 from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
-from tests.support.fake_sites import FakeSites
+from tests.support.fake_sites import SiteFakeRing
 from tests.support.hand_transport import use_transport
 
 pytestmark = pytest.mark.thorough
 
 
-class DrainableSites(FakeSites):
+class DrainableSites(SiteFakeRing):
     def __init__(self) -> None:
         super().__init__()
         self.drained: set[str] = set()

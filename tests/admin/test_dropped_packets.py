@@ -21,7 +21,7 @@ from dynamo.core.base.messages import Malformed, Site
 from dynamo.net.tcp_probe import OPEN, REFUSED, SMALL_ONLY
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.operator_ring import run
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = pytest.mark.thorough
@@ -92,7 +92,9 @@ def drop_large_responses(monkeypatch, senders: tuple[str, ...], size_max: int) -
 
 
 @pytest.mark.heavy
-def test_commands_tell_dropped_packets_from_a_hung_process(ring: SecureRing, monkeypatch) -> None:
+def test_commands_tell_dropped_packets_from_a_hung_process(
+    ring: SecureProcessRing, monkeypatch
+) -> None:
     ring.start(*NODES)
     ring.await_health()
     drop_large_responses(monkeypatch, NODES, 1_400)
@@ -116,7 +118,9 @@ def test_commands_tell_dropped_packets_from_a_hung_process(ring: SecureRing, mon
     assert RESTART.search(findings["n3",].fix)
 
 
-def test_a_ring_that_is_too_large_to_arrive_names_the_mtu(ring: SecureRing, monkeypatch) -> None:
+def test_a_ring_that_is_too_large_to_arrive_names_the_mtu(
+    ring: SecureProcessRing, monkeypatch
+) -> None:
     monkeypatch.setenv("DYNAMO_CLUSTER_PARTITIONS", "1024")
     ring.start(*NODES)
     ring.await_health()

@@ -15,7 +15,7 @@ from dynamo.net.tcp_probe import REFUSED
 from dynamo.server.startup import launch_detection
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_json, run_text
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 
@@ -67,7 +67,7 @@ def test_a_node_that_has_just_stopped_is_to_be_started() -> None:
 
 
 @pytest.mark.thorough
-def test_commands_advise_how_real_nodes_run(ring: SecureRing, capsys, monkeypatch, tmp_path):
+def test_commands_advise_how_real_nodes_run(ring: SecureProcessRing, capsys, monkeypatch, tmp_path):
     ring.start("n1", "n2", "n3")
     ring.await_health()
     config = shlex.quote(str(Path("n3/n3.toml").absolute()))

@@ -18,7 +18,7 @@ from dynamo.admin.tasks import task_nodes
 from dynamo.core.cluster.items import FORCED
 from dynamo.core.cluster.membership_ops import MembershipOp
 from dynamo.embedded.ring import Ring
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 from tests.support.large_ring import admin_of
 
 pytestmark = pytest.mark.thorough
@@ -186,9 +186,9 @@ def test_forced_removal_is_committed_only_if_data_loss_is_allowed() -> None:
 
 
 @pytest.fixture
-def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRing:
+def fake(monkeypatch: pytest.MonkeyPatch) -> AdminFakeRing:
     """Three members, and n4, which has not joined."""
-    fake = FakeRing(dict.fromkeys(["n1", "n2", "n3", "n4"], ""), outside=["n4"])
+    fake = AdminFakeRing(dict.fromkeys(["n1", "n2", "n3", "n4"], ""), outside=["n4"])
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: fake)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     return fake
@@ -213,21 +213,23 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> FakeRing:
         lambda admin: admin.backup(None),
     ],
 )
-def test_invalid_argument_changes_nothing(fake: FakeRing, call: Callable[[Any], object]) -> None:
+def test_invalid_argument_changes_nothing(
+    fake: AdminFakeRing, call: Callable[[Any], object]
+) -> None:
     fake.staged = [{"verb": "join", "node": "n4"}]
     with dynamo.admin.connect() as admin, pytest.raises(dynamo.ConfigurationError):
         call(admin)
     assert {verb for _, verb, _ in fake.done} <= {"plan"}
 
 
-def test_commit_raises_if_its_task_is_aborted(fake: FakeRing) -> None:
+def test_commit_raises_if_its_task_is_aborted(fake: AdminFakeRing) -> None:
     with dynamo.admin.connect() as admin:
         admin.join("n4")
         with pytest.raises(TaskEnded):
             admin.commit(admin.plan(), 60, progress=lambda _: fake.tasks[0].update(state="aborted"))
 
 
-def test_drain_reports_pending_hints_and_times_out(fake: FakeRing) -> None:
+def test_drain_reports_pending_hints_and_times_out(fake: AdminFakeRing) -> None:
     fake.nodes["n1"].hints = {"n2": 5}
     progress: list[ProgressReport] = []
     with dynamo.admin.connect() as admin:
@@ -273,7 +275,7 @@ def test_task_nodes_are_parsed_from_the_sentences_of_earlier_releases(
 
 @pytest.mark.parametrize(("code", "attempts"), [("not_ready", 3), ("node_down", 1)])
 def test_a_change_is_repeated_only_while_the_node_is_not_ready(monkeypatch, code, attempts) -> None:
-    fake = FakeRing({"n1": ""})
+    fake = AdminFakeRing({"n1": ""})
     refusals = [(False, {"error": "refused", "code": code})] * 2 + [(False, {"error": "last"})]
     monkeypatch.setattr(fake, "change", lambda *_: refusals.pop(0))
     with pytest.raises(Refused):
@@ -283,7 +285,7 @@ def test_a_change_is_repeated_only_while_the_node_is_not_ready(monkeypatch, code
 
 def test_a_node_that_stays_not_ready_refuses_the_change(monkeypatch) -> None:
     monkeypatch.setattr("dynamo.admin.changes.DISCOVERY_S", 0.3)
-    fake = FakeRing({"n1": ""})
+    fake = AdminFakeRing({"n1": ""})
     fake.refusal = {"error": "try again soon", "code": "not_ready"}
     with pytest.raises(Refused, match="try again soon") as refusal:
         admin_of(fake).reweight("n1", 2)

@@ -15,8 +15,14 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO
 from dynamo.server.security.keyring import new_pair, write_key
-from tests.support.faulty_ring import FaultyRing, run_twice
-from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use_transport
+from tests.support.faulty_ring import FaultyFakeRing, run_twice
+from tests.support.hand_transport import (
+    AddressedManualRing,
+    ManualTransport,
+    Out,
+    run_cli,
+    use_transport,
+)
 from tests.support.pages import DOCS, blocks, commands
 from tests.support.procedures import section
 
@@ -25,7 +31,7 @@ pytestmark = pytest.mark.thorough
 VALUE = (bytes([AUTO]) + msgspec.msgpack.encode(7)).decode()
 
 
-class QuarantineRing(FaultyRing):
+class QuarantineFakeRing(FaultyFakeRing):
     """A fake ring that also reports removed nodes and revoked access keys."""
 
     def __init__(self) -> None:
@@ -52,8 +58,8 @@ class QuarantineRing(FaultyRing):
 
 
 @pytest.fixture
-def ring(monkeypatch: pytest.MonkeyPatch) -> QuarantineRing:
-    fake = QuarantineRing()
+def ring(monkeypatch: pytest.MonkeyPatch) -> QuarantineFakeRing:
+    fake = QuarantineFakeRing()
     use_transport(monkeypatch, fake)
     return fake
 
@@ -101,14 +107,16 @@ RETURNED = {"keys": 2, "address": "127.0.0.1:7004", "outdated": 0, "state": "com
     ],
 )
 def test_advice_leads_with_the_choice_that_fits_the_reason(
-    ring: QuarantineRing, capsys: Out, statuses: dict[str, Any], options: list[str]
+    ring: QuarantineFakeRing, capsys: Out, statuses: dict[str, Any], options: list[str]
 ) -> None:
     for name, status in statuses.items():
         ring.extra_status[name] |= status
     assert advised_options(capsys) == options
 
 
-def test_replica_that_is_down_does_not_count_as_current(ring: QuarantineRing, capsys: Out) -> None:
+def test_replica_that_is_down_does_not_count_as_current(
+    ring: QuarantineFakeRing, capsys: Out
+) -> None:
     ring.extra_status["n1"] |= HOLDS
     ring.extra_status["n2"] |= HOLDS
     ring.nodes["n3"].state = "down"
@@ -117,7 +125,7 @@ def test_replica_that_is_down_does_not_count_as_current(ring: QuarantineRing, ca
 
 @pytest.mark.parametrize("count", [HOLDS, {"stats": {"rows_set_aside": 2}}], ids=["known", "late"])
 def test_purge_on_a_syncing_member_needs_force(
-    ring: QuarantineRing, capsys: Out, count: dict[str, Any]
+    ring: QuarantineFakeRing, capsys: Out, count: dict[str, Any]
 ) -> None:
     ring.extra_status["n1"] |= HOLDS
     ring.extra_status["n2"] |= count | {"unsynced": [3]}
@@ -132,8 +140,8 @@ def test_purge_on_a_syncing_member_needs_force(
 def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    hand = Named(nodes=3, partitions=1)
-    use_transport(monkeypatch, HandTransport(hand))
+    hand = AddressedManualRing(nodes=3, partitions=1)
+    use_transport(monkeypatch, ManualTransport(hand))
     for key in ("kept", "deleted"):
         hand.write(key, VALUE)
     hand.run(50)
@@ -167,7 +175,7 @@ def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
 
 
 def test_quarantine_names_each_node_that_it_cannot_examine(
-    ring: QuarantineRing, capsys: Out
+    ring: QuarantineFakeRing, capsys: Out
 ) -> None:
     assert unexamined(capsys) == {}
     ring.nodes["n2"].state = "down"
@@ -187,13 +195,15 @@ def test_quarantine_names_each_node_that_it_cannot_examine(
 
 
 def test_a_quarantine_that_is_still_being_filled_is_not_examined(
-    ring: QuarantineRing, capsys: Out
+    ring: QuarantineFakeRing, capsys: Out
 ) -> None:
     ring.extra_status["n1"] |= HOLDS | {"partitions_to_quarantine": 3}
     assert unexamined(capsys) == {"n1": "quarantining"}
 
 
-def test_removed_node_is_named_without_the_admin_role(ring: QuarantineRing, capsys: Out) -> None:
+def test_removed_node_is_named_without_the_admin_role(
+    ring: QuarantineFakeRing, capsys: Out
+) -> None:
     ring.unlisted, ring.revoked = {"n4": "removed"}, None
     assert unexamined(capsys) == {"n4": "removed"}
 
@@ -201,8 +211,8 @@ def test_removed_node_is_named_without_the_admin_role(ring: QuarantineRing, caps
 def test_removed_node_is_named_only_while_it_is_stopped_and_does_not_affect_health(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    hand = Named("n4", nodes=4, partitions=1)
-    use_transport(monkeypatch, HandTransport(hand))
+    hand = AddressedManualRing("n4", nodes=4, partitions=1)
+    use_transport(monkeypatch, ManualTransport(hand))
     hand.kill("n4")
     hand.run(600)
     hand.remove()
@@ -214,7 +224,7 @@ def test_removed_node_is_named_only_while_it_is_stopped_and_does_not_affect_heal
 
 
 def test_admitting_a_key_for_a_revoked_name_warns(
-    ring: QuarantineRing, capsys: Out, tmp_path: Path
+    ring: QuarantineFakeRing, capsys: Out, tmp_path: Path
 ) -> None:
     write_key(file := tmp_path / "n4.key", "n4", new_pair())
     assert "keys revoke n4" not in run_cli(capsys, "keys", "admit", str(file))

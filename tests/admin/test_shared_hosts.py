@@ -11,9 +11,9 @@ from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.hosts import find_shared_hosts
 from dynamo.core.cluster.ring import Member
 from tests.support.commands import run_json
-from tests.support.hand_transport import HandTransport, use_transport
+from tests.support.hand_transport import ManualTransport, use_transport
 from tests.support.ring_changes import done, stage
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -21,7 +21,7 @@ SHARED = "two or more replicas share a host"
 A, B, C = (f"127.0.0.{number}" for number in range(2, 5))
 
 
-class HostRing(SiteRing):
+class SharedHostsManualRing(SiteManualRing):
     """The nodes n1, n2, ... are on `hosts`, and the first `founders` of them create the ring."""
 
     def __init__(self, hosts: list[str], founders: int, partitions: int = 8) -> None:
@@ -39,12 +39,12 @@ class HostRing(SiteRing):
 
 def doctor(monkeypatch, hand):
     """Return the findings about replication."""
-    use_transport(monkeypatch, HandTransport(hand))
+    use_transport(monkeypatch, ManualTransport(hand))
     return [*replication(collect_basic(AdminConnection("dynamo://127.0.0.1:7001", None)))]
 
 
 def test_the_reported_steps_separate_the_replicas(capsys, monkeypatch):
-    hand = HostRing([A, A, B, B, C, C], 6)
+    hand = SharedHostsManualRing([A, A, B, B, C, C], 6)
     keys = [f"k{number}" for number in range(8)]
     for key in keys:
         hand.put("n1", key, key, ms=5)
@@ -72,7 +72,7 @@ def test_the_reported_steps_separate_the_replicas(capsys, monkeypatch):
 
 
 def test_a_plan_reports_the_site_in_which_replicas_will_share_a_host():
-    hand = HostRing([A, A, A, B, B, C], 3)
+    hand = SharedHostsManualRing([A, A, A, B, B, C], 3)
     hand.launch("n4", "n5", "n6")
     for name in ("n4", "n5", "n6"):
         stage(hand, "n1", "join", name, site="us")
@@ -84,7 +84,7 @@ def test_a_plan_reports_the_site_in_which_replicas_will_share_a_host():
 
 @pytest.mark.parametrize("zone", ["", "own"])
 def test_a_plan_warns_of_a_node_that_its_zone_overloads(zone):
-    hand = HostRing([A] * 7, 6, partitions=32)
+    hand = SharedHostsManualRing([A] * 7, 6, partitions=32)
     hand.zones["n7"] = zone
     hand.launch("n7")
     stage(hand, "n1", "join", "n7")

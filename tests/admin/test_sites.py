@@ -17,8 +17,8 @@ from dynamo.cli.common import exits
 from dynamo.console.snapshot import snapshot
 from dynamo.core.base.messages import EMPTY, FILLING, RETIRING, SERVING
 from tests.support.commands import run_json, run_text
-from tests.support.fake_sites import FakeSites
-from tests.support.fakering import FakeRing
+from tests.support.fake_sites import SiteFakeRing
+from tests.support.fakering import AdminFakeRing
 from tests.support.large_ring import admin_of
 
 pytestmark = pytest.mark.thorough
@@ -38,18 +38,18 @@ def use(monkeypatch):
     return install
 
 
-def without(fake: FakeSites, *names: str) -> FakeSites:
+def without(fake: SiteFakeRing, *names: str) -> SiteFakeRing:
     for name in names:
         fake.nodes[name].state = "down"
     return fake
 
 
-def availability(fake: FakeSites) -> list[bool | None]:
+def availability(fake: SiteFakeRing) -> list[bool | None]:
     return [site.available for site in admin_of(fake).status().sites]
 
 
 def test_each_site_has_its_own_levels_and_distance_is_no_finding() -> None:
-    admin = admin_of(FakeSites(replicas=(3, 1), n=(3, 1)))
+    admin = admin_of(SiteFakeRing(replicas=(3, 1), n=(3, 1)))
     status = admin.status()
     assert status.sites == (
         SiteStatus("eu", SERVING, 3, 2, 2, EU, True),
@@ -64,17 +64,17 @@ def test_each_site_has_its_own_levels_and_distance_is_no_finding() -> None:
 
 
 def test_replicas_in_another_site_do_not_count_toward_a_quorum() -> None:
-    fake = without(FakeSites(), "n4", "n5")
+    fake = without(SiteFakeRing(), "n4", "n5")
     health = admin_of(fake).health()
     assert (health.level, health.findings[0].nodes) == ("critical", ("n4", "n5"))
     assert availability(fake) == [True, False]
     effects = [x.effect for x in checks.findings(collect_all(admin_of(fake)._connection))["nodes"]]
     assert effects == ["missed writes are stored as hints"] * 2
-    assert admin_of(without(FakeSites(), "n1", "n4")).health().level == "degraded"
+    assert admin_of(without(SiteFakeRing(), "n1", "n4")).health().level == "degraded"
 
 
 def test_both_sides_of_a_cut_between_sites_are_up_and_available() -> None:
-    fake = FakeSites()
+    fake = SiteFakeRing()
     fake.is_cut = True
     status, health = admin_of(fake).status(), admin_of(fake).health()
     assert {node.state for node in status.nodes} == {"up"}
@@ -89,7 +89,7 @@ def test_both_sides_of_a_cut_between_sites_are_up_and_available() -> None:
 def test_a_site_that_does_not_respond_is_critical_only_if_the_other_cannot_reach_it(
     hidden, expected
 ) -> None:
-    fake = FakeSites()
+    fake = SiteFakeRing()
     fake.hidden = {*hidden}
     health = admin_of(fake).health()
     assert (health.level, availability(fake)) == ("degraded", expected)
@@ -114,7 +114,7 @@ def test_a_site_that_does_not_respond_is_critical_only_if_the_other_cannot_reach
 def test_a_site_with_few_replicas_is_not_an_outage(
     use, capsys, tmp_path, replicas, n, state, level, available
 ) -> None:
-    fake = use(FakeSites((3, replicas), (3, n), (SERVING, state)))
+    fake = use(SiteFakeRing((3, replicas), (3, n), (SERVING, state)))
     assert (admin_of(fake).health().level, availability(fake)) == (level, [True, available])
     for command in ("status", "ring", "ring --key k", "links", f"ring --svg {tmp_path}/ring.svg"):
         run_text(capsys, *command.split())
@@ -125,16 +125,16 @@ def test_a_site_with_few_replicas_is_not_an_outage(
 
 
 def test_a_node_may_stop_only_if_its_own_site_keeps_a_write_quorum() -> None:
-    survey = collect_survey(admin_of(without(FakeSites(), "n4"))._connection)
+    survey = collect_survey(admin_of(without(SiteFakeRing(), "n4"))._connection)
     check_safe_to_stop(survey, "n1")
     with pytest.raises(Refused, match="in site us"):
         check_safe_to_stop(survey, "n5")
-    filling = FakeSites((3, 1), states=(SERVING, FILLING))
+    filling = SiteFakeRing((3, 1), states=(SERVING, FILLING))
     check_safe_to_stop(collect_survey(admin_of(filling)._connection), "n5")
 
 
 def test_prediction_says_which_site_loses_keys() -> None:
-    admin = admin_of(FakeSites())
+    admin = admin_of(SiteFakeRing())
     report = admin.availability("n1", "n4", "n5")
     assert [(x.site, x.unreadable, x.unwritable) for x in report.buckets] == [
         ("eu", 0, 0),
@@ -143,13 +143,13 @@ def test_prediction_says_which_site_loses_keys() -> None:
     report = admin.availability("site=us")
     assert (report.ok, report.without, report.lost_sites) == (True, US, ("us",))
     assert not admin.availability("site=us", "site=eu")
-    assert not admin_of(FakeSites((3, 1), states=(SERVING, FILLING))).availability("site=eu")
+    assert not admin_of(SiteFakeRing((3, 1), states=(SERVING, FILLING))).availability("site=eu")
     with pytest.raises(Refused):
         admin.availability("site=asia")
 
 
 def test_lag_includes_the_duration_of_the_query_and_may_be_unknown(monkeypatch) -> None:
-    fake, now_s = FakeSites(), [0.0]
+    fake, now_s = SiteFakeRing(), [0.0]
     del fake.lag_ms["us"]
     status = fake.status
 
@@ -176,14 +176,14 @@ def test_a_bound_is_rounded_up(ms: int, text: str) -> None:
 
 @pytest.mark.parametrize("release", ["0.4.0", "0.5.0"])
 def test_a_locked_out_node_is_told_which_release_it_needs(release: str) -> None:
-    fake = without(FakeSites(), "n2")
+    fake = without(SiteFakeRing(), "n2")
     fake.more = {"locked_out": ["n2"], "release_needed": release}
     assert f"{release} or later" in admin_of(fake).health().findings[0].message
 
 
 def test_site_options_are_refused_on_a_ring_with_an_older_member(monkeypatch) -> None:
     monkeypatch.setattr(changes, "SITE_SUPPORT_S", 0)
-    fake = FakeRing({"n1": "", "n2": "", "n3": "", "n4": ""}, outside=["n4"])
+    fake = AdminFakeRing({"n1": "", "n2": "", "n3": "", "n4": ""}, outside=["n4"])
     admin = admin_of(fake)
     for stage in (
         lambda: admin.join("n4", site="us"),
@@ -200,7 +200,7 @@ def test_site_options_are_refused_on_a_ring_with_an_older_member(monkeypatch) ->
 )
 def test_an_invalid_replication_factor_is_a_configuration_error(count, site) -> None:
     with pytest.raises(dynamo.ConfigurationError):
-        admin_of(FakeSites()).replicas(count, site=site)
+        admin_of(SiteFakeRing()).replicas(count, site=site)
 
 
 @pytest.mark.parametrize(
@@ -220,6 +220,6 @@ def test_an_invalid_replication_factor_is_a_configuration_error(count, site) -> 
     ],
 )
 def test_invalid_arguments_stage_nothing(use, capsys, line: str) -> None:
-    fake = use(FakeSites())
+    fake = use(SiteFakeRing())
     run_text(capsys, "cluster", *line.split(), code=exits.USAGE)
     assert fake.done == []

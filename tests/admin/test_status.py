@@ -19,7 +19,7 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
 from dynamo.embedded.ring import Ring
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 from tests.support.large_ring import admin_of
 from tests.support.ports import port_ranges
 
@@ -195,11 +195,11 @@ def test_connect_rejects_invalid_arguments(arguments: dict[str, Any]) -> None:
 @pytest.mark.parametrize("wait", [-1, "60s", True, float("nan")])
 def test_health_rejects_an_invalid_wait(wait: Any) -> None:
     with pytest.raises(dynamo.ConfigurationError, match="wait"):
-        admin_of(FakeRing({"n1": ""})).health(wait=wait)
+        admin_of(AdminFakeRing({"n1": ""})).health(wait=wait)
 
 
 def test_findings_name_their_nodes_whatever_the_nodes_are_called() -> None:
-    fake = FakeRing(dict.fromkeys(("n1", "n10", "down", "is", "3"), ""))
+    fake = AdminFakeRing(dict.fromkeys(("n1", "n10", "down", "is", "3"), ""))
     fake.nodes["n10"].state, fake.nodes["n1"].hints = "down", {"n10": 3}
     fake.nodes["is"].closed = "n1 is ahead"
     assert finding_nodes(admin_of(fake)) == [("n10",), ("is",), ("n10",)]
@@ -209,7 +209,7 @@ def test_findings_name_their_nodes_whatever_the_nodes_are_called() -> None:
     "task", [{"changes": ["n4 joins"]}, {"changes": ["a new wording"], "nodes": {"n4": "join"}}]
 )
 def test_a_joining_node_is_read_from_the_field_or_the_sentence(task: dict[str, Any]) -> None:
-    fake = FakeRing(dict.fromkeys(("n1", "n2", "n3", "n4"), ""), outside=["n4"])
+    fake = AdminFakeRing(dict.fromkeys(("n1", "n2", "n3", "n4"), ""), outside=["n4"])
     fake._do_stage({"verb": "join", "node": "n4"})
     fake._do_commit({"plan": fake.plan_id})
     fake.tasks[0] |= task

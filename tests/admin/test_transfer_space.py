@@ -25,7 +25,7 @@ from dynamo.admin.transfer_space import (
 from dynamo.cli.common import exits
 from dynamo.storage import space_policy
 from tests.support.operator_ring import run, succeed
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 from tests.support.small_disks import small_disk
 
@@ -151,7 +151,9 @@ def set_free_space(disk: Path, size: int) -> None:
 
 
 @pytest.mark.heavy
-def test_a_join_that_does_not_fit_is_reported_at_every_step(ring: SecureRing, caplog) -> None:
+def test_a_join_that_does_not_fit_is_reported_at_every_step(
+    ring: SecureProcessRing, caplog
+) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()
     with dynamo.connect(timeout=30) as kv:

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.backups.catalog import USABLE, Result, Violation, parts_of, require
 from tests.backups.layout import Layout
 from tests.backups.ledger import Contents
-from tests.backups.ring import VirtualRing
+from tests.backups.ring import BackupSimulatedRing
 
 CLONE_PORT = 22_000
 SETTLE_MS = 60_000  # after concurrent commits, a ring can wait 100 gossip rounds before it replans
@@ -19,12 +19,12 @@ WAYS = ("with its own secret", "with the current secret", "as a clone")
 
 
 def restore_and_read(
-    source: VirtualRing, layout: Layout, directory: Path, keys: list[bytes], way: str
+    source: BackupSimulatedRing, layout: Layout, directory: Path, keys: list[bytes], way: str
 ) -> tuple[Contents, int]:
     """Return the contents of a ring that is restored from a backup, and when they were read."""
     parts = {part.name: part for part in parts_of(directory)}
     rng = random.Random(source.rng.random())
-    with closing(VirtualRing(source.folder.with_name("drill"), rng, source.now_ms)) as ring:
+    with closing(BackupSimulatedRing(source.folder.with_name("drill"), rng, source.now_ms)) as ring:
         if way == "as a clone":
             names = _configure_clone(ring, layout._replace(first_port=CLONE_PORT), parts)
         else:
@@ -44,11 +44,13 @@ def restore_and_read(
         return ring.read(keys), ring.wall_ms
 
 
-def _restore(ring: VirtualRing, part: Path, *options: str) -> Result:
+def _restore(ring: BackupSimulatedRing, part: Path, *options: str) -> Result:
     return ring.command("restore", part, "-c", ring.folder / f"{part.name}.toml", *options)
 
 
-def _configure_clone(ring: VirtualRing, layout: Layout, parts: dict[str, Path]) -> list[str]:
+def _configure_clone(
+    ring: BackupSimulatedRing, layout: Layout, parts: dict[str, Path]
+) -> list[str]:
     """Configure a node for each part, or the nodes that `restore` asks for. Return their names."""
     names = list(parts)
     layout.write_founders(ring.folder, names)

@@ -3,7 +3,7 @@
 Each event returns a description, or something false if it is not possible at the moment.
 
 A write is excused only if every disk that held it was lost, damaged or removed by this test, as the
-manual states. `VirtualRing.on_intact_disks` decides that, without asking the nodes.
+manual states. `BackupSimulatedRing.on_intact_disks` decides that, without asking the nodes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.backups.catalog import LOSS_REPORTED, Catalog, require
 from tests.backups.damage import damage_store
 from tests.backups.layout import Layout
 from tests.backups.ledger import Ledger, Promise
-from tests.backups.ring import VirtualRing
+from tests.backups.ring import BackupSimulatedRing
 from tests.backups.workload import Workload
 
 NODES_MAX = 6
@@ -38,7 +38,9 @@ class RingEvents:
 
     def _create_ring(self, now_ms: int) -> None:
         rng = self._rng
-        self.ring = ring = VirtualRing(self._folder / "ring", random.Random(rng.random()), now_ms)
+        self.ring = ring = BackupSimulatedRing(
+            self._folder / "ring", random.Random(rng.random()), now_ms
+        )
         names = [f"n{number + 1}" for number in range(rng.choice((3, 3, 4, 4, 5, 6)))]
         self._node_numbers = count(len(names) + 1)
         self._damage: tuple[Promise, int] | None = None  # from before unchecked damage to a store

@@ -15,7 +15,7 @@ from dynamo.server.security.keyring import ID_BYTES, SECRET_BYTES, RingSecret
 from tests.backups import seams
 from tests.backups.catalog import Result
 from tests.backups.layout import Layout
-from tests.backups.ring import VirtualRing
+from tests.backups.ring import BackupSimulatedRing
 from tests.backups.seeds import memory_folder, simplify_stores
 from tests.backups.workload import Workload
 
@@ -28,7 +28,7 @@ class NightlyJob:
     def __init__(self, folder: Path) -> None:
         rng = random.Random(1)
         self.folder, self.saved = folder, folder / "saved"
-        self.ring = ring = VirtualRing(folder / "ring", rng)
+        self.ring = ring = BackupSimulatedRing(folder / "ring", rng)
         secret = RingSecret(rng.randbytes(ID_BYTES).hex(), rng.randbytes(SECRET_BYTES).hex())
         secret.write(ring.folder / "cluster.secret")
         Layout("rocksdb", 3, 4).write_founders(ring.folder, NAMES)

@@ -32,7 +32,7 @@ TIMEOUT_MS = 300  # of requests. It also determines how soon tombstones are purg
 SILENCE_MS = 500  # a command's timeout is cut short to this if it only waits for stopped nodes
 
 
-class VirtualRing:
+class BackupSimulatedRing:
     """The machines whose configuration files are in `folder`, and the network between them."""
 
     def __init__(self, folder: Path, rng: random.Random, now_ms: int = 0) -> None:

@@ -28,14 +28,14 @@ from dynamo.server.backups import writing as backup
 from dynamo.server.backups.manifest import BackupError
 
 if TYPE_CHECKING:
-    from tests.backups.ring import VirtualRing
+    from tests.backups.ring import BackupSimulatedRing
 
 PACKAGES = ("dynamo.admin", "dynamo.backups", "dynamo.bulk", "dynamo.cli.nodes", "dynamo.server")
-_rings: list[VirtualRing] = []  # commands and clocks belong to the last one
+_rings: list[BackupSimulatedRing] = []  # commands and clocks belong to the last one
 
 
 @contextmanager
-def using(ring: VirtualRing) -> Iterator[None]:
+def using(ring: BackupSimulatedRing) -> Iterator[None]:
     _rings.append(ring)
     try:
         yield

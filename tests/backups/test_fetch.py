@@ -18,7 +18,7 @@ from dynamo.backups.node_fetch import FetchContext, NodeFetch
 from dynamo.cli.common import exits
 from dynamo.server.backups.manifest import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = pytest.mark.thorough
@@ -32,7 +32,7 @@ def answering() -> dict[str, object]:
     return connection.transport.ring(connection.seeds(), 1, enough=0)
 
 
-def fill(ring: SecureRing) -> dict[str, bytes]:
+def fill(ring: SecureProcessRing) -> dict[str, bytes]:
     ring.start(*NAMES)
     ring.await_health()
     values = {f"k{number}": os.urandom(20_000) for number in range(30)}
@@ -47,7 +47,7 @@ def fill(ring: SecureRing) -> dict[str, bytes]:
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("engine", [pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"])
 def test_a_fetched_backup_verifies_rolls_back_and_restores(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch, engine: str
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch, engine: str
 ) -> None:
     monkeypatch.setenv("DYNAMO_NODE_ENGINE", engine)
     values = fill(ring)
@@ -85,7 +85,7 @@ def test_a_fetched_backup_verifies_rolls_back_and_restores(
 @pytest.mark.net
 @pytest.mark.timeout(180)
 def test_a_fetch_is_limited_resumed_and_checked(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("DYNAMO_TUNING_TRANSFER_BYTES_PER_S", "65536")
     fill(ring)
@@ -116,7 +116,7 @@ def test_a_fetch_is_limited_resumed_and_checked(
 @pytest.mark.net
 @pytest.mark.timeout(180)
 def test_a_fetch_needs_both_roles_is_audited_and_reaches_only_the_backup(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(ring)
     for name, roles, lacks in (

@@ -38,7 +38,7 @@ from tests.backups.ledger import Contents, Ledger, number_of
 from tests.support.engines import ENGINES
 from tests.support.ports import port_ranges
 from tests.support.repetitions import slow_after
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600), pytest.mark.heavy]
@@ -61,7 +61,7 @@ def read_saved(directory: Path) -> Contents:
 class ProcessScenario:
     """One seed on a ring with authentication. Timing makes each run differ."""
 
-    def __init__(self, nodes: SecureRing, seed: int) -> None:
+    def __init__(self, nodes: SecureProcessRing, seed: int) -> None:
         self.nodes, self.ledger = nodes, Ledger()
         self.catalog = Catalog(self._restore_as_clone, read_saved)
         self.rng = random.Random(f"backups/processes/{seed}")
@@ -135,7 +135,7 @@ class ProcessScenario:
         return self.catalog.back_up(self, self.ledger, directory, run, keep=1)
 
     def _restore_as_clone(self, directory: Path, ledger: Ledger) -> tuple[Contents, int]:
-        parts, clone = parts_of(directory), SecureRing()
+        parts, clone = parts_of(directory), SecureProcessRing()
         client, peer = port_ranges(len(parts))
         ports = "--client-port", client, "--peer-port", peer
         Path("clone").mkdir()
@@ -150,7 +150,7 @@ class ProcessScenario:
         shutil.rmtree("clone")
         return contents, self.wall_ms
 
-    def _restore(self, nodes: SecureRing, parts: list[Path]) -> None:
+    def _restore(self, nodes: SecureProcessRing, parts: list[Path]) -> None:
         """Restore and start new machines, given the operator's current files."""
         for part in parts:
             machine = Path(part.name)
@@ -174,7 +174,7 @@ class ProcessScenario:
 @pytest.mark.parametrize("seed", slow_after(1, range(5)))
 @pytest.mark.parametrize("engine", ENGINES)
 def test_backups_survive_kills_and_rotations(
-    ring: SecureRing, monkeypatch: pytest.MonkeyPatch, engine: str, seed: int
+    ring: SecureProcessRing, monkeypatch: pytest.MonkeyPatch, engine: str, seed: int
 ) -> None:
     monkeypatch.setenv("DYNAMO_NODE_ENGINE", engine)
     scenario = ProcessScenario(ring, seed)

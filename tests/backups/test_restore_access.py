@@ -14,7 +14,7 @@ from dynamo.cli.common import exits
 from dynamo.server.security.keyring import new_pair, read_key, write_key
 from tests.support.commands import Out, run_json, run_text
 from tests.support.ports import port_ranges
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(240)]
@@ -48,7 +48,7 @@ def move_ring(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_backup_from_before_rotations_still_belongs_to_its_ring(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()

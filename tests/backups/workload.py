@@ -9,7 +9,7 @@ from dynamo.core.base import groups, sort_keys
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from tests.backups.ledger import Ledger, number_of
-from tests.backups.ring import TIMEOUT_MS, VirtualRing
+from tests.backups.ring import TIMEOUT_MS, BackupSimulatedRing
 
 PLAIN_KEYS = [full_key(b"default", b"k%d" % number) for number in range(24)]
 GROUP_KEYS = [
@@ -25,7 +25,7 @@ DELETE_SHARE = 0.35
 class Workload:
     """Reads a key, and then overwrites or deletes what it has read."""
 
-    def __init__(self, ring: VirtualRing, rng: random.Random, counts: Counter[str]) -> None:
+    def __init__(self, ring: BackupSimulatedRing, rng: random.Random, counts: Counter[str]) -> None:
         self.ledger = Ledger()
         self.keys = PLAIN_KEYS + rng.choice(([], GROUP_KEYS))
         self._ring, self._rng, self._counts = ring, rng, counts

@@ -109,7 +109,7 @@ def test_a_call_may_cost_half_as_much_again_in_the_larger_store(
 DIFFERENT = dynamo.NotConverged("1 partitions differ", arcs=[7])
 
 
-class RebuildingRing(ring_target.RingTarget):
+class RebuildingFakeRing(ring_target.RingTarget):
     """Reports the next of `trees_left` in each second of a virtual clock. None is no response."""
 
     def __init__(self, trees_left: list[int | None], error: Exception | None) -> None:
@@ -148,7 +148,7 @@ def test_the_comparison_waits_for_a_rebuild_and_passes_only_equal_replicas(
     is_good: bool,
     phrases: list[str],
 ) -> None:
-    ring = RebuildingRing(trees_left, error)
+    ring = RebuildingFakeRing(trees_left, error)
     clock = SimpleNamespace(monotonic=lambda: ring.now_s, sleep=ring.sleep)
     monkeypatch.setattr(ring_target, "time", clock)
     comparison = ring.compare(lambda text, share: None)

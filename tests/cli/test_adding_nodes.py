@@ -14,14 +14,14 @@ import dynamo.admin
 from dynamo.admin import changes, progress
 from dynamo.cli.common.exits import OK, REFUSED
 from dynamo.server.security.keyring import new_pair, read_key, write_key
-from tests.support.fakering import FakeNode, FakeRing
+from tests.support.fakering import AdminFakeRing, FakeNode
 from tests.support.operator_ring import ring, run, succeed  # noqa: F401
 
 
 @pytest.fixture
 def slow_start(monkeypatch):
     """A fake ring that discovers n4 after 60 simulated seconds, and n5 after 90."""
-    fake, clock = FakeRing({"n1": "", "n2": "", "n3": ""}), SimpleNamespace(now=0.0)
+    fake, clock = AdminFakeRing({"n1": "", "n2": "", "n3": ""}), SimpleNamespace(now=0.0)
 
     def sleep(seconds: float) -> None:
         clock.now += 5 * seconds

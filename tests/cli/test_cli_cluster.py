@@ -26,7 +26,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
-from tests.support.fakering import FakeNode, FakeRing
+from tests.support.fakering import AdminFakeRing, FakeNode
 from tests.support.ports import port_ranges
 
 Out = pytest.CaptureFixture[str]
@@ -35,12 +35,12 @@ JOIN = {"verb": "join", "node": "n5"}
 
 
 @pytest.fixture
-def ring(monkeypatch: pytest.MonkeyPatch) -> FakeRing:
+def ring(monkeypatch: pytest.MonkeyPatch) -> AdminFakeRing:
     """Four members, and n5, which is running but has not joined."""
-    return use(FakeRing(ZONES, outside=["n5"]), monkeypatch)
+    return use(AdminFakeRing(ZONES, outside=["n5"]), monkeypatch)
 
 
-def use(ring: FakeRing, monkeypatch: pytest.MonkeyPatch) -> FakeRing:
+def use(ring: AdminFakeRing, monkeypatch: pytest.MonkeyPatch) -> AdminFakeRing:
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setattr(tasks, "POLL_S", 0.001)
@@ -91,7 +91,7 @@ def command_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any
     ],
 )
 def test_change_is_only_staged_on_the_first_node_by_name(
-    argv: list[str], body: dict[str, Any], ring: FakeRing, capsys: Out
+    argv: list[str], body: dict[str, Any], ring: AdminFakeRing, capsys: Out
 ) -> None:
     text = command_text(capsys, "cluster", *argv)
     assert ring.done == [("n1", "stage", body)]
@@ -101,7 +101,7 @@ def test_change_is_only_staged_on_the_first_node_by_name(
 
 @pytest.mark.parametrize("argv", [["join", "n6"], ["replace", "n2", "n6"]])
 def test_staging_waits_for_a_newly_started_node(
-    argv: list[str], ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    argv: list[str], ring: AdminFakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     """As in README: `node start &`, immediately followed by `join`."""
 
@@ -115,13 +115,15 @@ def test_staging_waits_for_a_newly_started_node(
     assert [(verb, body["verb"]) for _, verb, body in ring.done] == [("stage", argv[0])]
 
 
-def test_staging_an_unknown_node_is_refused_after_the_timeout(ring: FakeRing, capsys: Out) -> None:
+def test_staging_an_unknown_node_is_refused_after_the_timeout(
+    ring: AdminFakeRing, capsys: Out
+) -> None:
     ring.refusal = {"error": "nothing was ever heard of 'n6'", "try": "dynamo node start"}
     text = command_text(capsys, "cluster", "join", "n6", "--timeout", "50ms", code=exits.REFUSED)
     assert "dynamo: nothing was ever heard of 'n6'\n" in text
 
 
-def test_all_staged_changes_are_shown_as_text_and_json(ring: FakeRing, capsys: Out) -> None:
+def test_all_staged_changes_are_shown_as_text_and_json(ring: AdminFakeRing, capsys: Out) -> None:
     command_text(capsys, "cluster", "leave", "n2")
     assert "Staged  leave n2\n        join n5\n" in command_text(capsys, "cluster", "join", "n5")
     assert command_json(capsys, "cluster", "join", "n5")["staged"] == [
@@ -130,7 +132,7 @@ def test_all_staged_changes_are_shown_as_text_and_json(ring: FakeRing, capsys: O
     ]
 
 
-def test_changes_skip_a_node_that_refuses_requests(ring: FakeRing, capsys: Out) -> None:
+def test_changes_skip_a_node_that_refuses_requests(ring: AdminFakeRing, capsys: Out) -> None:
     ring.nodes["n1"].closed = "n1 is being drained: ask another node"
     command_text(capsys, "cluster", "join", "n5")
     assert ring.done[0][0] == "n2"
@@ -140,7 +142,7 @@ def test_changes_skip_a_node_that_refuses_requests(ring: FakeRing, capsys: Out) 
 
 
 def test_changes_prefer_a_node_that_reaches_a_majority(
-    ring: FakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    ring: AdminFakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     """An isolated node considers the others dead and would allow their removal."""
     members = ring._members
@@ -173,7 +175,7 @@ def test_changes_prefer_a_node_that_reaches_a_majority(
 
 
 def test_refused_change_prints_reason_and_next_command_and_exits_8(
-    ring: FakeRing, capsys: Out
+    ring: AdminFakeRing, capsys: Out
 ) -> None:
     ring.refusal = {"error": "n4 does not answer", "try": "dynamo cluster remove n4"}
     text = command_text(capsys, "cluster", "leave", "n4", code=exits.REFUSED)
@@ -183,7 +185,7 @@ def test_refused_change_prints_reason_and_next_command_and_exits_8(
     assert result["try"] == "dynamo cluster remove n4"
 
 
-def test_timed_out_change_is_reported_as_maybe_applied(ring: FakeRing, capsys: Out) -> None:
+def test_timed_out_change_is_reported_as_maybe_applied(ring: AdminFakeRing, capsys: Out) -> None:
     ring.silent = True
     result = command_json(capsys, "cluster", "join", "n5", "--timeout", "50ms", code=exits.UNKNOWN)
     assert result["maybe_applied"] is True
@@ -202,7 +204,7 @@ def test_timed_out_change_is_reported_as_maybe_applied(ring: FakeRing, capsys: O
         ["node", "drain", "n2"],
     ],
 )
-def test_a_dry_run_changes_nothing(argv: list[str], ring: FakeRing, capsys: Out) -> None:
+def test_a_dry_run_changes_nothing(argv: list[str], ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = command_text(capsys, *argv, "--dry-run")
     assert re.search(r"[Ww]ould ", text)
@@ -210,14 +212,14 @@ def test_a_dry_run_changes_nothing(argv: list[str], ring: FakeRing, capsys: Out)
     assert ring.done == []
 
 
-def test_unknown_node_name_gets_a_suggestion(ring: FakeRing, capsys: Out) -> None:
+def test_unknown_node_name_gets_a_suggestion(ring: AdminFakeRing, capsys: Out) -> None:
     text = command_text(capsys, "cluster", "join", "n55", "--dry-run", code=exits.REFUSED)
     assert "did you mean n5?" in text
 
 
 @pytest.mark.parametrize("more", [[], ["n5", "--by", "n5"]])
 def test_replace_requires_exactly_one_new_node(
-    more: list[str], ring: FakeRing, capsys: Out
+    more: list[str], ring: AdminFakeRing, capsys: Out
 ) -> None:
     text = command_text(capsys, "cluster", "replace", "n2", *more, code=exits.USAGE)
     assert "dynamo cluster replace n2 NEWCOMER" in text
@@ -227,14 +229,14 @@ def test_replace_requires_exactly_one_new_node(
 
 
 @pytest.fixture
-def down(ring: FakeRing) -> FakeRing:
+def down(ring: AdminFakeRing) -> AdminFakeRing:
     ring.nodes["n4"].state = "down"
     ring.nodes["n1"].hints = {"n4": 1204}
     return ring
 
 
 def test_remove_shows_its_impact_and_asks_for_the_node_name(
-    down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    down: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
     text = command_text(capsys, "cluster", "remove", "n4", "--force")
@@ -249,7 +251,7 @@ def test_remove_shows_its_impact_and_asks_for_the_node_name(
 
 @pytest.mark.parametrize("typed", ["", "y\n", "n5\n"])
 def test_wrong_confirmation_changes_nothing(
-    typed: str, down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    typed: str, down: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, typed)
     assert "nothing was changed" in command_text(
@@ -258,7 +260,7 @@ def test_wrong_confirmation_changes_nothing(
     assert down.done == []
 
 
-def test_confirmation_without_a_terminal_requires_yes(down: FakeRing, capsys: Out) -> None:
+def test_confirmation_without_a_terminal_requires_yes(down: AdminFakeRing, capsys: Out) -> None:
     assert "Add --yes" in command_text(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
     assert down.done == []
     command_text(capsys, "cluster", "remove", "n4", "--yes")
@@ -266,7 +268,7 @@ def test_confirmation_without_a_terminal_requires_yes(down: FakeRing, capsys: Ou
 
 
 def test_json_mode_never_prompts(
-    down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    down: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     types(monkeypatch, "n4\n")
     result = command_json(capsys, "cluster", "remove", "n4", code=exits.REFUSED)
@@ -274,7 +276,9 @@ def test_json_mode_never_prompts(
     assert command_json(capsys, "cluster", "remove", "n4", "--yes")["staged"]
 
 
-def test_removing_a_live_node_shows_the_refusal_from_the_ring(ring: FakeRing, capsys: Out) -> None:
+def test_removing_a_live_node_shows_the_refusal_from_the_ring(
+    ring: AdminFakeRing, capsys: Out
+) -> None:
     ring.refusal = {"error": "n2 answers: let it leave", "try": "dynamo cluster leave n2"}
     text = command_text(capsys, "cluster", "remove", "n2", code=exits.REFUSED)
     assert "Next: dynamo cluster leave n2" in text
@@ -283,7 +287,7 @@ def test_removing_a_live_node_shows_the_refusal_from_the_ring(ring: FakeRing, ca
 # --- plan ---------------------------------------------------------------------------------------
 
 
-def test_plan_shows_ownership_transfers_and_next_commands(ring: FakeRing, capsys: Out) -> None:
+def test_plan_shows_ownership_transfers_and_next_commands(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN | {"weight": 2}]
     text = command_text(capsys, "cluster", "plan")
     assert "Staged  join n5 with weight 2" in text
@@ -298,7 +302,7 @@ def test_plan_shows_ownership_transfers_and_next_commands(ring: FakeRing, capsys
     assert {"plan", "staged", "moves", "bytes", "seconds", "nodes", "risks"} <= set(result)
 
 
-def test_plan_shows_risks_violations_and_data_loss(ring: FakeRing, capsys: Out) -> None:
+def test_plan_shows_risks_violations_and_data_loss(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     ring.extra = {"risks": ["if n1 fails"], "warnings": ["late"], "violations": ["two in z1"]}
     text = command_text(capsys, "cluster", "plan")
@@ -310,7 +314,7 @@ def test_plan_shows_risks_violations_and_data_loss(ring: FakeRing, capsys: Out) 
     assert "LOSS  all of 3 arcs" in command_text(capsys, "cluster", "plan")
 
 
-def test_plan_and_commit_with_nothing_staged(ring: FakeRing, capsys: Out) -> None:
+def test_plan_and_commit_with_nothing_staged(ring: AdminFakeRing, capsys: Out) -> None:
     assert "nothing to plan: nothing is staged" in command_text(capsys, "cluster", "plan")
     assert command_json(capsys, "cluster", "plan") == {"plan": "", "staged": []}
     text = command_text(capsys, "cluster", "commit", "--yes", code=exits.REFUSED)
@@ -320,7 +324,7 @@ def test_plan_and_commit_with_nothing_staged(ring: FakeRing, capsys: Out) -> Non
 # --- commit and clear ---------------------------------------------------------------------------
 
 
-def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> None:
+def test_commit_with_a_plan_id_does_not_prompt(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = command_text(capsys, "cluster", "commit", ring.plan_id[:6])
     assert ring.done[-1] == ("n1", "commit", {"plan": ring.plan_id})
@@ -328,13 +332,13 @@ def test_commit_with_a_plan_id_does_not_prompt(ring: FakeRing, capsys: Out) -> N
     assert "Next: dynamo tasks c3-9f21 --wait" in text
 
 
-def test_commit_of_a_removal_prints_its_warnings(ring: FakeRing, capsys: Out) -> None:
+def test_commit_of_a_removal_prints_its_warnings(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [{"verb": "remove", "node": "n2", "force": False, "discard": False}]
     ring.extra = {"warnings": ["n2 may hold the only copies"]}
     assert "n2 may hold the only copies" in command_text(capsys, "cluster", "commit", "--yes")
 
 
-def test_commit_with_a_stale_plan_id_is_refused(ring: FakeRing, capsys: Out) -> None:
+def test_commit_with_a_stale_plan_id_is_refused(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     text = command_text(capsys, "cluster", "commit", "0000", code=exits.REFUSED)
     assert "changed since plan 0000" in text
@@ -344,7 +348,7 @@ def test_commit_with_a_stale_plan_id_is_refused(ring: FakeRing, capsys: Out) -> 
 
 
 def test_commit_without_a_plan_id_shows_the_plan_and_prompts(
-    ring: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.staged = [JOIN]
     text = command_text(capsys, "cluster", "commit", code=exits.REFUSED)
@@ -354,7 +358,7 @@ def test_commit_without_a_plan_id_shows_the_plan_and_prompts(
 
 
 def test_commit_that_may_lose_data_prompts_even_with_a_plan_id(
-    down: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    down: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     down.staged = [{"verb": "remove", "node": "n4", "force": True}]
     down.extra = {"loss": "all keys of 3 arcs"}
@@ -368,7 +372,7 @@ def test_commit_that_may_lose_data_prompts_even_with_a_plan_id(
     assert "Committed" in command_text(capsys, "cluster", "commit", down.plan_id)
 
 
-def test_a_dry_run_of_a_commit_shows_the_plan(ring: FakeRing, capsys: Out) -> None:
+def test_a_dry_run_of_a_commit_shows_the_plan(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN]
     assert "PRIMARY now → after" in command_text(capsys, "cluster", "commit", "--dry-run")
     result = command_json(capsys, "cluster", "commit", "--dry-run")
@@ -376,7 +380,7 @@ def test_a_dry_run_of_a_commit_shows_the_plan(ring: FakeRing, capsys: Out) -> No
     assert {verb for _, verb, _ in ring.done} == {"plan"}
 
 
-def test_clear_unstages_all_changes_or_those_of_one_node(ring: FakeRing, capsys: Out) -> None:
+def test_clear_unstages_all_changes_or_those_of_one_node(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged = [JOIN, {"verb": "leave", "node": "n2"}]
     assert "Cleared: leave n2." in command_text(capsys, "cluster", "clear", "n2")
     assert ring.staged == [JOIN]
@@ -394,7 +398,7 @@ def test_cluster_init_is_an_alias_of_config_init(tmp_path: Path, capsys: Out) ->
 
 
 @pytest.fixture
-def moving(ring: FakeRing) -> FakeRing:
+def moving(ring: AdminFakeRing) -> AdminFakeRing:
     """n5 is joining, and has received some of its partitions."""
     ring.staged = [JOIN]
     ring._do_commit({"plan": ring.plan_id})
@@ -404,7 +408,7 @@ def moving(ring: FakeRing) -> FakeRing:
     return ring
 
 
-def test_tasks_lists_all_tasks_or_shows_one(moving: FakeRing, capsys: Out) -> None:
+def test_tasks_lists_all_tasks_or_shows_one(moving: AdminFakeRing, capsys: Out) -> None:
     text = command_text(capsys, "tasks")
     assert re.search(r"c3-9f21 +running .* 10 of \d+ \(\d+ %\) +n5 joins", text)
     assert "Next: dynamo tasks c3-9f21 --wait" in text
@@ -417,19 +421,19 @@ def test_tasks_lists_all_tasks_or_shows_one(moving: FakeRing, capsys: Out) -> No
     assert "there is no task 'c9'" in command_text(capsys, "tasks", "c9", code=exits.USAGE)
 
 
-def test_tasks_wait_returns_when_the_task_is_done(moving: FakeRing, capsys: Out) -> None:
+def test_tasks_wait_returns_when_the_task_is_done(moving: AdminFakeRing, capsys: Out) -> None:
     moving.step = 7
     assert "DONE: n5 joins. " in command_text(capsys, "tasks", "--wait")
     assert "No task is running" in command_text(capsys, "tasks", "--wait")
     assert command_json(capsys, "tasks", "c3", "--wait")["state"] == "done"
 
 
-def test_commit_can_wait_for_its_task(ring: FakeRing, capsys: Out) -> None:
+def test_commit_can_wait_for_its_task(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [JOIN], 50
     assert command_json(capsys, "cluster", "commit", "--yes", "--wait")["state"] == "done"
 
 
-def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) -> None:
+def test_finished_leave_suggests_stopping_the_node(ring: AdminFakeRing, capsys: Out) -> None:
     ring.staged, ring.step = [{"verb": "leave", "node": "n2"}], 50
     text = command_text(capsys, "cluster", "commit", "--yes", "--wait")
     assert "Next: stop n2 with the service manager" in text
@@ -439,7 +443,7 @@ def test_finished_leave_suggests_stopping_the_node(ring: FakeRing, capsys: Out) 
         assert "n3 and n2 hold no data" in _next_command(shell, {"changes": both})
 
 
-def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: Out) -> None:
+def test_tasks_wait_reports_the_blocker_and_times_out(moving: AdminFakeRing, capsys: Out) -> None:
     moving.tasks[0]["waiting"] = ["n5 is down: 12 arcs wait for it"]
     text = command_text(capsys, "tasks", "--wait", "--timeout", "30ms", code=exits.UNKNOWN)
     assert text.count("c3-9f21 is waiting: n5 is down") == 1
@@ -447,7 +451,7 @@ def test_tasks_wait_reports_the_blocker_and_times_out(moving: FakeRing, capsys: 
 
 
 def test_ctrl_c_leaves_the_task_running_and_suggests_next_commands(
-    moving: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    moving: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def interrupted(seconds: float) -> None:
         raise KeyboardInterrupt
@@ -460,7 +464,7 @@ def test_ctrl_c_leaves_the_task_running_and_suggests_next_commands(
 
 
 def test_tasks_wait_survives_a_temporarily_unreachable_ring(
-    moving: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    moving: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = 0
     choose_contact = tasks.choose_contact
@@ -478,7 +482,7 @@ def test_tasks_wait_survives_a_temporarily_unreachable_ring(
     assert calls >= 5
 
 
-def test_abort_and_resume_create_new_tasks(moving: FakeRing, capsys: Out) -> None:
+def test_abort_and_resume_create_new_tasks(moving: AdminFakeRing, capsys: Out) -> None:
     text = command_text(capsys, "tasks", "c3", "--abort")
     assert moving.done[-1][1:] == ("abort", {"task": "c3-9f21"})
     assert "10 will move back" in text
@@ -490,7 +494,9 @@ def test_abort_and_resume_create_new_tasks(moving: FakeRing, capsys: Out) -> Non
     assert "DONE: n5 joins. " in command_text(capsys, "tasks", "c5", "--wait")
 
 
-def test_abort_dry_run_and_abort_with_resume_change_nothing(moving: FakeRing, capsys: Out) -> None:
+def test_abort_dry_run_and_abort_with_resume_change_nothing(
+    moving: AdminFakeRing, capsys: Out
+) -> None:
     assert "Would abort c3-9f21" in command_text(capsys, "tasks", "--abort", "--dry-run")
     assert command_json(capsys, "tasks", "--abort", "--dry-run")["would"] == "abort"
     assert "cannot be used" in command_text(
@@ -499,7 +505,9 @@ def test_abort_dry_run_and_abort_with_resume_change_nothing(moving: FakeRing, ca
     assert moving.done == []
 
 
-def test_abort_dry_run_says_that_a_removal_cannot_be_undone(moving: FakeRing, capsys: Out) -> None:
+def test_abort_dry_run_says_that_a_removal_cannot_be_undone(
+    moving: AdminFakeRing, capsys: Out
+) -> None:
     moving.tasks[0]["changes"] = ["n5 takes over from n2, which is removed"]
     moving.tasks[0]["nodes"] = {"n2": "remove", "n5": "join"}
     text = " ".join(command_text(capsys, "tasks", "--abort", "--dry-run").split())
@@ -507,7 +515,7 @@ def test_abort_dry_run_says_that_a_removal_cannot_be_undone(moving: FakeRing, ca
     assert "previous ownership" not in text
 
 
-def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
+def test_empty_task_list(ring: AdminFakeRing, capsys: Out) -> None:
     assert "No ring changes" in command_text(capsys, "tasks")
     assert command_json(capsys, "tasks") == {"tasks": []}
 
@@ -516,7 +524,7 @@ def test_empty_task_list(ring: FakeRing, capsys: Out) -> None:
 
 
 def test_status_shows_joining_node_remaining_partitions_and_next_command(
-    moving: FakeRing, capsys: Out
+    moving: AdminFakeRing, capsys: Out
 ) -> None:
     text = command_text(capsys, "status")
     assert "ring state: all agree" in text
@@ -531,7 +539,9 @@ def test_status_shows_joining_node_remaining_partitions_and_next_command(
     assert {node["name"]: node["wish"] for node in result["nodes"]}["n5"] == "joining"
 
 
-def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, capsys: Out) -> None:
+def test_status_does_not_suggest_joining_a_node_that_is_down(
+    ring: AdminFakeRing, capsys: Out
+) -> None:
     ring.nodes["n5"].state = "down"
     text = command_text(capsys, "status")
     assert "DOWN" in text
@@ -539,7 +549,7 @@ def test_status_does_not_suggest_joining_a_node_that_is_down(ring: FakeRing, cap
 
 
 def test_status_shows_leaving_nodes_non_members_and_staged_changes(
-    ring: FakeRing, capsys: Out
+    ring: AdminFakeRing, capsys: Out
 ) -> None:
     text = command_text(capsys, "status")
     assert "up, not joined" in text
@@ -553,7 +563,7 @@ def test_status_shows_leaving_nodes_non_members_and_staged_changes(
     assert re.search(r"n2 .* up, leaving −\d+ ", command_text(capsys, "status"))
 
 
-def test_health_waits_for_rebalancing_to_finish(moving: FakeRing, capsys: Out) -> None:
+def test_health_waits_for_rebalancing_to_finish(moving: AdminFakeRing, capsys: Out) -> None:
     text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "CHANGING" in text
     moving.step = 9
@@ -562,7 +572,7 @@ def test_health_waits_for_rebalancing_to_finish(moving: FakeRing, capsys: Out) -
     assert "HEALTHY" in text
 
 
-def test_health_stops_waiting_for_a_removed_node(ring: FakeRing, capsys: Out) -> None:
+def test_health_stops_waiting_for_a_removed_node(ring: AdminFakeRing, capsys: Out) -> None:
     ring.nodes["n4"].state = "down"
     ring.staged = [{"verb": "remove", "node": "n4"}]
     ring._do_commit({"plan": ring.plan_id})
@@ -571,7 +581,7 @@ def test_health_stops_waiting_for_a_removed_node(ring: FakeRing, capsys: Out) ->
     assert "HEALTHY: all 3 nodes are up" in command_text(capsys, "health", "--wait", "5s")
 
 
-def test_ring_state_disagreement_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
+def test_ring_state_disagreement_is_unhealthy(ring: AdminFakeRing, capsys: Out) -> None:
     ring.nodes["n3"].hash = "44aa" * 4
     text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "nodes disagree on the ring state: n1 n2 n4 | n3" in text
@@ -579,13 +589,13 @@ def test_ring_state_disagreement_is_unhealthy(ring: FakeRing, capsys: Out) -> No
     assert "NOT CONVERGED" in command_text(capsys, "gossip")
 
 
-def test_routine_gossip_does_not_affect_health(ring: FakeRing, capsys: Out) -> None:
+def test_routine_gossip_does_not_affect_health(ring: AdminFakeRing, capsys: Out) -> None:
     ring.nodes["n3"].stable_hash, ring.nodes["n3"].hash = ring.nodes["n3"].hash, "44aa" * 4
     assert "HEALTHY" in command_text(capsys, "health")
     assert "NOT CONVERGED" in command_text(capsys, "gossip")
 
 
-def test_member_that_refuses_requests_is_unhealthy(ring: FakeRing, capsys: Out) -> None:
+def test_member_that_refuses_requests_is_unhealthy(ring: AdminFakeRing, capsys: Out) -> None:
     ring.nodes["n2"].closed = "n2 is being drained"
     text = command_text(capsys, "health", code=exits.UNHEALTHY)
     assert "n2 refuses requests: n2 is being drained" in text
@@ -595,7 +605,9 @@ def test_member_that_refuses_requests_is_unhealthy(ring: FakeRing, capsys: Out) 
 # --- transfers, gossip, drain -------------------------------------------------------------------
 
 
-def test_transfers_lists_active_copies_and_explains_waits(moving: FakeRing, capsys: Out) -> None:
+def test_transfers_lists_active_copies_and_explains_waits(
+    moving: AdminFakeRing, capsys: Out
+) -> None:
     copy = {"what": "copy", "arc": 3, "from": ["n1", "n3"], "to": "n5", "phase": 1}
     wait = copy | {"what": "propose", "arc": 1, "phase": 0, "rows": 0, "bytes": 0}
     copy |= {"rows": 1204, "bytes": 96_000, "since_ms": 4200, "why": "", "retry_ms": 0}
@@ -611,7 +623,7 @@ def test_transfers_lists_active_copies_and_explains_waits(moving: FakeRing, caps
     assert len([item for node in result["nodes"] for item in node["transfers"]]) == 2
 
 
-def test_transfers_and_gossip_on_an_idle_ring(ring: FakeRing, capsys: Out) -> None:
+def test_transfers_and_gossip_on_an_idle_ring(ring: AdminFakeRing, capsys: Out) -> None:
     assert "No transfers" in command_text(capsys, "transfers")
     text = command_text(capsys, "gossip")
     assert "CONVERGED: all 4 responding nodes agree on the ring." in text
@@ -619,7 +631,7 @@ def test_transfers_and_gossip_on_an_idle_ring(ring: FakeRing, capsys: Out) -> No
     assert set(command_json(capsys, "gossip")) == {"views", "nodes", "silent"}
 
 
-def test_drain_waits_for_hinted_handoff_to_live_nodes(ring: FakeRing, capsys: Out) -> None:
+def test_drain_waits_for_hinted_handoff_to_live_nodes(ring: AdminFakeRing, capsys: Out) -> None:
     text = command_text(capsys, "node", "drain", "n2")
     assert ring.done == [("n2", "drain", {"node": "n2"})]
     assert "it accepts no requests and has no pending hints" in text
@@ -632,7 +644,7 @@ def test_drain_waits_for_hinted_handoff_to_live_nodes(ring: FakeRing, capsys: Ou
     assert command_json(capsys, "node", "drain", "n2", "--off") == {"node": "n2", "draining": False}
 
 
-def test_down_or_unknown_node_cannot_be_drained(down: FakeRing, capsys: Out) -> None:
+def test_down_or_unknown_node_cannot_be_drained(down: AdminFakeRing, capsys: Out) -> None:
     assert "cannot be drained" in command_text(capsys, "node", "drain", "n4", code=exits.REFUSED)
     assert "no member 'n9'" in command_text(capsys, "node", "drain", "n9", code=exits.REFUSED)
 
@@ -640,7 +652,9 @@ def test_down_or_unknown_node_cannot_be_drained(down: FakeRing, capsys: Out) -> 
 # --- the ring map and SVG -----------------------------------------------------------------------
 
 
-def test_ring_map_has_a_symbol_per_partition_and_marks_moves(moving: FakeRing, capsys: Out) -> None:
+def test_ring_map_has_a_symbol_per_partition_and_marks_moves(
+    moving: AdminFakeRing, capsys: Out
+) -> None:
     text = command_text(capsys, "ring")
     assert "OF TARGET" in text
     lines = text.splitlines()
@@ -661,7 +675,7 @@ def test_plan_gives_no_duration_if_copying_is_not_what_takes_time() -> None:
 
 
 def test_ring_draws_only_a_dead_node_in_red_and_none_in_green(
-    ring: FakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: AdminFakeRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in {"FORCE_COLOR": "1", "COLORTERM": "truecolor", "TERM": "xterm"}.items():
         monkeypatch.setenv(name, value)
@@ -677,7 +691,7 @@ def test_idle_ring_with_zones_is_shown_as_balanced(
     capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     zones = {"n1": "a", "n2": "a", "n3": "b", "n4": "b", "n5": "c"}
-    use(FakeRing(zones), monkeypatch)
+    use(AdminFakeRing(zones), monkeypatch)
     assert command_text(capsys, "ring").count("100 %") >= len(zones)
 
 
@@ -686,7 +700,7 @@ def test_svg_is_well_formed_and_shows_every_node(
     nodes: int, partitions: int, tmp_path: Path, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring = use(
-        FakeRing({f"n{i:02}": f"z{i % 3}" for i in range(nodes)}, (), partitions), monkeypatch
+        AdminFakeRing({f"n{i:02}": f"z{i % 3}" for i in range(nodes)}, (), partitions), monkeypatch
     )
     ring.nodes[f"n{nodes - 1:02}"].state = "down" if nodes > 1 else "up"
     file = tmp_path / "ring.svg"
@@ -701,7 +715,7 @@ def test_svg_is_well_formed_and_shows_every_node(
 
 
 def test_svg_option_works_with_json_but_not_with_key(
-    ring: FakeRing, tmp_path: Path, capsys: Out
+    ring: AdminFakeRing, tmp_path: Path, capsys: Out
 ) -> None:
     file = str(tmp_path / "ring.svg")
     assert command_json(capsys, "ring", "--svg", file)["svg"] == file

@@ -29,7 +29,7 @@ from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
 from dynamo.server.monitoring.metrics import NAMED_MAX, _links
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 from tests.support.manual_ring import ManualRing
 
 pytestmark = pytest.mark.thorough
@@ -362,7 +362,7 @@ def test_older_nodes_without_link_statistics_produce_no_finding() -> None:
 # --- command output -------------------------------------------------------------------------------
 
 
-class Measured(FakeRing):
+class LinksFakeRing(AdminFakeRing):
     """A ring that reports link statistics; `odd` overrides those of single links."""
 
     def __init__(self, names: list[str]) -> None:
@@ -375,13 +375,13 @@ class Measured(FakeRing):
         return super()._status(name) | {"links": stats, "late_ms": 1}
 
 
-Show = Callable[..., tuple[Measured, Callable[..., str]]]
+Show = Callable[..., tuple[LinksFakeRing, Callable[..., str]]]
 
 
 @pytest.fixture
 def show(monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Show:
-    def create(*names: str) -> tuple[Measured, Callable[..., str]]:
-        ring = Measured([*names])
+    def create(*names: str) -> tuple[LinksFakeRing, Callable[..., str]]:
+        ring = LinksFakeRing([*names])
         monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
         monkeypatch.delenv("DYNAMO_URL", raising=False)
         monkeypatch.setenv("COLUMNS", "80")

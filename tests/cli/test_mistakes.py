@@ -16,7 +16,7 @@ import pytest
 
 from dynamo.admin import suggest
 from dynamo.cli.group import cli
-from tests.support.operator_ring import OperatorRing, Outcome, ring, run, succeed  # noqa: F401
+from tests.support.operator_ring import OperatorProcessRing, Outcome, ring, run, succeed  # noqa: F401
 
 
 class Use(NamedTuple):
@@ -139,7 +139,7 @@ def mistakes(arguments: str) -> Iterator[tuple[str, list[str]]]:
     yield "n3 is down", [plain(arguments, "n2")]
 
 
-def set_up(nodes: OperatorRing, steps: tuple[str, ...]) -> None:
+def set_up(nodes: OperatorProcessRing, steps: tuple[str, ...]) -> None:
     nodes.create(shares_key="shared" in steps)
     for step in steps:
         if step == "spare":
@@ -152,7 +152,7 @@ def set_up(nodes: OperatorRing, steps: tuple[str, ...]) -> None:
             succeed(step)
 
 
-def take_way_back(nodes: OperatorRing, outcome: Outcome) -> None:
+def take_way_back(nodes: OperatorProcessRing, outcome: Outcome) -> None:
     """Follow the instructions of a command that was not refused."""
     for line in re.findall(r"^Warning: .* run:? (dynamo .*)", outcome.err, re.MULTILINE):
         succeed(re.sub(r" (n\d\.key)", r" ring/\1", line))

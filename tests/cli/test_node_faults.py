@@ -13,8 +13,8 @@ from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
-from tests.support.fakering import FakeRing
-from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
+from tests.support.fakering import AdminFakeRing
+from tests.support.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
 
 pytestmark = pytest.mark.thorough
 
@@ -22,8 +22,8 @@ Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture
-def ring(monkeypatch: pytest.MonkeyPatch) -> FaultyRing:
-    ring = FaultyRing()
+def ring(monkeypatch: pytest.MonkeyPatch) -> FaultyFakeRing:
+    ring = FaultyFakeRing()
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")
@@ -50,14 +50,14 @@ def run_json(capsys: Out, *argv: str, code: int = exits.OK) -> dict[str, Any]:
 # --- versions -------------------------------------------------------------------------------------
 
 
-def test_status_reports_a_uniform_version_only_in_json(ring: FaultyRing, capsys: Out) -> None:
+def test_status_reports_a_uniform_version_only_in_json(ring: FaultyFakeRing, capsys: Out) -> None:
     assert "ersion" not in run_text(capsys, "status")
     assert {node["version"] for node in run_json(capsys, "status")["nodes"]} == {VERSION}
     assert f"all 3 responding nodes run {VERSION}" in run_text(capsys, "version")
     assert run_text(capsys, "doctor").endswith("No problems found.")
 
 
-def test_mixed_versions_are_listed_per_node(ring: FaultyRing, capsys: Out) -> None:
+def test_mixed_versions_are_listed_per_node(ring: FaultyFakeRing, capsys: Out) -> None:
     ring.extra_status["n2"] = {}  # the first release does not report its version
     ring.nodes["n3"].state = "down"
     who = f"n2 runs 0.1.0; n1 runs {VERSION}"
@@ -71,13 +71,13 @@ def test_mixed_versions_are_listed_per_node(ring: FaultyRing, capsys: Out) -> No
 
 
 def test_mixed_version_ring_is_healthy_so_upgrades_can_proceed(
-    ring: FaultyRing, capsys: Out
+    ring: FaultyFakeRing, capsys: Out
 ) -> None:
     ring.extra_status["n2"] = {}
     assert run_json(capsys, "health")["healthy"] is True
 
 
-def test_builds_of_the_same_version_are_distinguished(ring: FaultyRing, capsys: Out) -> None:
+def test_builds_of_the_same_version_are_distinguished(ring: FaultyFakeRing, capsys: Out) -> None:
     ring.extra_status["n2"] = {"version": VERSION, "build": "bb"}
     who = f"n1 and n3 run {VERSION} (build aa); n2 runs {VERSION} (build bb)"
     assert who in run_text(capsys, "status")
@@ -91,7 +91,7 @@ def test_a_version_needs_no_ring(monkeypatch: pytest.MonkeyPatch, capsys: Out) -
 
 
 def test_version_is_printed_when_the_ring_denies_access(
-    ring: FaultyRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    ring: FaultyFakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     def denied(*_: Any) -> Any:
         raise Denied("this ring has keys")
@@ -117,7 +117,7 @@ def test_version_is_printed_when_the_ring_denies_access(
     ],
 )  # fmt: skip
 def test_duplicate_node_is_reported_with_both_addresses(
-    alone: int | None, fix: str, ring: FaultyRing, capsys: Out
+    alone: int | None, fix: str, ring: FaultyFakeRing, capsys: Out
 ) -> None:
     run_twice(ring, alone)
     what = "n3 is running twice: the ring uses the process at 127.0.0.1:7003, "
@@ -134,7 +134,7 @@ def test_duplicate_node_is_reported_with_both_addresses(
 
 @pytest.mark.parametrize("twin_is_member", [False, True])
 def test_status_of_a_duplicate_starts_with_a_warning(
-    twin_is_member: bool, ring: FaultyRing, capsys: Out
+    twin_is_member: bool, ring: FaultyFakeRing, capsys: Out
 ) -> None:
     run_twice(ring, 20)
     ring.extra_status["n1"].pop("duplicates")  # no other node has noticed
@@ -154,7 +154,7 @@ def test_status_of_a_duplicate_starts_with_a_warning(
 
 
 def test_node_started_with_empty_data_directory_is_reported_until_restored(
-    ring: FaultyRing, capsys: Out
+    ring: FaultyFakeRing, capsys: Out
 ) -> None:
     ring.extra_status["n2"] |= {"began_empty": True}
     sentence = (
@@ -177,16 +177,16 @@ def test_node_started_with_empty_data_directory_is_reported_until_restored(
 
 
 def test_node_names_sort_naturally(
-    monkeypatch: pytest.MonkeyPatch, ring: FaultyRing, capsys: Out
+    monkeypatch: pytest.MonkeyPatch, ring: FaultyFakeRing, capsys: Out
 ) -> None:
-    many = FakeRing({f"n{number}": "" for number in range(1, 12)})
+    many = AdminFakeRing({f"n{number}": "" for number in range(1, 12)})
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: many)
     names = [node["name"] for node in run_json(capsys, "status")["nodes"]]
     assert names == [f"n{number}" for number in range(1, 12)]
 
 
 def test_hints_output_starts_with_totals(
-    ring: FaultyRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
+    ring: FaultyFakeRing, monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
     for hint_targets, total in (
         (("n3", "n3"), "14 hints pending (4.0 KiB) for n3."),

@@ -10,7 +10,7 @@ from rich.text import Text
 from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 
 pytestmark = pytest.mark.thorough
 
@@ -21,7 +21,7 @@ NAMES = [*(f"n{number}" for number in range(1, 11)), *LONG]
 DAY_MS = 86_400_000
 
 
-class Large(FakeRing):
+class DegradedFakeRing(AdminFakeRing):
     """A ring with many keys, two nodes down, and hints pending for them."""
 
     def __init__(self) -> None:
@@ -59,8 +59,8 @@ class Large(FakeRing):
 
 
 @pytest.fixture(autouse=True)
-def ring(monkeypatch: pytest.MonkeyPatch) -> Large:
-    ring = Large()
+def ring(monkeypatch: pytest.MonkeyPatch) -> DegradedFakeRing:
+    ring = DegradedFakeRing()
     monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: ring)
     monkeypatch.setenv("DYNAMO_URL", "dynamo://127.0.0.1:7001")
     monkeypatch.setenv("COLUMNS", "80")

@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.cli.change import planview
 from tests.support.ring_changes import commit, done
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -15,7 +15,7 @@ def mentions_nx(ring):
 
 
 def test_only_the_plan_that_adds_the_second_site_mentions_nx():
-    ring = SiteRing(1, n=1)
+    ring = SiteManualRing(1, n=1)
     ring.stage_site("us", nodes=1, replicas=1)
     assert mentions_nx(ring)
     commit(ring, "n1")

@@ -12,7 +12,7 @@ import dynamo
 from dynamo.client.calls import batch, writing
 from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 
@@ -122,7 +122,7 @@ def test_a_thread_that_waits_for_a_killed_call_continues(run):
         assert until(lambda: kv._driver.engine.operations.queues._waiting, 30)
         raise Killed
 
-    with FakeRing() as fake, dynamo.connect(fake.url, timeout=LONG_S) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, timeout=LONG_S) as kv:
         waiting = threading.Thread(target=kv.modify, args=("k", lambda n: n + 1, 0))
         with pytest.raises(Killed):
             RUNS[run](kv, change)
@@ -148,5 +148,5 @@ def test_a_task_that_waits_for_a_cancelled_call_continues(run, is_answered):
             assert await asyncio.wait_for(second, 30) == 1
             assert_idle(kv)
 
-    with FakeRing() as fake:
+    with SocketFakeRing() as fake:
         asyncio.run(main())

@@ -28,22 +28,22 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
 from dynamo.net.key_files import write_secret
-from tests.support.client_fakes import FakeRing, failed, ring_is, silent
+from tests.support.client_fakes import SocketFakeRing, failed, ring_is, silent
 from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 
 
 @pytest.fixture
-def ring() -> Iterator[FakeRing]:
-    with FakeRing() as fake:
+def ring() -> Iterator[SocketFakeRing]:
+    with SocketFakeRing() as fake:
         yield fake
 
 
 # --- the same operations with both drivers ----------------------------------------------------
 
 
-def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
+def test_basic_operations_with_the_blocking_client(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, wait=5, timeout=10) as kv:
         assert kv.get("a") is None
         assert kv.get("a", default=[]) == []
@@ -67,7 +67,7 @@ def test_basic_operations_with_the_blocking_client(ring: FakeRing) -> None:
         assert kv.ping() < 5
 
 
-def test_basic_operations_with_the_asyncio_client(ring: FakeRing) -> None:
+def test_basic_operations_with_the_asyncio_client(ring: SocketFakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, wait=5, timeout=10) as kv:
             assert await kv.get("a") is None
@@ -114,7 +114,7 @@ def test_both_clients_have_the_same_calls_with_the_same_arguments() -> None:
         assert one.__doc__ == other.__doc__
 
 
-def test_buckets_of_one_client_have_separate_keys(ring: FakeRing) -> None:
+def test_buckets_of_one_client_have_separate_keys(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         carts = kv.bucket("carts", type=list[str], merge=dynamo.merge.union)
         carts["a"] = ["tea"]
@@ -126,7 +126,7 @@ def test_buckets_of_one_client_have_separate_keys(ring: FakeRing) -> None:
         assert raw["a"] == b"\x00"
 
 
-def test_len_iteration_and_clear_are_rejected_with_advice(ring: FakeRing) -> None:
+def test_len_iteration_and_clear_are_rejected_with_advice(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         for scan in (lambda: len(kv), lambda: list(kv), lambda: kv.clear()):
             with pytest.raises(TypeError, match=r"whole ring|use delete_all"):
@@ -146,7 +146,7 @@ def test_conflict_can_be_resolved_with_either_driver() -> None:
                 await kv.get("k")
             await caught.value.resolve(3)
 
-    with FakeRing(answer=two_values) as fake:
+    with SocketFakeRing(answer=two_values) as fake:
         with dynamo.connect(fake.url, timeout=10) as kv:
             with pytest.raises(dynamo.ConflictError) as caught:
                 kv.get("k")
@@ -181,7 +181,7 @@ async def connected(kv: dynamo.AsyncClient) -> None:
 
 
 @pytest.mark.usefixtures("no_hedging")
-def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> None:
+def test_requests_of_one_event_loop_iteration_share_a_frame(ring: SocketFakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await connected(kv)
@@ -198,7 +198,7 @@ def test_requests_of_one_event_loop_iteration_share_a_frame(ring: FakeRing) -> N
 
 
 @pytest.mark.usefixtures("no_hedging")
-def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
+def test_concurrent_reads_are_flushed_in_groups_of_32(ring: SocketFakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await connected(kv)
@@ -210,7 +210,9 @@ def test_concurrent_reads_are_flushed_in_groups_of_32(ring: FakeRing) -> None:
     asyncio.run(story())
 
 
-def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(ring: FakeRing) -> None:
+def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(
+    ring: SocketFakeRing,
+) -> None:
     async def main() -> None:
         async with dynamo.connect_async(ring.url, timeout=10) as kv:
             await kv.ping()
@@ -223,7 +225,7 @@ def test_a_task_sends_its_next_call_in_the_loop_iteration_that_resumes_it(ring: 
     asyncio.run(main())
 
 
-def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> None:
+def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv.put_many({f"first{i}": i for i in range(100)})  # this one has a smaller window
         ring.frames.clear()
@@ -234,7 +236,7 @@ def test_a_batch_of_the_blocking_client_travels_in_one_frame(ring: FakeRing) -> 
 # --- failures ---------------------------------------------------------------------------------
 
 
-def test_killed_node_causes_failover_without_waiting_for_the_timeout(ring: FakeRing) -> None:
+def test_killed_node_causes_failover_without_waiting_for_the_timeout(ring: SocketFakeRing) -> None:
     def answer(name: str, message: Message) -> Any:
         if isinstance(message, m.Ring):  # with this limit, an attempt times out after 40 s
             return ring_is(message.req, ring.members, limits=(1024, 4 << 20, 120_000))
@@ -265,7 +267,7 @@ def test_both_drivers_enforce_deadlines() -> None:
             assert caught.value.maybe_applied  # type: ignore[attr-defined]
             return time.monotonic() - began
 
-    with FakeRing(answer=silent) as fake:
+    with SocketFakeRing(answer=silent) as fake:
         with dynamo.connect(fake.url, timeout=10) as kv:
             kv.ping()
             began = time.monotonic()
@@ -276,7 +278,7 @@ def test_both_drivers_enforce_deadlines() -> None:
 
 
 def test_deadline_block_spans_calls_and_cannot_be_extended() -> None:
-    with FakeRing(answer=silent) as fake, dynamo.connect(fake.url, timeout=30) as kv:
+    with SocketFakeRing(answer=silent) as fake, dynamo.connect(fake.url, timeout=30) as kv:
         kv.ping()
         began = time.monotonic()
         with dynamo.deadline(0.1), dynamo.deadline(60):
@@ -323,7 +325,7 @@ def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
             return NotImplemented
         return failed(message.req, m.UNAVAILABLE, "w=2 needs 2 nodes", required=2, received=1)
 
-    with FakeRing(answer=refuse) as fake, dynamo.connect(fake.url, timeout=10) as kv:
+    with SocketFakeRing(answer=refuse) as fake, dynamo.connect(fake.url, timeout=10) as kv:
         with pytest.raises(dynamo.QuorumUnavailable) as caught:
             kv.put("k", 1)
         assert (caught.value.required, caught.value.alive) == (2, 1)
@@ -332,7 +334,7 @@ def test_quorum_unavailable_reports_required_and_alive_counts() -> None:
             kv.get("k")
 
 
-def test_via_talks_to_one_node_only(ring: FakeRing) -> None:
+def test_via_talks_to_one_node_only(ring: SocketFakeRing) -> None:
     _, host, port = ring.members[2]
     for via in ("n3", f"{host}:{port}"):
         with dynamo.connect(ring.url, via=via, timeout=10) as kv:
@@ -344,7 +346,7 @@ def test_via_talks_to_one_node_only(ring: FakeRing) -> None:
 # --- threads ----------------------------------------------------------------------------------
 
 
-def test_eight_threads_share_one_client(ring: FakeRing) -> None:
+def test_eight_threads_share_one_client(ring: SocketFakeRing) -> None:
     errors: list[BaseException] = []
 
     def work(kv: dynamo.Client, me: int) -> None:
@@ -375,7 +377,7 @@ def test_follower_thread_takes_over_polling_when_the_leader_returns() -> None:
             return None
         return NotImplemented
 
-    with FakeRing(answer=slow_for_some) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing(answer=slow_for_some) as fake, dynamo.connect(fake.url, timeout=20) as kv:
         kv["slow"] = 1
         outcome: list[Any] = []
 
@@ -413,7 +415,10 @@ def test_the_leader_sends_the_requests_of_a_crowd(monkeypatch: pytest.MonkeyPatc
     def answer(name: str, message: Message) -> Any:
         return None if getattr(message, "key", b"").endswith(b"unanswered") else NotImplemented
 
-    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, wait=30, timeout=120) as kv:
+    with (
+        SocketFakeRing(answer=answer) as fake,
+        dynamo.connect(fake.url, wait=30, timeout=120) as kv,
+    ):
         leader = threading.Thread(target=lead)
         leader.start()
         assert until(lambda: kv._driver._leader is not None, 30)
@@ -432,7 +437,7 @@ def _ignore_timeout(kv: dynamo.Client) -> None:
 
 
 def test_ctrl_c_in_the_leading_thread_leaves_the_client_usable() -> None:
-    with FakeRing(answer=silent) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing(answer=silent) as fake, dynamo.connect(fake.url, timeout=20) as kv:
         kv.ping()
         begun = threading.Event()
 
@@ -455,7 +460,7 @@ def test_ctrl_c_in_the_leading_thread_leaves_the_client_usable() -> None:
 
 
 def test_closing_ends_calls_of_other_threads() -> None:
-    with FakeRing(answer=silent) as fake:
+    with SocketFakeRing(answer=silent) as fake:
         kv = dynamo.connect(fake.url, timeout=20)
         kv.ping()
         caught: list[BaseException] = []
@@ -481,7 +486,7 @@ def test_closing_ends_calls_of_other_threads() -> None:
             kv.get("k")
 
 
-def test_unclosed_client_warns_with_its_creation_site(ring: FakeRing) -> None:
+def test_unclosed_client_warns_with_its_creation_site(ring: SocketFakeRing) -> None:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         kv = dynamo.connect(ring.url, timeout=10)
@@ -522,11 +527,11 @@ def test_cancelled_call_is_no_longer_in_flight() -> None:
             await asyncio.gather(one, many, return_exceptions=True)
             assert kv._driver.engine.in_flight == 0
 
-    with FakeRing(answer=silent) as fake:
+    with SocketFakeRing(answer=silent) as fake:
         asyncio.run(story(fake.url))
 
 
-def test_an_asyncio_client_belongs_to_one_open_loop(ring: FakeRing) -> None:
+def test_an_asyncio_client_belongs_to_one_open_loop(ring: SocketFakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=10)
 
     async def use() -> None:
@@ -554,11 +559,11 @@ def test_closing_ends_calls_of_other_tasks() -> None:
         with pytest.raises(dynamo.ClientClosed):
             await job
 
-    with FakeRing(answer=silent) as fake:
+    with SocketFakeRing(answer=silent) as fake:
         asyncio.run(story(fake.url))
 
 
-def test_calls_beyond_max_in_flight_are_shed_but_batches_wait(ring: FakeRing) -> None:
+def test_calls_beyond_max_in_flight_are_shed_but_batches_wait(ring: SocketFakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, max_in_flight=10, timeout=10) as kv:
             await kv.ping()
@@ -570,7 +575,7 @@ def test_calls_beyond_max_in_flight_are_shed_but_batches_wait(ring: FakeRing) ->
     asyncio.run(story())
 
 
-def test_large_values_across_many_frames_arrive_intact(ring: FakeRing) -> None:
+def test_large_values_across_many_frames_arrive_intact(ring: SocketFakeRing) -> None:
     async def story() -> None:
         async with dynamo.connect_async(ring.url, timeout=20) as kv:
             big = {f"k{i}": os.urandom(300_000) for i in range(20)}
@@ -610,7 +615,7 @@ class Changing:
 
     def __init__(self) -> None:
         self.moved = False
-        self.fake = FakeRing(nodes=4, answer=self.answer)
+        self.fake = SocketFakeRing(nodes=4, answer=self.answer)
 
     def answer(self, name: str, message: Message) -> Any:
         members = self.fake.members[1:] if self.moved else self.fake.members[:3]
@@ -689,7 +694,7 @@ def test_threads_share_a_client_during_membership_changes() -> None:
 def test_asyncio_client_follows_membership_changes() -> None:
     changing = Changing()
 
-    async def story(fake: FakeRing) -> None:
+    async def story(fake: SocketFakeRing) -> None:
         async with dynamo.connect_async(fake.url_of("n1"), timeout=10) as kv:
             pool = kv._driver._sockets
             await kv.put("k", 1)

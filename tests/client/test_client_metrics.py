@@ -12,7 +12,7 @@ import dynamo
 from dynamo.client.protocol.metrics import LATENCIES_MAX, RESPONSE_BITS, ClientMetrics
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 
@@ -73,7 +73,7 @@ def test_thinning_latency_samples_bounds_memory_and_keeps_totals() -> None:
 @pytest.mark.net
 def test_ring_and_node_reachability_are_logged(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "dynamo")
-    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = 1
     assert "the ring fake, version 1: n1, n2, n3" in caplog.messages
     assert any(text.endswith("can be reached") for text in caplog.messages)

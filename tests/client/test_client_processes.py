@@ -28,14 +28,14 @@ from dynamo.client.api import pickling
 from dynamo.client.causality.context import Context
 from dynamo.core.base import messages as m
 from dynamo.net.key_files import write_secret
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 
 @pytest.fixture
-def ring() -> Iterator[FakeRing]:
-    with FakeRing() as fake:
+def ring() -> Iterator[SocketFakeRing]:
+    with SocketFakeRing() as fake:
         yield fake
 
 
@@ -286,11 +286,11 @@ def in_a_fork(call: Callable[[], Any]) -> Any:
     return pickle.loads(answer)
 
 
-def put_ids(fake: FakeRing) -> list[bytes]:
+def put_ids(fake: SocketFakeRing) -> list[bytes]:
     return [each.put_id for _, asked in fake.frames for each in asked if isinstance(each, m.Put)]
 
 
-def test_client_works_in_both_child_and_parent_after_fork(ring: FakeRing) -> None:
+def test_client_works_in_both_child_and_parent_after_fork(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = 1
 
@@ -331,7 +331,7 @@ other._driver.close()
 """
 
 
-def test_fork_that_bypasses_python_hooks_is_detected(ring: FakeRing) -> None:
+def test_fork_that_bypasses_python_hooks_is_detected(ring: SocketFakeRing) -> None:
     """uWSGI forks this way. The process has one thread, as such a fork resets none of Python's
     locks.
     """
@@ -340,13 +340,13 @@ def test_fork_that_bypasses_python_hooks_is_detected(ring: FakeRing) -> None:
     assert (done.stdout, done.stderr) == ("1 3 1\n1\n", "")
 
 
-def test_a_client_that_was_closed_before_the_fork_stays_closed(ring: FakeRing) -> None:
+def test_a_client_that_was_closed_before_the_fork_stays_closed(ring: SocketFakeRing) -> None:
     kv = dynamo.connect(ring.url)
     kv.close()
     assert type(in_a_fork(lambda: kv.get("a"))) is dynamo.ClientClosed
 
 
-def test_client_works_across_nested_forks(ring: FakeRing) -> None:
+def test_client_works_across_nested_forks(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = [0]
 
@@ -361,7 +361,7 @@ def test_client_works_across_nested_forks(ring: FakeRing) -> None:
         assert len({each[:3] for each in ids}) == 3
 
 
-def test_fork_while_other_threads_are_making_calls(ring: FakeRing) -> None:
+def test_fork_while_other_threads_are_making_calls(ring: SocketFakeRing) -> None:
     stop = threading.Event()
     failures: list[BaseException] = []
 
@@ -404,7 +404,7 @@ def test_fork_while_other_threads_are_making_calls(ring: FakeRing) -> None:
         assert failures == []
 
 
-def test_locks_held_by_other_threads_are_reset_after_fork(ring: FakeRing) -> None:
+def test_locks_held_by_other_threads_are_reset_after_fork(ring: SocketFakeRing) -> None:
     session = dynamo.Session()
     with dynamo.connect(ring.url, timeout=10) as kv:
         kv.with_session(session)
@@ -434,7 +434,7 @@ def test_locks_held_by_other_threads_are_reset_after_fork(ring: FakeRing) -> Non
             holder.join(5)
 
 
-def test_asyncio_client_works_after_fork_only_in_a_new_event_loop(ring: FakeRing) -> None:
+def test_asyncio_client_works_after_fork_only_in_a_new_event_loop(ring: SocketFakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=10)
 
     async def count() -> Any:
@@ -453,7 +453,7 @@ def test_asyncio_client_works_after_fork_only_in_a_new_event_loop(ring: FakeRing
     asyncio.run(story())
 
 
-def test_asyncio_client_used_before_fork_works_in_both_processes(ring: FakeRing) -> None:
+def test_asyncio_client_used_before_fork_works_in_both_processes(ring: SocketFakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=10)
     loop = asyncio.new_event_loop()
     loop.run_until_complete(kv.put("a", 1))
@@ -463,7 +463,7 @@ def test_asyncio_client_used_before_fork_works_in_both_processes(ring: FakeRing)
     loop.close()
 
 
-def test_asyncio_client_survives_fork_with_an_unsent_request(ring: FakeRing) -> None:
+def test_asyncio_client_survives_fork_with_an_unsent_request(ring: SocketFakeRing) -> None:
     kv = dynamo.connect_async(ring.url, timeout=5)
 
     async def story() -> None:
@@ -485,7 +485,7 @@ def from_global(key: str) -> Any:
     return KV[key]
 
 
-def test_multiprocessing_with_fork_uses_the_client_of_the_parent(ring: FakeRing) -> None:
+def test_multiprocessing_with_fork_uses_the_client_of_the_parent(ring: SocketFakeRing) -> None:
     global KV
     with dynamo.connect(ring.url, timeout=10) as KV, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -511,7 +511,7 @@ def count(kv: dynamo.AsyncClient) -> Any:
     return asyncio.run(kv.modify("n", lambda value: value + 1, default=0))
 
 
-def an_async_client(ring: FakeRing) -> dynamo.AsyncClient:
+def an_async_client(ring: SocketFakeRing) -> dynamo.AsyncClient:
     """Return a closed client, which can still be pickled."""
     kv = dynamo.connect_async(ring.url, timeout=10)
     kv._driver.close()
@@ -520,7 +520,7 @@ def an_async_client(ring: FakeRing) -> dynamo.AsyncClient:
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_a_client_as_an_argument_opens_one_connection_in_each_worker(
-    ring: FakeRing, method: str
+    ring: SocketFakeRing, method: str
 ) -> None:
     with warnings.catch_warnings(), dynamo.connect(ring.url, timeout=10) as kv:
         warnings.simplefilter("ignore", DeprecationWarning)
@@ -534,7 +534,7 @@ def test_a_client_as_an_argument_opens_one_connection_in_each_worker(
         assert kv["a"] == 1
 
 
-def test_unpickled_clients_share_connections_but_close_independently(ring: FakeRing) -> None:
+def test_unpickled_clients_share_connections_but_close_independently(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         one, other = there_and_back([kv, kv.bucket("default")])
         again = there_and_back(one)
@@ -551,7 +551,7 @@ def test_unpickled_clients_share_connections_but_close_independently(ring: FakeR
         assert there_and_back(kv).metrics()["requests"]["get"]["ok"] == 0
 
 
-def test_pickled_view_keeps_its_options_type_merge_function_and_codec(ring: FakeRing) -> None:
+def test_pickled_view_keeps_its_options_type_merge_function_and_codec(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=7.5, merge=dynamo.merge.newest, codec="json") as kv:
         view = kv.bucket("carts", type=dict[str, int], merge=dynamo.merge.union).with_options(r=1)
         again = there_and_back(view)
@@ -582,7 +582,7 @@ class Own:
         return data.decode()
 
 
-def test_composed_merge_functions_can_be_pickled(ring: FakeRing) -> None:
+def test_composed_merge_functions_can_be_pickled(ring: SocketFakeRing) -> None:
     by_field = dynamo.merge.by_field({"tags": dynamo.merge.union}, dynamo.merge.greatest(len))
     with dynamo.connect(ring.url, merge=by_field) as kv:
         merge = there_and_back(kv)._calls.merge
@@ -590,7 +590,7 @@ def test_composed_merge_functions_can_be_pickled(ring: FakeRing) -> None:
     assert merge(siblings) == by_field(siblings) == {"tags": [2, 1], "name": "Adele"}
 
 
-def test_unpickled_client_works_after_fork(ring: FakeRing) -> None:
+def test_unpickled_client_works_after_fork(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url, timeout=10) as kv:
         there = there_and_back(kv)
         there["a"] = 1
@@ -612,7 +612,7 @@ def test_pickled_views_keep_their_session_and_crdt_handles_work() -> None:
         assert (kv.counter("hits").value, kv.map("user").value) == (1, {"visits": 2})
 
 
-def test_copied_client_shares_the_original_connections(ring: FakeRing) -> None:
+def test_copied_client_shares_the_original_connections(ring: SocketFakeRing) -> None:
     with dynamo.connect(ring.url) as kv:
         for view in (kv, kv.bucket("other"), an_async_client(ring)):
             for twin in (copy.copy(view), copy.deepcopy({"kv": view})["kv"]):
@@ -622,7 +622,7 @@ def test_copied_client_shares_the_original_connections(ring: FakeRing) -> None:
 
 
 def test_access_key_is_pickled_as_a_path_without_the_secret(
-    ring: FakeRing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ring: SocketFakeRing, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = "s" * 40
     key = {"name": "app", "public": "p" * 40, "secret": secret, "server": "r" * 40}
@@ -638,14 +638,14 @@ def test_access_key_is_pickled_as_a_path_without_the_secret(
             again.get("a")
 
 
-def test_pickling_a_fake_client_or_scan_raises_a_helpful_error(ring: FakeRing) -> None:
+def test_pickling_a_fake_client_or_scan_raises_a_helpful_error(ring: SocketFakeRing) -> None:
     with pytest.raises(TypeError, match="FakeClient cannot be pickled"):
         pickle.dumps(dynamo.testing.FakeClient())
     with dynamo.connect(ring.url) as kv, pytest.raises(TypeError, match=r"after=.*cursor"):
         pickle.dumps(kv.scan())
 
 
-def test_cache_of_unpickled_clients_is_bounded(ring: FakeRing) -> None:
+def test_cache_of_unpickled_clients_is_bounded(ring: SocketFakeRing) -> None:
     before = {*pickling._shared_drivers._all}
     held = None
     for number in range(pickling.KEPT_MAX + 3):
@@ -658,7 +658,7 @@ def test_cache_of_unpickled_clients_is_bounded(ring: FakeRing) -> None:
     del held
 
 
-def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: FakeRing) -> None:
+def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: SocketFakeRing) -> None:
     async def story(kv: dynamo.AsyncClient) -> Any:
         await asyncio.gather(*(there_and_back(kv).put(f"k{i}", i) for i in range(50)))
         async with there_and_back(kv) as one:
@@ -678,7 +678,7 @@ def test_unpickled_asyncio_clients_share_connections_per_event_loop(ring: FakeRi
         assert list(pool.map(count, [kv] * 5)) == [1, 2, 3, 4, 5]
 
 
-def test_process_with_unpickled_clients_exits_without_warnings(ring: FakeRing) -> None:
+def test_process_with_unpickled_clients_exits_without_warnings(ring: SocketFakeRing) -> None:
     """With all warnings enabled, and without closing the unpickled clients."""
     program = (
         "import asyncio, pickle, sys\n"

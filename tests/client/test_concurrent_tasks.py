@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import dynamo
-from tests.support.client_fakes import HOLD, FakeRing, silent
+from tests.support.client_fakes import HOLD, SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 
@@ -27,7 +27,7 @@ def test_a_call_is_in_flight_and_can_end_before_it_is_sent(ending):
             await asyncio.sleep(0)
             assert kv.metrics()["in_flight"] == 0
 
-    with FakeRing(answer=silent) as ring:
+    with SocketFakeRing(answer=silent) as ring:
         asyncio.run(story(ring))
         assert ring.frames == []
 
@@ -52,5 +52,5 @@ def test_an_idle_client_discards_the_responses_to_cancelled_calls():
             while kv.metrics()["late"] < 5:
                 await asyncio.sleep(0.001)
 
-    with FakeRing(1, hold_slow_keys) as ring:
+    with SocketFakeRing(1, hold_slow_keys) as ring:
         asyncio.run(asyncio.wait_for(story(ring), 10))

@@ -12,7 +12,7 @@ import pytest
 
 import dynamo
 from dynamo.client import errors
-from tests.support.client_fakes import FakeRing, silent
+from tests.support.client_fakes import SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 
@@ -38,7 +38,7 @@ def test_an_error_can_be_rebuilt_from_its_class_and_args(kind, maybe_applied):
 
 @pytest.mark.parametrize("connected", [False, True])
 def test_a_value_larger_than_the_send_queue_is_too_large(connected):
-    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
         if connected:
             kv.ping()
         results = kv.put_many({"a": 1, "huge": bytes(70_000_000), "b": 2})
@@ -46,7 +46,7 @@ def test_a_value_larger_than_the_send_queue_is_too_large(connected):
 
 
 def test_a_slow_modify_function_is_not_blamed_on_the_nodes():
-    with FakeRing() as ring, dynamo.connect(ring.url, wait=10) as kv:
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, wait=10) as kv:
         with pytest.raises(dynamo.DeadlineExceeded, match="modify") as caught:
             kv.modify("k", lambda _: time.sleep(0.6), default=0, timeout=0.5)
         assert not caught.value.maybe_applied
@@ -66,7 +66,7 @@ def test_a_blocked_event_loop_is_not_blamed_on_the_nodes(turns, connected):
             with pytest.raises(dynamo.DeadlineExceeded, match="blocked event loop"):
                 await call
 
-    with FakeRing(answer=silent) as ring:
+    with SocketFakeRing(answer=silent) as ring:
         asyncio.run(story(ring.url))
 
 

@@ -30,7 +30,7 @@ from dynamo.client.drivers import sockets
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
-from tests.support.client_fakes import HOLD, FakeRing
+from tests.support.client_fakes import HOLD, SocketFakeRing
 from tests.support.ports import free_ports
 
 pytestmark = [
@@ -156,7 +156,7 @@ def test_ordinary_calls_cause_no_exception_in_pyzmq(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(sockets, "_send", record(sockets._send))
     monkeypatch.setattr(sockets, "_receive", record(sockets._receive))
-    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         for number in range(100):
             kv.put_many({f"{number}:{item}": item for item in range(5)})
             usable(kv)
@@ -182,7 +182,7 @@ def test_node_can_be_stopped_after_ctrl_c_while_its_process_was_checked() -> Non
 
 
 def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:
-    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         open_before = descriptors()
         places = at_each_place(lambda: kv.put("k", 1), lambda: None, lambda: usable(kv))
@@ -193,7 +193,7 @@ def test_client_stays_usable_after_ctrl_c_at_any_point() -> None:
 
 
 def test_interrupted_batch_leaves_nothing_in_flight() -> None:
-    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         at_each_place(lambda: kv.get_many(["k"]), lambda: None, lambda: usable(kv))
 
@@ -204,7 +204,7 @@ def test_interrupted_modify_leaves_the_queue_of_its_key() -> None:
         usable(kv)
         assert not kv._driver.engine.operations.queues._turns
 
-    with FakeRing(nodes=1) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing(nodes=1) as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         at_each_place(lambda: kv.modify("k", lambda n: n + 1, 0), lambda: None, after)
 
@@ -219,7 +219,7 @@ def test_second_ctrl_c_during_cleanup_leaves_the_client_usable(
     methods: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first Ctrl-C arrives either inside or outside a critical section."""
-    with FakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         at_each_place(
             lambda: kv.get("k"),
@@ -253,7 +253,7 @@ def test_interrupted_close_can_be_repeated_and_wakes_waiting_threads() -> None:
         assert isinstance(outcome, dynamo.ClientClosed)
         assert clients[-1]._driver._wakeup_writer.fileno() < 0
 
-    with FakeRing(answer=answer) as fake:
+    with SocketFakeRing(answer=answer) as fake:
         at_each_place(lambda: clients[-1].close(), before, after)
 
 
@@ -264,7 +264,7 @@ def test_close_fails_a_call_that_was_suspended_while_it_held_the_lock(monkeypatc
         is_slow = isinstance(message, m.Get) and message.key.endswith(b"slow")
         return HOLD if is_slow else NotImplemented
 
-    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=20) as kv:
+    with SocketFakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=20) as kv:
         usable(kv)
         submit = kv._driver.engine.submit
 
@@ -287,7 +287,7 @@ def test_close_fails_a_call_that_was_suspended_while_it_held_the_lock(monkeypatc
 def test_client_reset_after_ctrl_c_keeps_its_access_key_and_known_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with FakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url_of("n1"), timeout=20) as kv:
         usable(kv)
         driver = kv._driver
         driver._key = key = object()  # type: ignore[assignment]
@@ -366,6 +366,6 @@ def test_ctrl_c_in_one_thread_does_not_affect_another(leads: bool) -> None:
         assert neighbour.join() in ([], ["kept"])
         usable(kv)
 
-    with FakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=30) as kv:
+    with SocketFakeRing(answer=answer) as fake, dynamo.connect(fake.url, timeout=30) as kv:
         kv["slow"] = "kept"
         at_each_place(lambda: kv.get("mine"), before, after)

@@ -22,7 +22,7 @@ from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrit
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.coordinator.admission import WAIT_MS
-from tests.support.client_fakes import TAG, FakeRing, ring_is
+from tests.support.client_fakes import TAG, SocketFakeRing, ring_is
 
 pytestmark = pytest.mark.thorough
 
@@ -163,7 +163,7 @@ def test_a_batch_sends_after_each_slice_of_finished_operations(blocking: bool) -
         async with dynamo.connect_async(ring.url, wait=30) as kv:
             await kv._driver.run_batch(flow(kv._driver.engine))
 
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         if blocking:
             with dynamo.connect(ring.url, wait=30) as kv:
                 kv._driver.run_batch(flow(kv._driver.engine))

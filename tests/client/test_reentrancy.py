@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 import dynamo
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 
@@ -46,7 +46,7 @@ def test_a_handler_can_use_the_client_at_any_line_of_a_call():
         kv.put_many({"position": (number := next(count))}).check()
         assert kv["position"] == number
 
-    with FakeRing() as ring, dynamo.connect(ring.url, timeout=30) as kv, interrupted(handler):
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=30) as kv, interrupted(handler):
         kv["a"] = 1
         assert kv.get_many(["a"]).found["a"] == 1
     assert next(count) > 300
@@ -60,7 +60,7 @@ def test_a_handler_can_close_the_client(function):
         if frame.f_code.co_name == function:
             closes.append(kv.close())
 
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         kv = dynamo.connect(ring.url, timeout=10)
         with interrupted(handler, "thread_driver"), suppress(dynamo.ClientClosed):
             while not closes:  # a response that arrives during the send skips the wait
@@ -83,7 +83,7 @@ def test_a_handler_can_wait_for_a_call_in_another_thread(function, timeout, outc
         if frame.f_code.co_name == function and not values:
             values.append(type(pool.submit(kv.put, "b", 2, timeout=timeout).exception(20)))
 
-    with ThreadPoolExecutor() as pool, FakeRing() as ring, dynamo.connect(ring.url) as kv:
+    with ThreadPoolExecutor() as pool, SocketFakeRing() as ring, dynamo.connect(ring.url) as kv:
         with interrupted(handler, "thread_driver"):
             while not values:
                 kv.put("a", 1, timeout=10)

@@ -14,7 +14,7 @@ from dynamo.core.coordinator.read_shortcuts import ReadShortcuts
 from dynamo.sim import run
 from dynamo.sim.runs.profiles import PROFILES
 from tests.client.test_client_engine import MEMBERS, EngineHarness
-from tests.support.client_fakes import HOLD, FakeRing, failed, ring_is
+from tests.support.client_fakes import HOLD, SocketFakeRing, failed, ring_is
 
 ADDRESSES = [f"{host}:{port}" for _, host, port in MEMBERS]
 
@@ -118,7 +118,7 @@ def held_put():
         return is_held.set() or HOLD if is_first else NotImplemented
 
     with (
-        FakeRing(answer=answer) as ring,
+        SocketFakeRing(answer=answer) as ring,
         ThreadPoolExecutor() as pool,
         dynamo.connect(ring.url, timeout=300) as kv,
     ):

@@ -12,7 +12,7 @@ from dynamo.client.drivers import sockets
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import encode_frame
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
@@ -46,7 +46,7 @@ for _ in range(3):
 
 
 def test_copies_of_a_snapshot_share_neither_put_ids_nor_sender_ids():
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         subprocess.run([sys.executable, "-c", PROGRAM, ring.url], check=True)
         ids = [x.put_id for _, requests in ring.frames for x in requests if type(x) is m.Put]
         assert len(set(ids)) == 18
@@ -54,7 +54,7 @@ def test_copies_of_a_snapshot_share_neither_put_ids_nor_sender_ids():
 
 
 def test_a_client_keeps_its_sender_id_when_it_replaces_its_sockets():
-    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as kv:
         kv["a"] = 1
         sockets = kv._driver._sockets
         for address in list(sockets._sockets):

@@ -11,14 +11,14 @@ import pytest
 import dynamo
 from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
-from tests.support.client_fakes import FakeRing, silent
+from tests.support.client_fakes import SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 
 
 def test_closing_a_client_ends_scans_and_waits_in_other_threads() -> None:
     for wait in (lambda kv: list(kv.scan()), lambda kv: kv.wait_converged(60)):
-        with FakeRing(answer=silent) as fake:
+        with SocketFakeRing(answer=silent) as fake:
             kv = dynamo.connect(fake.url, wait=10, timeout=60)
             ended: list[object] = []
 
@@ -45,7 +45,7 @@ def test_short_call_times_out_while_another_thread_polls_for_a_long_one() -> Non
             kv.get("short", timeout=0.15)
         took.append(time.monotonic() - began)
 
-    with FakeRing(answer=silent) as fake, dynamo.connect(fake.url, wait=5) as kv:
+    with SocketFakeRing(answer=silent) as fake, dynamo.connect(fake.url, wait=5) as kv:
         long = threading.Thread(target=lambda: kv.get_many(["long"], timeout=6))
         long.start()
         assert until(lambda: bool(fake.frames), 10)
@@ -72,7 +72,7 @@ def test_invalid_address_fails_calls_without_hanging() -> None:
 
 
 def test_client_closed_during_a_batch_reports_every_key() -> None:
-    with FakeRing() as fake, dynamo.connect(fake.url, wait=5, timeout=10) as kv:
+    with SocketFakeRing() as fake, dynamo.connect(fake.url, wait=5, timeout=10) as kv:
         seen: list[int] = []
 
         def stop(done: int) -> None:

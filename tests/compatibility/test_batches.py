@@ -14,7 +14,7 @@ from dynamo.admin.survey import collect_survey
 from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.releases import RELEASES, code_of, environment
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -50,7 +50,7 @@ def overwrite_until_batched(kv: Any, url: str | None) -> None:
         time.sleep(POLL_S)
 
 
-def test_an_authenticated_ring_batches_puts(ring: SecureRing) -> None:
+def test_an_authenticated_ring_batches_puts(ring: SecureProcessRing) -> None:
     ring.start("n1", "n2", "n3")
     ring.await_health()
     with dynamo.connect(timeout=20, w="all") as kv:

@@ -13,8 +13,8 @@ import dynamo.admin
 from dynamo.admin.connection import AdminConnection
 from tests.support import wheel
 from tests.support.browser import WAIT_MS, chromium, expect, press, region
-from tests.support.fake_sites import FakeSites
-from tests.support.large_ring import LargeRing, console_of
+from tests.support.fake_sites import SiteFakeRing
+from tests.support.large_ring import LargeFakeRing, console_of
 from tests.support.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
@@ -244,7 +244,7 @@ def test_a_group_is_browsed_in_order_and_a_join_is_followed(page, installed):
 
 @pytest.mark.parametrize("name", ["n{}", "dynamo-{}.dynamo.production.svc.cluster.local"])
 def test_fifty_nodes_fit_both_widths(page, name):
-    with console_of(LargeRing(50, name)) as link:
+    with console_of(LargeFakeRing(50, name)) as link:
         page.goto(link)
         expect(page.locator(".heat-map rect.bad")).to_have_count(49)
         assert len(set(page.locator(".heat-map text").all_text_contents())) == 50
@@ -265,7 +265,7 @@ def test_fifty_nodes_fit_both_widths(page, name):
 def test_the_page_needs_the_token_once_and_loads_only_from_its_server(page):
     requests = []
     page.on("request", lambda request: requests.append(request.url))
-    with console_of(LargeRing(6)) as link:
+    with console_of(LargeFakeRing(6)) as link:
         base, _, token = link.partition("#token=")
         page.goto(base)
         expect(page.get_by_role("alert")).to_contain_text("Access token required")
@@ -278,7 +278,7 @@ def test_the_page_needs_the_token_once_and_loads_only_from_its_server(page):
 
 
 def test_sites_and_their_lag_are_shown(page):
-    fake = FakeSites()
+    fake = SiteFakeRing()
     fake.nodes["n4"].state = fake.nodes["n5"].state = "down"
     with console_of(fake) as link:
         page.goto(link)

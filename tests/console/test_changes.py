@@ -7,13 +7,13 @@ import pytest
 from dynamo.admin.health.collect import collect_all
 from dynamo.console.changes import ENDED_SHOWN_S, STALLED_S, ChangeTracker
 from dynamo.console.snapshot import problems, snapshot
-from tests.support.fakering import STARTED_MS, FakeRing
+from tests.support.fakering import STARTED_MS, AdminFakeRing
 from tests.support.large_ring import admin_of
 
 ROWS, ROW_BYTES = 1024, 1024  # so that a replica has 1 MiB
 
 
-class CopyingRing(FakeRing):
+class CopyingFakeRing(AdminFakeRing):
     """Four members and n5, which has not joined. A join moves 48 of their 240 replicas."""
 
     def __init__(self):
@@ -59,7 +59,7 @@ FIGURES = "state", "fraction", "copied", "total", "seconds_left"
 
 @pytest.fixture
 def ring():
-    return CopyingRing()
+    return CopyingFakeRing()
 
 
 @pytest.fixture
@@ -138,7 +138,7 @@ def test_an_aborted_change_keeps_its_last_progress(joining):
 
 
 def test_a_change_that_copies_nothing_is_measured_in_partitions(ring):
-    ring._status = lambda name: FakeRing._status(ring, name)  # without counters
+    ring._status = lambda name: AdminFakeRing._status(ring, name)  # without counters
     ring._task(["the site default gets replication factor 2"], 80, 0)
     ring.tasks[0]["arcs_done"] = 20
     assert ring.bar(5, *FIGURES) == ("running", 0.25, "0 B", None, 15)

@@ -11,8 +11,8 @@ from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.monitor import Monitor
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
-from tests.support.faulty_ring import FaultyRing
-from tests.support.large_ring import LargeRing, admin_of, metrics
+from tests.support.faulty_ring import FaultyFakeRing
+from tests.support.large_ring import LargeFakeRing, admin_of, metrics
 
 pytestmark = pytest.mark.thorough
 
@@ -59,7 +59,7 @@ def test_quantile_of_an_empty_or_overflowing_histogram(counts, expected):
 
 
 def test_every_count_of_hints_is_from_the_same_reply():
-    ring = FaultyRing()
+    ring = FaultyFakeRing()
     ring.nodes["n3"].state, ring.nodes["n1"].hints = "down", {"n3": 5}
     old = {"home": "n3", "count": 6, "bytes": 60, "oldest_wall_ms": 1000 * (time.time() - 7200)}
     ring._hints = lambda name: {"hints": [old] * (name == "n1")}
@@ -73,7 +73,7 @@ def test_every_count_of_hints_is_from_the_same_reply():
 
 
 def test_findings_do_not_refer_to_a_command():
-    ring = FaultyRing()
+    ring = FaultyFakeRing()
     ring.extra_status["n2"]["peers"] = {"n1": "down", "n3": "up"}
     ring.extra_status["n3"]["peers"] = {"n1": "down", "n2": "up"}
     inputs = inputs_of(ring)
@@ -84,7 +84,7 @@ def test_findings_do_not_refer_to_a_command():
 
 
 def test_a_truncated_matrix_keeps_the_node_that_is_down():
-    inputs = inputs_of(LargeRing(MATRIX_NODES_MAX + 1))
+    inputs = inputs_of(LargeFakeRing(MATRIX_NODES_MAX + 1))
     result = snapshot(inputs, problems(inputs), {})
     assert len(result["matrix"]["nodes"]) == MATRIX_NODES_MAX
     assert result["matrix"]["rows"][0][-1] == ("down", "bad")
@@ -92,7 +92,7 @@ def test_a_truncated_matrix_keeps_the_node_that_is_down():
 
 
 def test_an_even_network_partition_is_not_reported_as_unwritable():
-    ring = LargeRing(5)  # n5 is down
+    ring = LargeFakeRing(5)  # n5 is down
     inputs = inputs_of(ring)
     for name, answer in inputs.survey.replies.items():
         answer["peers"] |= dict.fromkeys(("n3", "n4") if name < "n3" else ("n1", "n2"), "down")
@@ -102,7 +102,7 @@ def test_an_even_network_partition_is_not_reported_as_unwritable():
 
 
 def test_inspecting_a_grouped_key_on_older_nodes_explains_the_failure():
-    ring = FaultyRing()
+    ring = FaultyFakeRing()
     survey = inputs_of(ring).survey
     ring.status = lambda nodes, *_: {name: {"error": "not a key"} for name in nodes}
     with pytest.raises(Unhealthy, match="older version"):

@@ -6,7 +6,7 @@ from dynamo.admin.health.collect import collect_all
 from dynamo.console.snapshot import problems
 from dynamo.console.timeline import RELATED_S, Timeline
 from tests.support.fakering import FakeNode
-from tests.support.faulty_ring import FaultyRing
+from tests.support.faulty_ring import FaultyFakeRing
 from tests.support.large_ring import admin_of
 
 
@@ -14,7 +14,7 @@ class Observer:
     """A timeline of a fake ring, with its own clock."""
 
     def __init__(self):
-        self.ring, self.timeline, self.now_s = FaultyRing(), Timeline(), 0
+        self.ring, self.timeline, self.now_s = FaultyFakeRing(), Timeline(), 0
 
     def poll(self, after_s=10):
         """Return the texts of the new events."""

@@ -58,7 +58,7 @@ shift 2; exec dynamo "$@"
 IGNORED = ("dynamo config", "dynamo version", "systemctl list", "systemctl daemon", "journalctl")
 
 
-class FakeRing:
+class ScriptFakeRing:
     """Logs the requests of a run, like the programs on the hosts."""
 
     is_named = True
@@ -119,7 +119,7 @@ class FakeRing:
 class Workstation:
     def __init__(self, folder: Path, patch: pytest.MonkeyPatch, capsys) -> None:
         self.folder, self._patch, self._capsys = folder, patch, capsys
-        self.ring, self.failing = FakeRing(self), ""
+        self.ring, self.failing = ScriptFakeRing(self), ""
         patch.setenv("PATH", shell_environment(folder / "bin", None)["PATH"])
         patch.setattr(ring, "Ring", lambda connection: self.ring)
         patch.setattr(rolling, "verify", self.ring.verify)

@@ -26,7 +26,7 @@ REJOIN = "Rejoin the original ring"
 NEWEST_BACKUP = "sh -c 'ls -d /backups/2* | tail -n 1'"
 
 
-class Ring:
+class ContainerHostRing:
     """A ring on one runtime, the keys that it must have, and a client that keeps it busy."""
 
     python: str  # starts an interpreter that can reach the ring
@@ -109,7 +109,7 @@ class Ring:
         self.verify()
 
 
-class Compose(Ring):
+class ComposeHostRing(ContainerHostRing):
     # Not the admin service, which 0.7.0 lacks. This is an application's container.
     python = (
         "env docker run --rm --interactive --no-healthcheck --network dynamo_default "
@@ -127,7 +127,7 @@ class Compose(Ring):
         assert "hello" in self.run(read_over_http("127.0.0.1"))
 
 
-class Kubernetes(Ring):
+class KubernetesHostRing(ContainerHostRing):
     python = "kubectl exec --stdin dynamo-0 -- python"
     exec = "kubectl exec dynamo-{} --"
     gateway = "dynamo-gateway.default.svc.cluster.local"
@@ -173,17 +173,17 @@ def cluster(host: Host) -> None:
 
 
 @pytest.fixture
-def compose(host: Host) -> Iterator[Compose]:
+def compose(host: Host) -> Iterator[ComposeHostRing]:
     host.check_out()
-    yield Compose(host)
+    yield ComposeHostRing(host)
     host.run("docker compose logs --tail 30; docker ps -aq | xargs -r docker rm --force")
     host.run("docker volume ls --quiet | xargs -r docker volume rm; unset NODE_MEMORY_LIMIT")
 
 
 @pytest.fixture
-def kubernetes(host: Host, cluster: None) -> Iterator[Kubernetes]:
+def kubernetes(host: Host, cluster: None) -> Iterator[KubernetesHostRing]:
     host.check_out()
-    yield (ring := Kubernetes(host))
+    yield (ring := KubernetesHostRing(host))
     host.run(
         "kubectl get pods,pvc; kubectl logs --selector app.kubernetes.io/name --prefix || true"
     )
@@ -191,7 +191,7 @@ def kubernetes(host: Host, cluster: None) -> Iterator[Kubernetes]:
     ring.delete_everything()
 
 
-def test_compose_ring_keeps_every_key_through_all_procedures(compose: Compose) -> None:
+def test_compose_ring_keeps_every_key_through_all_procedures(compose: ComposeHostRing) -> None:
     ring = compose
     ring.follow("Start a ring", 0)
     assert ("-compiled" in ring.admin("dynamo version")) == COMPILES
@@ -242,7 +242,7 @@ def secret_in(file: str) -> str:
     return secret
 
 
-def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> None:
+def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: ComposeHostRing) -> None:
     ring = compose
     ring.host.check_out(RELEASE_0_7)
     ring.run("export COMPOSE_FILE=dynamo/deploy/compose.yaml")
@@ -262,7 +262,7 @@ def test_compose_ring_of_0_7_is_upgraded_while_it_serves(compose: Compose) -> No
     ring.verify()
 
 
-def test_compose_founders_rejoin_their_original_ring(compose: Compose) -> None:
+def test_compose_founders_rejoin_their_original_ring(compose: ComposeHostRing) -> None:
     ring = compose
     ring.follow("Start a ring", 0)
     ring.write("started")
@@ -274,7 +274,7 @@ def test_compose_founders_rejoin_their_original_ring(compose: Compose) -> None:
     ring.verify_rejoined()
 
 
-def test_compose_nodes_store_more_than_their_memory_limit(compose: Compose) -> None:
+def test_compose_nodes_store_more_than_their_memory_limit(compose: ComposeHostRing) -> None:
     ring = compose
     ring.run("export NODE_MEMORY_LIMIT=1g")
     ring.follow("Start a ring", 0)
@@ -290,7 +290,9 @@ def test_compose_nodes_store_more_than_their_memory_limit(compose: Compose) -> N
     assert "limit is 500 MiB" in " ".join(ring.admin("dynamo doctor", code=5).split())
 
 
-def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kubernetes) -> None:
+def test_kubernetes_ring_keeps_every_key_through_all_procedures(
+    kubernetes: KubernetesHostRing,
+) -> None:
     ring = kubernetes
     ring.follow("Start a ring", 1)
     too_much = "env DYNAMO_NODE_CACHE_BYTES=4000000000 dynamo config check"
@@ -348,7 +350,7 @@ def test_kubernetes_ring_keeps_every_key_through_all_procedures(kubernetes: Kube
     ring.run("kubectl get pvc dynamo-backups")
 
 
-def run_cron_job(ring: Kubernetes) -> None:
+def run_cron_job(ring: KubernetesHostRing) -> None:
     """Let the CronJob's controller start a backup, instead of waiting for the night."""
     ring.run("kubectl delete jobs --all")
     ring.run(
@@ -359,7 +361,7 @@ def run_cron_job(ring: Kubernetes) -> None:
     ring.run("kubectl wait jobs --all --for condition=Complete --timeout 10m")
 
 
-def test_kubernetes_founders_rejoin_their_original_ring(kubernetes: Kubernetes) -> None:
+def test_kubernetes_founders_rejoin_their_original_ring(kubernetes: KubernetesHostRing) -> None:
     ring = kubernetes
     ring.follow("Start a ring", 1)
     ring.write("started")
@@ -369,7 +371,7 @@ def test_kubernetes_founders_rejoin_their_original_ring(kubernetes: Kubernetes) 
     ring.verify_rejoined()
 
 
-def test_kubernetes_ring_of_0_7_is_upgraded_while_it_serves(kubernetes: Kubernetes) -> None:
+def test_kubernetes_ring_of_0_7_is_upgraded_while_it_serves(kubernetes: KubernetesHostRing) -> None:
     ring = kubernetes
     ring.host.check_out(RELEASE_0_7)
     ring.run("docker build --file dynamo/deploy/Dockerfile --tag dynamo:local .")

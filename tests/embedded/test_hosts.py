@@ -16,7 +16,7 @@ import pytest
 import dynamo
 from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import are_free, free_ports
-from tests.support.client_fakes import FakeRing
+from tests.support.client_fakes import SocketFakeRing
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
@@ -84,7 +84,7 @@ def test_an_atexit_function_registered_before_the_import_can_save(tmp_path):
 
 
 def test_clients_work_without_linux_apis_and_local_says_what_it_needs():
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         printed = run(WITHOUT_LINUX, ring.url.replace("127.0.0.1", "localhost"))
     assert printed.startswith("1\n1\n1\ndynamo.local requires Linux")
 

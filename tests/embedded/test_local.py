@@ -25,7 +25,7 @@ from dynamo.embedded.layout import with_defaults
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
 from dynamo.net.addresses import Address
-from tests.support.client_fakes import FakeRing, failed
+from tests.support.client_fakes import SocketFakeRing, failed
 
 pytestmark = pytest.mark.net
 
@@ -465,7 +465,7 @@ def test_free_ports_are_distinct_and_above_common_service_ports() -> None:
 
 def test_fault_injection_is_retried_after_a_timeout_or_rejection() -> None:
     responses = [None, failed(1, m.OVERLOADED), m.StatusIs(1, b"{}")]
-    with FakeRing(1, answer=lambda name, message: responses.pop(0)) as fake:
+    with SocketFakeRing(1, answer=lambda name, message: responses.pop(0)) as fake:
         node = fake.members[0]
         assert AdminTransport().faults({}, {"n1": Address(*node[1:])}, 10.0) == ["n1"]
     assert not responses

@@ -20,7 +20,7 @@ from typing import ClassVar
 import dynamo
 from dynamo.storage.engines import SQLITE, engine_of
 from tests.nemesis.history import Loss, now_us
-from tests.nemesis.machines import Machines
+from tests.nemesis.machines import NemesisProcessRing
 
 CONVERGED_S = 1.0  # time per attempt to see replicas converge before a disk loses data
 PAGE = 4_096
@@ -43,7 +43,9 @@ class Fault:
     every_s: ClassVar[float] = 4.0  # on average
     shim: ClassVar[bool] = False  # whether it needs the preloaded shim
 
-    def __init__(self, machines: Machines, losses: list[Loss], rng: random.Random) -> None:
+    def __init__(
+        self, machines: NemesisProcessRing, losses: list[Loss], rng: random.Random
+    ) -> None:
         self.machines = machines
         self.losses = losses
         self.rng = rng
@@ -455,7 +457,7 @@ def blank(data: Path, rng: random.Random) -> str:
     return file.name
 
 
-def await_equal(machines: Machines) -> None:
+def await_equal(machines: NemesisProcessRing) -> None:
     """Return if all replicas are equal and synced, and no change is pending. Raises NotYet.
 
     Otherwise a disk could be lost before a rolled-back one has caught up. That loses two of three

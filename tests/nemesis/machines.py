@@ -71,7 +71,7 @@ class Proxies:
         self._process.stdout.close()
 
 
-class Machines(Ring):
+class NemesisProcessRing(Ring):
     """Nodes n1, n2, ..., and the operations that faults apply to them."""
 
     def __init__(

@@ -23,7 +23,7 @@ from tests.nemesis.disks import compare
 from tests.nemesis.faults import Fault, Impossible, NotYet
 from tests.nemesis.history import Loss, View, read_calls, uid_of
 from tests.nemesis.load import Load
-from tests.nemesis.machines import CLIENTS, ROOT, Machines, preloaded
+from tests.nemesis.machines import CLIENTS, ROOT, NemesisProcessRing, preloaded
 from tests.nemesis.members import DONE_S
 from tests.nemesis.mixes import KINDS, Event, schedule
 from tests.nemesis.verdict import HistoryChecker, name_of
@@ -72,7 +72,7 @@ def play(plan: Plan, directory: Path, say: Callable[[str], None]) -> Result:
         if not shim:
             say("no C compiler: skipping the freeze, clock, sync, stall and full faults")
         nemesis = NemesisRun(plan, directory, say)
-        with Machines(NODES, directory / "ring", plan.engine, plan.sync_ms) as machines:
+        with NemesisProcessRing(NODES, directory / "ring", plan.engine, plan.sync_ms) as machines:
             nemesis.run_faults(machines, events)
             nemesis.settle(machines)
             nemesis.read(machines)
@@ -115,7 +115,7 @@ class NemesisRun:
 
     # --- while faults are active ------------------------------------------------------------------
 
-    def run_faults(self, machines: Machines, events: list[Event]) -> None:
+    def run_faults(self, machines: NemesisProcessRing, events: list[Event]) -> None:
         """Run the clients and the fault schedule."""
         with self._clients(machines):
             self._began_s = time.monotonic()
@@ -142,7 +142,7 @@ class NemesisRun:
     def _now_s(self) -> float:
         return time.monotonic() - self._began_s
 
-    def _begin(self, machines: Machines, event: Event) -> Fault | None:
+    def _begin(self, machines: NemesisProcessRing, event: Event) -> Fault | None:
         kind = KINDS[event.kind]
         rng = random.Random(f"{self._plan.seed}/{event.kind}/{event.at_s}")
         fault = kind(machines, self._losses, rng)
@@ -164,7 +164,7 @@ class NemesisRun:
         self._log(f"{words}, for {event.lasts_s:g} s")
         return fault
 
-    def _watch(self, machines: Machines, active: list[Fault]) -> None:
+    def _watch(self, machines: NemesisProcessRing, active: list[Fault]) -> None:
         """Restart down nodes that no fault holds. Report exits not caused by a disk fault."""
         down = [name for name in machines.nodes if not machines.process(name).running]
         for name in down:
@@ -188,7 +188,7 @@ class NemesisRun:
         self._say(f"{self._now_s:6.1f} s  {words.splitlines()[0]}")
 
     @contextmanager
-    def _clients(self, machines: Machines) -> Iterator[None]:
+    def _clients(self, machines: NemesisProcessRing) -> Iterator[None]:
         """Run one client process of each kind. They exit when their input is closed."""
         with ExitStack() as stack:
             processes = []
@@ -233,7 +233,7 @@ class NemesisRun:
 
     # --- after the faults -------------------------------------------------------------------------
 
-    def settle(self, machines: Machines) -> None:
+    def settle(self, machines: NemesisProcessRing) -> None:
         """End any remaining faults and wait until all replicas have converged."""
         for name in machines.nodes:
             machines.shim(name)
@@ -264,7 +264,7 @@ class NemesisRun:
             self._break(f"I5 {error}")
         self._log(f"finished waiting for convergence after {time.monotonic() - began_s:.1f} s")
 
-    def read(self, machines: Machines) -> None:
+    def read(self, machines: NemesisProcessRing) -> None:
         """Read every key through two nodes, each time from all replicas."""
         self._verdict = HistoryChecker()
         calls = read_calls(self._directory)
@@ -276,7 +276,7 @@ class NemesisRun:
         self._verdict.rest(views)
         self._owners = machines.owners()
 
-    def check_disks(self, machines: Machines, ring: Path) -> None:
+    def check_disks(self, machines: NemesisProcessRing, ring: Path) -> None:
         """After the ring has stopped, check its logs and that its replicas are identical."""
         self._broken += machines.tracebacks(ring)
         compare(self._verdict.oracle, ring, self._owners)
@@ -289,7 +289,7 @@ class NemesisRun:
         return result
 
 
-async def _views(machines: Machines, keys: list[bytes], rng: random.Random) -> list[View]:
+async def _views(machines: NemesisProcessRing, keys: list[bytes], rng: random.Random) -> list[View]:
     """Read each key through two random nodes."""
     views: list[View] = []
     turns = asyncio.Semaphore(READERS)

@@ -23,7 +23,7 @@ from typing import Any
 from tests.nemesis import run
 from tests.nemesis.__main__ import INVALID, VALID, table
 from tests.nemesis.load import Load
-from tests.nemesis.machines import ROOT, Machines, preloaded
+from tests.nemesis.machines import ROOT, NemesisProcessRing, preloaded
 from tests.nemesis.mixes import Event, schedule
 
 NODES = 3
@@ -76,9 +76,9 @@ def apart(events: list[Event]) -> list[Event]:
     return disjoint
 
 
-def machines(directory: Path, side: str) -> Machines:
+def machines(directory: Path, side: str) -> NemesisProcessRing:
     (directory / side).mkdir(exist_ok=True)
-    return Machines(NODES, directory / side / "ring", "auto")
+    return NemesisProcessRing(NODES, directory / side / "ring", "auto")
 
 
 def make_staging(directory: Path, saved: Path) -> None:
@@ -92,7 +92,7 @@ def make_staging(directory: Path, saved: Path) -> None:
         assert "a separate ring" in done.stdout, done.stdout
 
 
-def run_side(nemesis: run.NemesisRun, ring: Machines, events: list[Event]) -> None:
+def run_side(nemesis: run.NemesisRun, ring: NemesisProcessRing, events: list[Event]) -> None:
     nemesis.run_faults(ring, events)
     nemesis.settle(ring)
     nemesis.read(ring)
@@ -116,7 +116,7 @@ def marked() -> Iterator[None]:
         run.Load = before  # type: ignore[misc]
 
 
-def seen_of_others(side: str, ring: Machines) -> list[str]:
+def seen_of_others(side: str, ring: NemesisProcessRing) -> list[str]:
     """Describe any keys of the other ring, and any changes to the initial data."""
     (other,) = {*SIDES} - {side}
     with ring.client(codec="utf8", timeout=30, r="all") as kv:

@@ -36,7 +36,7 @@ from dynamo.net.addresses import Address
 from dynamo.server.network import discovery
 from dynamo.server.network.peers import Peers
 from dynamo.server.network.sockets import NodeSockets
-from tests.support.client_fakes import FakeRing, ring_is
+from tests.support.client_fakes import SocketFakeRing, ring_is
 from tests.support.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
@@ -91,7 +91,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[Resolver]:
         await_(lambda running=lookups._running: not running)
 
 
-def port_of(ring: FakeRing) -> int:
+def port_of(ring: SocketFakeRing) -> int:
     return ring.members[0][2]
 
 
@@ -108,7 +108,7 @@ def closed_port(host: str, port: int = 0) -> socket.socket:
 
 
 def test_slow_lookup_blocks_neither_other_clients_nor_other_seeds(resolver: Resolver) -> None:
-    with FakeRing() as ring, dynamo.connect(ring.url, timeout=10) as beside:
+    with SocketFakeRing() as ring, dynamo.connect(ring.url, timeout=10) as beside:
         beside["a"] = 1
         good = ring.url.removeprefix("dynamo://")
         with dynamo.connect(f"dynamo://slow.test:7001,{good}", timeout=5) as kv:
@@ -135,7 +135,7 @@ def test_consistently_slow_name_is_reached(
     """The age of a result counts from the end of its lookup."""
     monkeypatch.setattr(sockets, "SEARCH_MS", 100)
     resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 0.2
-    with FakeRing() as ring, dynamo.connect(f"dynamo://slow.test:{port_of(ring)}") as kv:
+    with SocketFakeRing() as ring, dynamo.connect(f"dynamo://slow.test:{port_of(ring)}") as kv:
         assert kv.get("a", timeout=5) is None
 
 
@@ -174,7 +174,7 @@ def interrupted(thread: threading.Thread) -> None:
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_client_runs_its_own_lookups(resolver: Resolver) -> None:
     """The parent's lookup in progress has no thread in the child."""
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         address = f"slow.test:{port_of(ring)}"
         resolver.known["slow.test"] = ["127.0.0.1"]
         kv = dynamo.connect(f"dynamo://{address}", timeout=0.1)
@@ -216,7 +216,7 @@ def expiring(monkeypatch):
 @pytest.mark.parametrize("fault", OUTAGES)
 def test_clients_and_commands_use_the_last_address_while_dns_is_down(resolver, expiring, fault):
     resolver.known["ring.test"] = ["127.0.0.1"]
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         address = Address("ring.test", port_of(ring))
         finished(str(address))
         resolver.fault = fault
@@ -257,7 +257,7 @@ def test_the_error_of_a_client_names_dns_if_a_kept_address_is_closed(resolver):
 
 
 def test_a_command_rejects_another_ring_at_a_kept_address(resolver):
-    with FakeRing() as other:
+    with SocketFakeRing() as other:
         nodes = {"n1": kept_address(resolver, port_of(other))}
         admin = AdminTransport()
         admin.pin = transport.Pin(LookupError, b"own ring")
@@ -266,7 +266,7 @@ def test_a_command_rejects_another_ring_at_a_kept_address(resolver):
 
 
 def test_a_command_ignores_another_node_at_a_kept_address(resolver):
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         address = kept_address(resolver, port_of(ring))
         nodes = dict.fromkeys(["n1", "n2", str(address)], address)
         request = m.Ring(req=transport.REQ, timeout_ms=5_000, known_version=0)
@@ -313,13 +313,13 @@ def test_a_forked_worker_keeps_the_last_address(resolver):
 
 def test_a_command_waits_for_a_slow_first_lookup(resolver):
     resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 1.3
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         assert list(AdminTransport().ring({"n1": Address("slow.test", port_of(ring))}, 1)) == ["n1"]
 
 
 def test_a_command_on_a_key_waits_for_a_slow_first_lookup(resolver):
     resolver.known["slow.test"], resolver.slow_s = ["127.0.0.1"], 2.3
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         url = f"dynamo://slow.test:{port_of(ring)}"
         assert main(["put", "a", "1", "--url", url, "--timeout", "2s"]) == 0
 
@@ -385,7 +385,7 @@ def test_a_ring_is_reached_by_name(resolver: Resolver, addresses: list[str]) -> 
         async with dynamo.connect_async(url, wait=5) as kv:
             return await kv.get("a")
 
-    with FakeRing() as ring, ExitStack() as stack:
+    with SocketFakeRing() as ring, ExitStack() as stack:
         for host in addresses[:-1]:
             with suppress(OSError):  # a machine without IPv6
                 stack.enter_context(closed_port(host, port_of(ring)))
@@ -482,7 +482,7 @@ def test_wait_retries_a_name_that_does_not_resolve_yet(
     resolver: Resolver, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sockets, "SEARCH_MS", 50)
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         timer = threading.Timer(0.3, lambda: resolver.known.update({"later.test": ["127.0.0.1"]}))
         timer.start()
         dynamo.connect(f"dynamo://later.test:{port_of(ring)}", wait=10).close()
@@ -521,7 +521,7 @@ def test_reachable_seed_with_unreachable_members_suggests_via(resolver: Resolver
             asks = isinstance(message, m.Ring)
             return ring_is(message.req, elsewhere) if asks else NotImplemented
 
-        with FakeRing(1, answer) as ring, dynamo.connect(ring.url, timeout=0.5) as kv:
+        with SocketFakeRing(1, answer) as ring, dynamo.connect(ring.url, timeout=0.5) as kv:
             address = ring.url.removeprefix("dynamo://")
 
             def knows_the_ring() -> bool:
@@ -590,7 +590,7 @@ def test_a_peer_is_reached_beside_a_slow_name_and_again_while_dns_is_down(
 
 def test_admin_requests_skip_slow_and_unknown_names(resolver: Resolver) -> None:
     resolver.known["n2.test"] = ["127.0.0.1"]
-    with FakeRing() as ring:
+    with SocketFakeRing() as ring:
         nodes = {"slow": Address("slow.test", 7001), "n2": Address("n2.test", port_of(ring))}
         assert list(AdminTransport().ring(nodes, 5.0)) == ["n2"]
         began_s = time.monotonic()

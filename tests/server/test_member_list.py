@@ -12,7 +12,7 @@ import pytest
 from dynamo.server.startup import member_list
 from tests.backups import seams
 from tests.backups.layout import Layout
-from tests.backups.ring import VirtualRing
+from tests.backups.ring import BackupSimulatedRing
 from tests.backups.seeds import simplify_stores
 
 pytestmark = pytest.mark.thorough
@@ -24,10 +24,10 @@ UNKNOWN_N4 = "lists n4, which no committed change has added to the ring"
 
 
 @pytest.fixture
-def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VirtualRing]:
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BackupSimulatedRing]:
     seams.install(monkeypatch)
     simplify_stores(monkeypatch, "sqlite", str(tmp_path))
-    with closing(VirtualRing(tmp_path / "ring", random.Random(1))) as made:
+    with closing(BackupSimulatedRing(tmp_path / "ring", random.Random(1))) as made:
         LAYOUT.write_founders(made.folder, NAMES)
         for name in NAMES:
             made.add(name)
@@ -36,7 +36,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VirtualRin
         yield made
 
 
-def restart(ring: VirtualRing, names: list[str], old: str = "", new: str = "") -> None:
+def restart(ring: BackupSimulatedRing, names: list[str], old: str = "", new: str = "") -> None:
     """Restart nodes, with the last `old` in their files replaced. "" is the end of the file."""
     ring.stop(names, clean=True)
     for name in names:
@@ -48,7 +48,7 @@ def restart(ring: VirtualRing, names: list[str], old: str = "", new: str = "") -
     ring.run(1_000)
 
 
-def edits(ring: VirtualRing) -> dict[str, list[str]]:
+def edits(ring: BackupSimulatedRing) -> dict[str, list[str]]:
     reported = {name: node.configured.get("edited_members") for name, node in ring.nodes.items()}
     return {name: texts for name, texts in reported.items() if texts}
 
@@ -57,14 +57,14 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [text for text in caplog.messages if text.startswith("[[members]]")]
 
 
-def start_joiner(ring: VirtualRing, name: str) -> None:
+def start_joiner(ring: BackupSimulatedRing, name: str) -> None:
     LAYOUT.write_joiner(ring.folder, name, NAMES)
     ring.add(name)
     ring.start([name])
     ring.run(1_000)
 
 
-def change(ring: VirtualRing, **staged: object) -> None:
+def change(ring: BackupSimulatedRing, **staged: object) -> None:
     assert ring.commit([staged])
     assert ring.settle(30_000)
 
@@ -125,7 +125,7 @@ def test_an_edit_is_reported_after_a_join_and_a_committed_weight(ring):
     assert edits(ring) == {"n1": ["gives n3 weight 3 instead of 1", UNKNOWN_N4]}
 
 
-def assert_no_report(ring: VirtualRing, caplog: pytest.LogCaptureFixture) -> None:
+def assert_no_report(ring: BackupSimulatedRing, caplog: pytest.LogCaptureFixture) -> None:
     """Check after a restart, after one without the records, and after the loss of a disk."""
     names = ring.serving
     restart(ring, names)

@@ -20,7 +20,7 @@ from dynamo.server.disk.prefetch import BEHIND_MS, CLIENT_RESERVE, READS_PER_MES
 from dynamo.storage import disk_store, open_store, space_policy
 from dynamo.storage.prefetched_rows import SUBMITTED_MAX, UNCACHED
 from dynamo.storage.read_speed import KEPT_S, SLOW_READS, TEST_S_MAX
-from tests.nemesis.machines import Machines, preloaded
+from tests.nemesis.machines import NemesisProcessRing, preloaded
 from tests.support.engines import ENGINES
 from tests.support.slow_reads import FakeDisk, ManualReaders
 from tests.support.stub_node import write_settings
@@ -295,7 +295,7 @@ def test_real_node_reads_in_threads_and_reports_it(kind, tmp_path):
     values = {f"k{number}": number for number in range(100)}
     with (
         preloaded(tmp_path, read_ms=2),
-        Machines(1, tmp_path / "ring", kind) as ring,
+        NemesisProcessRing(1, tmp_path / "ring", kind) as ring,
         ring.client(timeout=30) as kv,
     ):
         kv.put_many(values, raise_on_error=True)

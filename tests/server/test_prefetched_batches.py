@@ -31,7 +31,7 @@ def is_cached(key: bytes) -> bool:
     return key.endswith(b"default%d" % CACHED)
 
 
-class DiskRing(ManualRing):
+class PrefetchManualRing(ManualRing):
     """Two nodes, of which `slow` has a real store whose reads take as long as a test wants."""
 
     def __init__(self, role: int, tmp_path, monkeypatch) -> None:
@@ -99,8 +99,8 @@ class DiskRing(ManualRing):
 
 
 @pytest.fixture(params=[0, 1], ids=["coordinator", "replica"])
-def hand(request, engine, tmp_path, monkeypatch) -> Iterator[DiskRing]:
-    hand = DiskRing(request.param, tmp_path / "data", monkeypatch)
+def hand(request, engine, tmp_path, monkeypatch) -> Iterator[PrefetchManualRing]:
+    hand = PrefetchManualRing(request.param, tmp_path / "data", monkeypatch)
     yield hand
     hand.store.close(clean=False)
 

@@ -37,7 +37,7 @@ from tests.server.test_secret_rotation import (
 )
 from tests.support.commands import Out, run_json, run_text
 from tests.support.releases import RELEASES, code_of, environment
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = pytest.mark.thorough
@@ -148,7 +148,7 @@ def race_two_installs(capsys: Out, monkeypatch: pytest.MonkeyPatch) -> None:
 
 @on_processes
 def test_outdated_copies_change_nothing_and_a_reverted_file_is_reported(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(commands, "RECONNECT_S", 0)
     ring.start(*NAMES)
@@ -200,7 +200,7 @@ def run_0_6_0(*words: str) -> int:
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("old_nodes", [0, 1, 3])
 def test_rotations_with_the_command_and_the_nodes_of_0_6_0(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch, old_nodes: int
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch, old_nodes: int
 ) -> None:
     ring.start(*NAMES[:old_nodes], env=environment(code_of(RELEASES["0.6.0"])))
     ring.start(*NAMES[old_nodes:])

@@ -26,7 +26,7 @@ from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
 from dynamo.server.security.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
 from tests.support.commands import Out, run_json, run_text
-from tests.support.secure_ring import SecureRing, strict_load
+from tests.support.secure_ring import SecureProcessRing, strict_load
 from tests.support.secure_ring import ring as ring
 
 pytestmark = pytest.mark.thorough
@@ -108,7 +108,7 @@ def test_contexts_are_sealed_with_the_secret_while_an_older_node_is_a_member() -
 @pytest.mark.heavy
 @on_processes
 def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
-    ring: SecureRing, capsys: Out
+    ring: SecureProcessRing, capsys: Out
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()
@@ -160,7 +160,7 @@ def test_a_rotation_fails_no_request_and_locks_out_the_old_secret(
 @pytest.mark.heavy
 @on_processes
 def test_a_node_that_was_down_throughout_is_told_how_to_return(
-    ring: SecureRing, capsys: Out
+    ring: SecureProcessRing, capsys: Out
 ) -> None:
     """n1 is also the first seed, and the other two are both needed for every request."""
     ring.start(*NAMES)
@@ -181,7 +181,7 @@ def test_a_node_that_was_down_throughout_is_told_how_to_return(
 
 @pytest.mark.heavy
 @on_processes
-def test_a_site_of_one_node_keeps_serving(ring: SecureRing, capsys: Out) -> None:
+def test_a_site_of_one_node_keeps_serving(ring: SecureProcessRing, capsys: Out) -> None:
     ring.start(*NAMES)
     ring.await_health()
     run_json(capsys, "config", "init", "--join", "ring/n1.toml")
@@ -201,7 +201,7 @@ def test_a_site_of_one_node_keeps_serving(ring: SecureRing, capsys: Out) -> None
 @pytest.mark.heavy
 @on_processes
 def test_an_interrupted_phase_survives_restarts_and_resumes(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()
@@ -238,7 +238,7 @@ def test_an_interrupted_phase_survives_restarts_and_resumes(
 @pytest.mark.heavy
 @on_processes
 def test_a_phase_is_confirmed_although_its_response_is_lost(
-    ring: SecureRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing, capsys: Out, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()
@@ -266,7 +266,9 @@ def test_a_node_that_cannot_drain_responds_before_it_binds_its_ports_again() -> 
 
 @pytest.mark.heavy
 @on_processes
-def test_a_missing_or_unwritable_secret_file_is_reported(ring: SecureRing, capsys: Out) -> None:
+def test_a_missing_or_unwritable_secret_file_is_reported(
+    ring: SecureProcessRing, capsys: Out
+) -> None:
     ring.start(*NAMES)
     ring.await_health()
     Path("n2/cluster.secret").unlink()
@@ -288,7 +290,7 @@ def test_a_missing_or_unwritable_secret_file_is_reported(ring: SecureRing, capsy
 
 @on_processes
 def test_no_secret_is_sent_for_an_access_key_that_was_replaced(
-    ring: SecureRing, capsys: Out
+    ring: SecureProcessRing, capsys: Out
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()
@@ -300,7 +302,7 @@ def test_no_secret_is_sent_for_an_access_key_that_was_replaced(
 
 @on_processes
 def test_a_client_whose_first_seed_is_dead_recovers_from_an_offline_rotation(
-    ring: SecureRing, capsys: Out
+    ring: SecureProcessRing, capsys: Out
 ) -> None:
     ring.start(*NAMES)
     ring.await_health()

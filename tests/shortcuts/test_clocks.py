@@ -11,7 +11,7 @@ from tests.core.cluster.test_wrong_clock import (
     assert_safe_times,
     stored_values,
 )
-from tests.core.tombstones.test_release import ClockedRing
+from tests.core.tombstones.test_release import ClockedManualRing
 from tests.shortcuts.paths import on_each_read_path, on_each_read_path_of_a_node, on_each_write_path
 from tests.shortcuts.rings import connect, first_reader, replicas, steady_ring
 
@@ -81,7 +81,7 @@ def test_read_follows_the_earlier_of_two_clocks(path):
 
 @on_each_read_path_of_a_node
 def test_reads_after_a_restart_wait_for_a_clock_reading(path):
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     hand.put("n1", "v", ttl_ms=TTL_S * 1000)
     hand.kill("n1")
     hand.ahead_ms["n1"] = HOUR_MS

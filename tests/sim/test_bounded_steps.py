@@ -19,7 +19,7 @@ LARGE_BYTES = 500_000
 FAST = {"exchange_bytes_per_s": 1 << 30, "transfer_bytes_per_s": 1 << 30, "gossip_ms": 200}
 
 
-class LargeRing(Ring):
+class LargeSimulatedRing(Ring):
     def load(self, **options) -> None:
         kv, step = self.client(**options), max(1, len(self.keys) // 30)
         for at in range(0, len(self.keys), step):
@@ -85,7 +85,7 @@ class LargeRing(Ring):
 )
 def ring(request):
     count, size = request.param
-    with LargeRing(3, n=2, partitions=1, **BRIEF, **FAST) as ring:
+    with LargeSimulatedRing(3, n=2, partitions=1, **BRIEF, **FAST) as ring:
         ring.world.tracing = ring.world.logging = False
         ring.keys, ring.value = [f"k{n}" for n in range(count)], bytes(size)
         ring.replicas = ring.world.table.owners(0)

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.safety.rollback import BEAT_ROUNDS
-from tests.sim.test_sim_faults import Ring
+from tests.sim.test_sim_faults import FaultSimulatedRing
 
 pytestmark = pytest.mark.thorough
 
@@ -17,7 +17,7 @@ KEYS = [ring.full_key(b"sim", b"key%d" % number) for number in range(20)]
 @pytest.mark.parametrize("wiped", [("n2",), ("n2", "n3")])
 @pytest.mark.parametrize("is_wiped_first", [True, False])
 def test_unreadable_rows_are_reported_only_if_no_replica_has_them(wiped, is_wiped_first) -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     world = cluster.world
     for key in KEYS:
         cluster.put(key=key)
@@ -44,7 +44,7 @@ def test_unreadable_rows_are_reported_only_if_no_replica_has_them(wiped, is_wipe
 
 def test_wiped_nodes_that_start_first_are_accepted_by_the_one_that_kept_its_disk() -> None:
     """They confirm each other, and do not know that it ignores their lower boot numbers."""
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     world = cluster.world
     for key in KEYS:
         cluster.put(key=key)

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 
-from tests.support.overload_trials import READS, LoadedRing, Trial, mean_share, run
+from tests.support.overload_trials import READS, LoadedSimulatedRing, Trial, mean_share, run
 
 RESOURCES = ("cpu", "disk", "link")
 TRIGGERS = ("burst", "stall", "restart")
@@ -42,7 +42,7 @@ def test_nodes_that_are_busy_with_gets_recover_from_a_burst():
 
 @pytest.mark.thorough
 def test_no_call_fails_while_a_primary_with_an_overloaded_disk_is_being_detected():
-    ring = LoadedRing(Trial("disk", "puts", "none", value_bytes=1_000))
+    ring = LoadedSimulatedRing(Trial("disk", "puts", "none", value_bytes=1_000))
     assert [ring.run_second(130).failed for _ in range(5)] == [0] * 5
     assert ring.events()["retries"] > 50
 

@@ -262,7 +262,7 @@ def test_client_request_is_never_duplicated() -> None:
 KEY = ring.full_key(b"sim", b"k")
 
 
-class Ring:
+class InFlightSimulatedRing:
     """A healthy simulated ring of three nodes and one client, after startup."""
 
     def __init__(self, **how: Any) -> None:
@@ -292,7 +292,7 @@ class Ring:
 
 
 def test_put_is_acknowledged_and_stored_on_all_replicas() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     op = cluster.put("n1")
     cluster.run(20)
     assert op.response is not None
@@ -301,7 +301,7 @@ def test_put_is_acknowledged_and_stored_on_all_replicas() -> None:
 
 
 def test_crash_before_commit_leaves_only_the_replicated_rows() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     cluster.world.doom("n1", BEFORE_COMMIT, 50)
     op = cluster.put("n1")
     cluster.run(20)
@@ -314,7 +314,7 @@ def test_crash_before_commit_leaves_only_the_replicated_rows() -> None:
 
 
 def test_crash_after_commit_leaves_a_row_that_replicates_later() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     cluster.world.doom("n1", AFTER_COMMIT, 50)
     op = cluster.put("n1")
     cluster.run(20)
@@ -327,7 +327,7 @@ def test_crash_after_commit_leaves_a_row_that_replicates_later() -> None:
 def test_crash_while_sending_reaches_only_some_replicas() -> None:
     reached = []
     for split in range(8):
-        cluster = Ring()
+        cluster = InFlightSimulatedRing()
         cluster.world._rng.seed(split)
         cluster.world.doom("n1", WHILE_SENDING, 500)
         cluster.put("n1")
@@ -338,7 +338,7 @@ def test_crash_while_sending_reaches_only_some_replicas() -> None:
 
 
 def test_wiped_disk_is_refilled_by_other_replicas() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     cluster.put("n1")
     cluster.run(20)
     cluster.world.wipe("n2")
@@ -351,7 +351,7 @@ def test_wiped_disk_is_refilled_by_other_replicas() -> None:
 
 
 def test_only_copy_detects_a_row_on_a_single_disk() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     cluster.world.doom("n1", AFTER_COMMIT, 5_000)
     cluster.put("n1")
     cluster.run(20)
@@ -360,7 +360,7 @@ def test_only_copy_detects_a_row_on_a_single_disk() -> None:
 
 
 def test_paused_node_drops_requests_that_expired_meanwhile() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     # N1 needs an earlier frame to estimate a frame's age.
     cluster.ask(m.Get, GetParams(1, 0, 0), "n1")
     cluster.run(20)
@@ -382,7 +382,7 @@ def test_encoding_frames_does_not_change_the_run() -> None:
 
 
 def test_an_acknowledgement_is_checked_against_the_disks() -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     world, oracle = cluster.world, cluster.world.oracle
     write = oracle.begin_write(KEY, "v", 0, world.now_ms)
     op = cluster.put("n1")
@@ -403,7 +403,7 @@ def test_an_acknowledgement_is_checked_against_the_disks() -> None:
 def test_a_hint_counts_only_toward_a_sloppy_w(
     w: int, pw: int, flags: int, expected: list[str]
 ) -> None:
-    cluster = Ring()
+    cluster = InFlightSimulatedRing()
     world, oracle = cluster.world, cluster.world.oracle
     write = oracle.begin_write(KEY, "v", 0, world.now_ms)
     op = cluster.put("n1")

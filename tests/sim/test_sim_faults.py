@@ -50,7 +50,7 @@ KEY = ring.full_key(b"sim", b"k")
 SKEY = ring.storage_key(KEY, CONFIG.partitions)
 
 
-class Ring:
+class FaultSimulatedRing:
     """A healthy simulated ring and one client, after startup."""
 
     def __init__(
@@ -199,7 +199,7 @@ def test_one_way_partition_lasts_until_the_end() -> None:
     faults = schedule(random.Random(1), ("oneway",), ["n1", "n2", "n3"], [], 5_000, 500, 50)
     assert faults
     assert all(fault.at_ms + fault.for_ms == 5_000 for fault in faults)
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.play("oneway", for_ms=60_000, groups=(("n1",), ("n2",)))
     send = cluster.world.network.send
     assert send(0, "n1", "n2", ("n1", 0, 0, [])) == []
@@ -207,7 +207,7 @@ def test_one_way_partition_lasts_until_the_end() -> None:
 
 
 def test_flapping_link_alternates_between_up_and_down() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.play("flap", for_ms=100, amount_ms=20, groups=(("n1",), ("n2", "n3")))
     states = []
     for _ in range(10):
@@ -218,7 +218,7 @@ def test_flapping_link_alternates_between_up_and_down() -> None:
 
 
 def test_swizzle_isolates_hosts_in_one_order_and_restores_them_in_another() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.play("swizzle", for_ms=60, groups=(("n1", "n2", "n3"), ("n2", "n3", "n1")))
     seen = []
     for _ in range(6):
@@ -248,7 +248,7 @@ def test_delays_follow_the_configured_distribution(shape: str) -> None:
 
 
 def test_corrupt_frames_are_dropped_and_counted_and_the_ring_recovers() -> None:
-    cluster = Ring(encode=True, weather=NetworkConditions(corrupt=0.2))
+    cluster = FaultSimulatedRing(encode=True, weather=NetworkConditions(corrupt=0.2))
     for _ in range(10):
         cluster.put()
     assert cluster.world.network.counts["corrupted"] > 20
@@ -272,7 +272,7 @@ def test_unencoded_frames_are_not_corrupted() -> None:
 
 
 def test_crash_loop_restarts_a_node_with_a_rising_boot_counter() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     boots = []
     cluster.play("loop", for_ms=400, amount_ms=50)
     for _ in range(80):
@@ -298,7 +298,7 @@ def test_monotonic_clock_stops_while_a_host_is_frozen() -> None:
 
 def test_frames_of_a_frozen_host_are_accepted_again_after_a_while() -> None:
     """Its frames look too old and are dropped until peers adjust to its clock."""
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     cluster.play("freeze", for_ms=3_000)
     cluster.run(3_100)
@@ -320,7 +320,7 @@ def test_timer_on_a_drifting_clock_fires_exactly_when_due(ppm: int) -> None:
 
 
 def test_strobing_wall_clock_alternates_between_two_offsets() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     host = cluster.world.hosts["n1"]
     before = host.wall_ms
     seen = set()
@@ -335,7 +335,7 @@ def test_strobing_wall_clock_alternates_between_two_offsets() -> None:
 
 
 def test_corrupt_record_is_quarantined_and_restored_from_other_replicas() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     for at in (3, CHECKSUM_BYTES + 5):  # in the checksum, then in the body
         cluster.world.rot("n2", OBJECTS, SKEY, at, 1)
@@ -350,7 +350,7 @@ def test_corrupt_record_is_quarantined_and_restored_from_other_replicas() -> Non
 
 
 def test_scrub_finds_unread_corruption() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     cluster.world.rot("n3", OBJECTS, SKEY, 20, 4)
     cluster.run(500)
@@ -362,7 +362,7 @@ def test_scrub_finds_unread_corruption() -> None:
 
 
 def test_target_of_a_corrupt_hint_is_still_repaired() -> None:
-    cluster = Ring(nodes=4)
+    cluster = FaultSimulatedRing(nodes=4)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     (spare,) = [name for name in cluster.world.hosts if name not in owners]
     cluster.world.kill(owners[2])
@@ -379,7 +379,7 @@ def test_target_of_a_corrupt_hint_is_still_repaired() -> None:
 
 def test_hint_marker_for_a_corrupt_row_is_not_delivered_as_empty() -> None:
     """Without a fallback node, the hint is a marker that refers to the node's own row."""
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.world.kill("n3")
     cluster.run(300)
     cluster.put("n1")
@@ -402,7 +402,7 @@ def test_hint_marker_for_a_corrupt_row_is_not_delivered_as_empty() -> None:
 
 
 def test_silently_lost_row_is_restored() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     cluster.play("forget", "n2")
     assert not cluster.holds("n2")
@@ -412,7 +412,7 @@ def test_silently_lost_row_is_restored() -> None:
 
 
 def test_power_failure_loses_unsynced_data_and_marks_the_store_unclean() -> None:
-    cluster = Ring(durability="interval", interval_ms=10_000)
+    cluster = FaultSimulatedRing(durability="interval", interval_ms=10_000)
     cluster.put(key=ring.full_key(b"sim", b"before"))
     disk = cluster.disk("n2")
     disk.commit(sync=True)
@@ -435,7 +435,7 @@ def test_power_failure_loses_unsynced_data_and_marks_the_store_unclean() -> None
 
 
 def test_durable_put_survives_power_failure_with_interval_durability() -> None:
-    cluster = Ring(durability="interval", interval_ms=10_000)
+    cluster = FaultSimulatedRing(durability="interval", interval_ms=10_000)
     cluster.put(flags=m.DURABLE)
     for name in cluster.world.hosts:
         cluster.world.lose_power(name, 0)
@@ -444,7 +444,7 @@ def test_durable_put_survives_power_failure_with_interval_durability() -> None:
 
 def test_delivered_hint_survives_power_failure_of_its_target() -> None:
     """H1 regression: a durable put was left with only one synced replica."""
-    cluster = Ring(nodes=4, durability="interval", interval_ms=10_000)
+    cluster = FaultSimulatedRing(nodes=4, durability="interval", interval_ms=10_000)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     cluster.world.kill(owners[2])
     cluster.run(300)
@@ -457,7 +457,7 @@ def test_delivered_hint_survives_power_failure_of_its_target() -> None:
 
 
 def test_crash_with_interval_durability_loses_nothing_but_is_unclean() -> None:
-    cluster = Ring(durability="interval", interval_ms=10_000)
+    cluster = FaultSimulatedRing(durability="interval", interval_ms=10_000)
     cluster.put()
     cluster.world.kill("n2")
     assert cluster.holds("n2")
@@ -465,7 +465,7 @@ def test_crash_with_interval_durability_loses_nothing_but_is_unclean() -> None:
 
 
 def test_read_error_crashes_the_node_which_then_recovers() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     cluster.play("unreadable", "n2", for_ms=100)
     cluster.get("n2")
@@ -476,7 +476,7 @@ def test_read_error_crashes_the_node_which_then_recovers() -> None:
 
 @pytest.mark.parametrize("kept", [True, False])
 def test_failed_fsync_crashes_the_node_and_may_lose_its_batch(kept: bool) -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.play("fsync", "n1", for_ms=5_000, hold=kept)
     op = cluster.put("n1")
     assert op.response is None
@@ -503,7 +503,7 @@ def test_failed_store_keeps_failing_until_restart() -> None:
 
 
 def test_full_disk_rejects_puts_but_allows_reads_and_deletes() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     cluster.play("full", "n1", for_ms=800)
     refused = cluster.put("n1")
@@ -519,7 +519,7 @@ def test_full_disk_rejects_puts_but_allows_reads_and_deletes() -> None:
 
 
 def test_replica_with_a_full_disk_misses_a_large_write_and_catches_up() -> None:
-    cluster = Ring(nodes=4)
+    cluster = FaultSimulatedRing(nodes=4)
     owners = cluster.world.table.owners(int.from_bytes(SKEY[:2], "big"))
     cluster.play("full", owners[2], for_ms=400)
     assert cluster.put(owners[0], size=2_000).response is not None
@@ -534,7 +534,7 @@ def test_replica_with_a_full_disk_misses_a_large_write_and_catches_up() -> None:
 
 def test_simultaneous_disk_losses_are_limited_by_w() -> None:
     for w, allowed in ((1, 0), (2, 1), (3, 2)):
-        cluster = Ring(nodes=5)
+        cluster = FaultSimulatedRing(nodes=5)
         cluster.put("n1")
         cluster.run(200)
         limits = LossLimits(cluster.world, w)
@@ -545,7 +545,7 @@ def test_simultaneous_disk_losses_are_limited_by_w() -> None:
 
 
 def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put()
     limits = LossLimits(cluster.world, 2)
     assert limits.may_lose("n1")
@@ -558,7 +558,7 @@ def test_next_disk_loss_waits_until_the_wiped_node_has_caught_up() -> None:
 
 
 def test_the_copy_on_a_removed_node_does_not_permit_the_loss_of_the_other():
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.world.kill("n3")
     cluster.put("n1")
     cluster.world.census.wishes["n2"] = DesiredStatus(2, REMOVED, 1, 0)
@@ -566,7 +566,7 @@ def test_the_copy_on_a_removed_node_does_not_permit_the_loss_of_the_other():
 
 
 def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     keys = [ring.full_key(b"sim", b"%d" % i) for i in range(3)]
     for key in keys:
         cluster.put(key=key)
@@ -580,18 +580,18 @@ def test_corruption_may_hit_every_disk_but_not_the_same_key() -> None:
 
 
 def test_row_may_be_lost_only_if_all_other_replicas_have_it() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.world.doom("n1", "after commit", 5_000)
     cluster.put("n1")
     limits = LossLimits(cluster.world, 2)
     assert not limits.may_forget("n1", OBJECTS, SKEY)
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put("n1")
     assert LossLimits(cluster.world, 2).may_forget("n1", OBJECTS, SKEY)
 
 
 def test_silent_rollback_is_allowed_only_if_the_node_issued_no_dots_since() -> None:
-    cluster = Ring()
+    cluster = FaultSimulatedRing()
     cluster.put("n1")
     snapshots = {name: cluster.disk(name).snapshot() for name in ("n1", "n2")}
     cluster.put("n1")
@@ -607,7 +607,7 @@ def test_simulated_operator_force_removes_all_lost_replicas_when_no_quorum_remai
     If the other were counted as alive, only one would be force-removed and the partition would wait
     forever.
     """
-    world = Ring(nodes=6, config=replace(CONFIG, n=4)).world
+    world = FaultSimulatedRing(nodes=6, config=replace(CONFIG, n=4)).world
     first, second = world.table.owners(0)[:2]
     changes = StepRunner(world, LossLimits(world, 3), (Step(0, "remove", (first,)),))
     world.run_until(world.now_ms + 1)
@@ -738,12 +738,12 @@ def test_healthy_nodes_that_do_not_converge_are_reported(monkeypatch: pytest.Mon
 
 
 def test_permanent_failures_leave_every_partition_enough_replicas() -> None:
-    cluster = Ring(nodes=3)
+    cluster = FaultSimulatedRing(nodes=3)
     scenario = with_broken(("n1", "dead"), ("n2", "dead"), nodes=3)
     phase = LivenessPhase(scenario, cluster.world)
     phase.begin()
     assert list(phase.broken) == ["n1"]
-    cluster = Ring(nodes=3)
+    cluster = FaultSimulatedRing(nodes=3)
     cluster.world.wipe("n2")
     cluster.world.start("n2")
     phase = LivenessPhase(scenario, cluster.world)

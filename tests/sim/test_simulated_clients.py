@@ -16,12 +16,12 @@ from dynamo.sim.runs import liveness
 from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.profiles import short
 from dynamo.sim.runs.swarm import generate
-from tests.sim.test_sim_faults import Ring
+from tests.sim.test_sim_faults import FaultSimulatedRing
 
 
 def test_a_clone_responds_from_the_address_that_the_client_used() -> None:
     """A clone can have taken over the node's client address, and still has its own."""
-    world = Ring().world
+    world = FaultSimulatedRing().world
     clones, senders = world.clones, []
     alias = clones.start("n1", world.hosts["n1"].disk.snapshot(), ())
     clones.fronts["n1"] = alias
@@ -38,7 +38,7 @@ def test_each_client_of_the_liveness_check_starts_with_the_node_that_it_tests(
 ) -> None:
     """Asking dead nodes for the ring would use up the timeout of its first request."""
     monkeypatch.setattr(liveness, "SERVE_MS", 400)
-    world = Ring(nodes=5, notice_lost=False).world
+    world = FaultSimulatedRing(nodes=5, notice_lost=False).world
     world.judges = [DotChecker(world)]
     phase = liveness.LivenessPhase(replace(short(1), broken=(("n1", "dead"),)), world)
     assert phase.begin()

@@ -17,7 +17,7 @@ from dynamo.storage import StoreFailed, log_sync, open_store
 from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.log_sync import SLOW_SYNCS, LogSyncer
 from dynamo.storage.thread_pool import THREADS_MAX
-from tests.nemesis.machines import Machines, preloaded
+from tests.nemesis.machines import NemesisProcessRing, preloaded
 from tests.support.engines import ENGINES
 
 
@@ -140,7 +140,10 @@ def test_real_node_exits_without_acknowledging_when_a_background_sync_fails(kind
     with preloaded(tmp_path) as has_shim:
         if not has_shim:
             pytest.skip("needs a C compiler")
-        with Machines(1, tmp_path / "ring", kind, sync_ms=3) as ring, ring.client(tries=1) as kv:
+        with (
+            NemesisProcessRing(1, tmp_path / "ring", kind, sync_ms=3) as ring,
+            ring.client(tries=1) as kv,
+        ):
             for number in range(3 * SLOW_SYNCS):
                 kv[f"k{number}"] = number
             status = ring._transport.status(ring._addresses(["n1"]), "status", 5.0)["n1"]

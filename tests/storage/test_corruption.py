@@ -83,7 +83,7 @@ class Guard:
             return []
 
 
-class Ring(ManualRing):
+class DiskManualRing(ManualRing):
     """n1 stores its data on disk, the other nodes in memory."""
 
     def __init__(self, path: Path) -> None:
@@ -145,7 +145,7 @@ class Base:
     """A ring loaded with all keys, and its files as kill -9 would leave them."""
 
     def __init__(self, folder: Path) -> None:
-        ring = Ring(folder / "written")
+        ring = DiskManualRing(folder / "written")
         ring.start_all()
         ring.run(40)
         rng = random.Random("values")  # incompressible
@@ -234,7 +234,7 @@ class Kill:
         return self._kept
 
 
-class Trial(Ring):
+class CorruptedManualRing(DiskManualRing):
     """One corruption and the ring's recovery from it."""
 
     def __init__(self, base: Base, folder: Path, how: str, when: str, seed: int) -> None:
@@ -400,12 +400,12 @@ def _names(values: list[str]) -> list[str]:
     return [value[:16] for value in values]
 
 
-def trials(count: int, folder: Path) -> Iterator[Trial]:
+def trials(count: int, folder: Path) -> Iterator[CorruptedManualRing]:
     """Run `count` trials, cycling through all kinds."""
     base = Base(folder)
     kinds = [(how, when) for how in HOWS for when in WHENS]
     for seed in range(count):
-        trial = Trial(base, folder, *kinds[seed % len(kinds)], seed)
+        trial = CorruptedManualRing(base, folder, *kinds[seed % len(kinds)], seed)
         try:
             trial.play()
         except Exception as error:

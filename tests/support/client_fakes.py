@@ -1,6 +1,6 @@
 """Fake nodes for client tests.
 
-`ring_is` and the other builders construct responses directly. `FakeRing` is a thread with one
+`ring_is` and the other builders construct responses directly. `SocketFakeRing` is a thread with one
 ROUTER socket per node; it stores values in a dict and records each frame that it receives.
 """
 
@@ -18,7 +18,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 
 TAG = b"fakering"
-HOLD: Any = object()  # defers a response until `FakeRing.release` is called
+HOLD: Any = object()  # defers a response until `SocketFakeRing.release` is called
 
 
 def ring_is(
@@ -63,7 +63,7 @@ def failed(
     return m.Failed(req, code, text, *numbers)
 
 
-class FakeRing:
+class SocketFakeRing:
     """Nodes n1..nk on loopback, served by one thread.
 
     The optional `answer(node, message)` callback overrides the default response. It returns a
@@ -111,7 +111,7 @@ class FakeRing:
         """Send the responses that were deferred with HOLD."""
         self._release = True
 
-    def __enter__(self) -> FakeRing:
+    def __enter__(self) -> SocketFakeRing:
         return self
 
     def __exit__(

@@ -1,4 +1,4 @@
-"""A `FakeRing` with several sites, for states that are slow to produce with real nodes."""
+"""A `AdminFakeRing` with several sites, for states that are slow to produce with real nodes."""
 
 from __future__ import annotations
 
@@ -6,12 +6,12 @@ import msgspec
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import planner
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 
 NEAR_MS, FAR_MS = 1, 300
 
 
-class FakeSites(FakeRing):
+class SiteFakeRing(AdminFakeRing):
     """The sites eu (n1 to n3) and us (n4 to n6). `replicas` is each site's current count."""
 
     def __init__(self, replicas=(3, 3), n=(3, 3), states=(m.SERVING, m.SERVING)) -> None:

@@ -1,8 +1,8 @@
 """A fake ring that responds to the CLI's admin requests without running any nodes.
 
-`FakeRing` replaces `dynamo.admin.transport.AdminTransport`. Plans come from the real planner, and
-each request for tasks advances the moves by `step` partitions. test_cli_net tests the responses of
-real nodes.
+`AdminFakeRing` replaces `dynamo.admin.transport.AdminTransport`. Plans come from the real planner,
+and each request for tasks advances the moves by `step` partitions. test_cli_net tests the responses
+of real nodes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class FakeNode:
         self.closed = ""
 
 
-class FakeRing:
+class AdminFakeRing:
     """Responds for all nodes. `nodes` maps names to zones; `outside` lists the non-members."""
 
     def __init__(

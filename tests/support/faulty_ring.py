@@ -8,12 +8,12 @@ from typing import Any
 from dynamo.core.base.messages import Message
 from dynamo.core.version import VERSION
 from dynamo.net.addresses import Address
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 
 DUPLICATE = "127.0.0.1:7013"
 
 
-class FaultyRing(FakeRing):
+class FaultyFakeRing(AdminFakeRing):
     """A ring of three members. `extra_status` extends their status; `duplicate`, if set, responds
     at DUPLICATE.
     """
@@ -62,7 +62,7 @@ class FaultyRing(FakeRing):
         return {"hints": []}
 
 
-def run_twice(ring: FaultyRing, alone: int | None) -> None:
+def run_twice(ring: FaultyFakeRing, alone: int | None) -> None:
     ring.extra_status["n1"] |= {"duplicates": {"n3": [DUPLICATE]}}
     if alone is not None:
         ring.duplicate = ring._status("n3") | {

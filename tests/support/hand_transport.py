@@ -15,7 +15,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.net.addresses import Address
 from tests.support.manual_ring import ManualRing
-from tests.support.removed_node import RemovalRing
+from tests.support.removed_node import RemovalManualRing
 
 Out = pytest.CaptureFixture[str]
 
@@ -31,7 +31,7 @@ def locked(function):
     return call
 
 
-class HandTransport:
+class ManualTransport:
     """An `AdminTransport` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
     def __init__(self, hand: ManualRing) -> None:
@@ -63,7 +63,7 @@ class HandTransport:
         return (bool(answer.done), json.loads(answer.body)) if answer else None
 
 
-class Named(RemovalRing):
+class AddressedManualRing(RemovalManualRing):
     def member(self, name: str) -> ring.Member:
         return ring.Member(name, "127.0.0.1", 7000 + int(name[1:]), 8000 + int(name[1:]))
 

@@ -8,7 +8,7 @@ from dynamo.admin import connect
 from dynamo.console.app import serve_console
 from dynamo.console.monitor import Monitor
 from dynamo.web.serving import LOOPBACK, listen
-from tests.support.fakering import FakeRing
+from tests.support.fakering import AdminFakeRing
 
 
 def metrics(ok=0, failed=0, slow=0, started=1):
@@ -26,7 +26,7 @@ def metrics(ok=0, failed=0, slow=0, started=1):
     return {"metrics": [(name, "", "", samples) for name, samples in families.items()]}
 
 
-class LargeRing(FakeRing):
+class LargeFakeRing(AdminFakeRing):
     """A ring whose last node is down, and whose first node is leaving."""
 
     def __init__(self, count: int, name: str = "n{}") -> None:
@@ -50,7 +50,7 @@ class LargeRing(FakeRing):
         return metrics(ok=int(rate * (now_s + 30 * math.sin(now_s / 200))))
 
 
-def admin_of(ring: FakeRing):
+def admin_of(ring: AdminFakeRing):
     """Return an admin client whose requests go to a fake ring."""
     admin = connect(f"dynamo://{LOOPBACK}:7001")
     admin._connection._transport = ring
@@ -58,7 +58,7 @@ def admin_of(ring: FakeRing):
 
 
 @contextmanager
-def console_of(ring: FakeRing, interval_s: float = 1.0):
+def console_of(ring: AdminFakeRing, interval_s: float = 1.0):
     """Yield the link of a console that runs in this process."""
     monitor = Monitor(admin_of(ring), interval_s)
     with monitor, serve_console(monitor, listen(LOOPBACK, 0)) as link:

@@ -23,7 +23,7 @@ STAGES = {
 }
 
 
-class MovingRing(ManualRing):
+class MovingManualRing(ManualRing):
     """A ring whose nodes have been up long enough to vote (V7). Tests use the key "k"."""
 
     def __init__(self, nodes: int = 5, **config) -> None:

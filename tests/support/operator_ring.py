@@ -62,7 +62,7 @@ def remove_from_url(name: str) -> None:
     os.environ["DYNAMO_URL"] = f"dynamo://{','.join(seeds)}"
 
 
-class OperatorRing:
+class OperatorProcessRing:
     """Its files are in `ring`, below the working directory."""
 
     def __init__(self) -> None:
@@ -72,7 +72,7 @@ class OperatorRing:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.shared_key = ""  # the file of the key that nodes start with, as in containers
 
-    def create(self, shares_key: bool = False) -> OperatorRing:
+    def create(self, shares_key: bool = False) -> OperatorProcessRing:
         if shares_key:
             self.shared_key = "ring/nodes.key"
             succeed("keys init ring")
@@ -140,7 +140,7 @@ class OperatorRing:
 @pytest.fixture
 def ring(tmp_path, monkeypatch):
     """A ring that the test creates."""
-    nodes = OperatorRing()
+    nodes = OperatorProcessRing()
     monkeypatch.chdir(tmp_path)
     settings = {f"TUNING_{name}": value for name, value in TUNING.items()}
     settings |= {"URL": nodes.url, "KEY": "ring/admin.key", "CLUSTER_PARTITIONS": 8}

@@ -203,7 +203,7 @@ class TrialWorld(World):
         self.at(self.now_ms + disk.sync_ms, self._end_sync, host, node, disk.syncs_begun)
 
 
-class LoadedRing:
+class LoadedSimulatedRing:
     """A ring with one limited resource, and the client that loads it."""
 
     def __init__(self, trial):
@@ -315,7 +315,7 @@ class LoadedRing:
 @cache
 def _capacity_per_s(trial):
     """The rate of calls that fills the resource, extrapolated from a light load."""
-    ring, rate = LoadedRing(trial), trial.values_per_s / 4
+    ring, rate = LoadedSimulatedRing(trial), trial.values_per_s / 4
     for _ in range(2):  # larger steps need fewer messages per call
         share = mean_share([ring.run_second(rate) for _ in range(3 + int(300 / rate))][1:])
         capacity, rate = rate / share, 0.6 * rate / share
@@ -340,7 +340,7 @@ def run(trial):
     """Run a trial until the ring has recovered, or for `limit_s` after the trigger."""
     capacity = _capacity_per_s(replace(trial, trigger="none", timeout_ms=5_000))
     rate = trial.load * capacity
-    ring = LoadedRing(trial)
+    ring = LoadedSimulatedRing(trial)
     for _ in range(max(WARM_UP_S, int(WARM_UP_CALLS / rate))):
         ring.run_second(rate)
     before = [ring.run_second(rate) for _ in range(BEFORE_S)]

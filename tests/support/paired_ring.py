@@ -30,7 +30,7 @@ from dynamo.core.node import Node
 from dynamo.sim.hardware.machine import Disk
 from tests.support.manual_ring import CLUSTER
 from tests.support.ring_changes import done
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 Outbox = list[tuple[Any, m.Message]]
 REPLICAS = ("n1", "n2", "n3")
@@ -133,7 +133,7 @@ class NodePair:
         assert _contents(self.node, self.stores[0]) == _contents(self.copy, self.stores[1])
 
 
-class PairedRing(SiteRing):
+class PairedManualRing(SiteManualRing):
     """A ring of `NodePair` that is ready to form batches.
 
     The nodes in `old_nodes` report the feature level of 0.7.0.
@@ -259,9 +259,9 @@ class PairedRing(SiteRing):
             node.compare_contents()
 
 
-def one_partition(nodes: int = 3, **arguments: Any) -> PairedRing:
+def one_partition(nodes: int = 3, **arguments: Any) -> PairedManualRing:
     """Return a ring whose only partition has the primary n1, and already has a row."""
-    hand = PairedRing(nodes, partitions=1, **arguments)
+    hand = PairedManualRing(nodes, partitions=1, **arguments)
     hand.adopt(0, ring.proposal(1, ring.DONE, REPLICAS, ()))
     hand.until(lambda: all(node.ready for node in hand.nodes.values()))
     hand.put("n1", "first", "first")

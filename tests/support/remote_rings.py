@@ -58,7 +58,7 @@ def _request(name: str, *arguments: Any) -> Any:
         return getattr(server, name)(*arguments)
 
 
-class RemoteRing:
+class RemoteProcessRing:
     """The part of `LocalRing` that the client's tests use."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -94,5 +94,5 @@ class RemoteRing:
 
 def pytest_configure(config: pytest.Config) -> None:
     patch = pytest.MonkeyPatch()
-    patch.setattr(dynamo, "local", lambda *args, **options: RemoteRing(*args, **options))
+    patch.setattr(dynamo, "local", lambda *args, **options: RemoteProcessRing(*args, **options))
     config.add_cleanup(patch.undo)

@@ -10,7 +10,7 @@ from tests.support.ring_changes import commit, stage
 BRIEF = {"timeout_ms_max": 200, "background_timeout_ms": 200, "exchange_ms": 200}
 
 
-class RemovalRing(ManualRing):
+class RemovalManualRing(ManualRing):
     """A ring in which the `cut` nodes can be partitioned away, removed and then reconnected."""
 
     def __init__(self, *cut: str, nodes: int = 5, **config) -> None:
@@ -82,12 +82,12 @@ def numbered(prefix: str, count: int) -> list[str]:
 OLD, NEW = numbered("old", 16), numbered("new", 24)
 
 
-def ring_with_removed(cut: tuple[str, ...], w: int, **config) -> RemovalRing:
+def ring_with_removed(cut: tuple[str, ...], w: int, **config) -> RemovalManualRing:
     """Return a ring whose `cut` nodes accepted writes during a partition and were removed.
 
     The remaining nodes have since deleted all the OLD keys and collected tombstones.
     """
-    hand = RemovalRing(*cut, **config)
+    hand = RemovalManualRing(*cut, **config)
     for key in OLD:
         hand.write(key, "old")
     hand.run(1_500)  # so that they are not among the last writes

@@ -17,7 +17,7 @@ from tests.support.commands import Out, run_json
 from tests.support.ports import port_ranges
 
 
-class SecureRing:
+class SecureProcessRing:
     """The operator's files are in `ring`, and those of n1 in `n1`, below the working directory."""
 
     def __init__(self) -> None:
@@ -45,7 +45,9 @@ class SecureRing:
 
 
 @pytest.fixture
-def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Iterator[SecureRing]:
+def ring(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out
+) -> Iterator[SecureProcessRing]:
     """Three configured nodes, which the test starts."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -54,7 +56,7 @@ def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Out) -> Iterat
     options = "--nodes", "3", "--secure", "--client-port", client, "--peer-port", peer
     monkeypatch.setenv("DYNAMO_URL", run_json(capsys, "config", "init", "ring", *options)["url"])
     monkeypatch.setenv("DYNAMO_KEY", "ring/admin.key")
-    nodes = SecureRing()
+    nodes = SecureProcessRing()
     yield nodes
     nodes.kill(*nodes.processes)
 

@@ -17,7 +17,7 @@ from tests.support.manual_ring import CLUSTER, ManualRing
 from tests.support.ring_changes import commit, done, stage
 
 
-class SiteRing(ManualRing):
+class SiteManualRing(ManualRing):
     """The founders n1, n2, ... are in the site "eu". Other nodes are named u1, a1 and so on."""
 
     def __init__(self, founders: int = 3, **config: Any) -> None:

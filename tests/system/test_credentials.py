@@ -18,7 +18,7 @@ from dynamo.net.key_files import read_client_key
 from dynamo.server.config import ConfigError, load
 from dynamo.server.security.keyring import read_ring_file
 from tests.support.commands import Out
-from tests.support.secure_ring import SecureRing
+from tests.support.secure_ring import SecureProcessRing
 from tests.support.secure_ring import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
@@ -77,7 +77,10 @@ def gateway_responses() -> list[str]:
 
 @pytest.mark.skipif(not find_spec("uvicorn"), reason="needs the web extra")
 def test_no_output_contains_a_credential(
-    ring: SecureRing, capsys: Out, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    ring: SecureProcessRing,
+    capsys: Out,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     caplog.set_level(logging.DEBUG)
     monkeypatch.setenv("DYNAMO_NODE_LOG_LEVEL", "debug")

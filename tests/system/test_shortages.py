@@ -56,7 +56,7 @@ NO_SPACE = (dynamo.DiskFull, dynamo.QuorumTimeout)
 Errors = type[Exception] | tuple[type[Exception], ...]
 
 
-class ShortRing:
+class ShortageProcessRing:
     """Three nodes under load, and the checks that apply during every shortage."""
 
     def __init__(self, home: Path, engine: str, capsys: Out, stack: ExitStack) -> None:
@@ -153,7 +153,7 @@ class ShortRing:
 # --- the shortages --------------------------------------------------------------------------------
 
 
-def own_data_reaches_the_reserve(ring: ShortRing) -> None:
+def own_data_reaches_the_reserve(ring: ShortageProcessRing) -> None:
     bucket, sent, stored = ring.kv.bucket("bulk"), [], {}
 
     def is_refused(size: int, count: int) -> bool:
@@ -186,7 +186,7 @@ def own_data_reaches_the_reserve(ring: ShortRing) -> None:
         bucket.delete_many(sent, raise_on_error=True)
 
 
-def another_program_fills_the_disk(ring: ShortRing) -> None:
+def another_program_fills_the_disk(ring: ShortageProcessRing) -> None:
     def has_stayed_full() -> bool:
         for host in ring.hosts:
             fill_disk(host.disk, max(FILL_BYTES_MIN, host.free_bytes() // 2))
@@ -203,7 +203,7 @@ def another_program_fills_the_disk(ring: ShortRing) -> None:
         ring.commits_may_fail = False
 
 
-def burst_of_large_gets(ring: ShortRing) -> None:
+def burst_of_large_gets(ring: ShortageProcessRing) -> None:
     value, has_ended = os.urandom(BURST_VALUE_BYTES), Event()
     refused = (dynamo.Overloaded, dynamo.QuorumTimeout)
 
@@ -232,7 +232,7 @@ def burst_of_large_gets(ring: ShortRing) -> None:
         bursts.result()
 
 
-def leaked_connections(ring: ShortRing) -> None:
+def leaked_connections(ring: ShortageProcessRing) -> None:
     context, leaked = zmq.Context(), []
     context.set(zmq.MAX_SOCKETS, len(NODES) * DESCRIPTORS)
 
@@ -257,7 +257,7 @@ def leaked_connections(ring: ShortRing) -> None:
             context.destroy(linger=0)
 
 
-def unread_log_pipe(ring: ShortRing) -> None:
+def unread_log_pipe(ring: ShortageProcessRing) -> None:
     with ring.shortage(r"\blog\b", {}), ExitStack() as pipes:
         for host in ring.hosts:
             pipes.enter_context(host.log_pipe.blocked())
@@ -266,7 +266,7 @@ def unread_log_pipe(ring: ShortRing) -> None:
         ring.await_rounds()
 
 
-def unusable_temporary_directory(ring: ShortRing) -> None:
+def unusable_temporary_directory(ring: ShortageProcessRing) -> None:
     """This is no shortage for a node, so `health` has nothing to name."""
 
     def restart(host: SmallHost) -> None:
@@ -297,7 +297,7 @@ SHORTAGES = (
 @pytest.mark.parametrize("engine", ENGINES)
 def test_ring_keeps_serving_through_each_shortage_and_recovers(engine, tmp_path, capsys):
     with ExitStack() as stack:
-        ring = ShortRing(tmp_path, engine, capsys, stack)
+        ring = ShortageProcessRing(tmp_path, engine, capsys, stack)
         ring.await_rounds()
         for shortage in SHORTAGES:
             shortage(ring)

@@ -8,7 +8,7 @@ from dynamo.core.cluster.releases import SCATTER_WIDTH
 from tests.core.admin.test_changes import refused
 from tests.core.cluster.test_planner import peers
 from tests.support.ring_changes import commit, done, stage
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -31,7 +31,7 @@ def widths(hand):
 
 
 def test_the_width_is_planned_survives_a_restart_and_is_kept_by_later_changes():
-    hand = SiteRing(6, partitions=32)
+    hand = SiteManualRing(6, partitions=32)
     keys = [f"k{number}" for number in range(12)]
     for key in keys:
         hand.put("n1", key, key, ms=5)
@@ -60,7 +60,7 @@ def test_the_width_is_planned_survives_a_restart_and_is_kept_by_later_changes():
 
 @pytest.mark.heavy
 def test_the_plan_reports_a_width_that_another_n_exceeds():
-    hand = SiteRing(6, partitions=16)
+    hand = SiteManualRing(6, partitions=16)
     stage_width(hand, 2)
     hand.apply()
     hand.stage_replicas(4)
@@ -74,7 +74,7 @@ def test_the_plan_reports_a_width_that_another_n_exceeds():
 
 @pytest.mark.heavy
 def test_removing_the_limit_spreads_the_replicas_and_primaries_again():
-    hand = SiteRing(6, partitions=32)
+    hand = SiteManualRing(6, partitions=32)
     stage_width(hand, 2)
     hand.apply()
     stage_width(hand, 0)
@@ -89,7 +89,7 @@ def test_removing_the_limit_spreads_the_replicas_and_primaries_again():
 
 @pytest.mark.parametrize("level", [SCATTER_WIDTH - 1, None])
 def test_a_width_waits_until_every_member_has_reported_support(level):
-    hand = SiteRing(4)
+    hand = SiteManualRing(4)
     hand.stage_replicas(2)
     hand.apply()
     stage_width(hand, 2)
@@ -104,7 +104,7 @@ def test_a_width_waits_until_every_member_has_reported_support(level):
 
 
 def test_a_node_without_support_cannot_join_a_ring_with_a_width():
-    hand = SiteRing(4)
+    hand = SiteManualRing(4)
     stage_width(hand, 4)
     hand.apply()
     hand.launch("n5")
@@ -113,7 +113,7 @@ def test_a_node_without_support_cannot_join_a_ring_with_a_width():
 
 
 def test_an_abort_restores_the_previous_width_and_a_resume_sets_it_again():
-    hand = SiteRing(6, partitions=16)
+    hand = SiteManualRing(6, partitions=16)
     stage_width(hand, 2)
     task = commit(hand, "n1")["task"]
     assert done(hand, "n1", "abort", task=task)["moves"] == 0
@@ -125,7 +125,7 @@ def test_an_abort_restores_the_previous_width_and_a_resume_sets_it_again():
 
 
 def test_an_abort_keeps_a_width_that_was_set_later():
-    hand = SiteRing(6, partitions=16)
+    hand = SiteManualRing(6, partitions=16)
     stage_width(hand, 2)
     stage(hand, "n1", "reweight", "n2", weight=2)
     task = commit(hand, "n1")["task"]
@@ -138,7 +138,7 @@ def test_an_abort_keeps_a_width_that_was_set_later():
 
 
 def test_a_join_that_is_concurrent_with_a_new_width_is_replanned_within_it():
-    hand = SiteRing(6, partitions=32)
+    hand = SiteManualRing(6, partitions=32)
     hand.launch("n7")
     stage_width(hand, 4)
     stage(hand, "n2", "join", "n7")
@@ -151,7 +151,7 @@ def test_a_join_that_is_concurrent_with_a_new_width_is_replanned_within_it():
 
 @pytest.mark.heavy
 def test_a_new_site_can_start_with_a_width_of_its_own():
-    hand = SiteRing(6, partitions=16)
+    hand = SiteManualRing(6, partitions=16)
     hand.stage_site("us", nodes=6)
     stage_width(hand, 2, site="us")
     hand.apply()
@@ -165,4 +165,4 @@ def test_a_new_site_can_start_with_a_width_of_its_own():
     + [{"scatter_width": 4, "site": "us"}],
 )
 def test_an_invalid_width_is_refused(body):
-    refused(SiteRing(), "n1", "stage", verb="scatter-width", **body)
+    refused(SiteManualRing(), "n1", "stage", verb="scatter-width", **body)

@@ -12,7 +12,7 @@ from dynamo.core.cluster.goals import target_owners
 from dynamo.core.cluster.releases import SITES
 from tests.core.admin.test_changes import refused
 from tests.support.ring_changes import change, commit, done, stage
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -20,7 +20,7 @@ KEYS = [f"k{number}" for number in range(12)]
 
 
 def loaded(founders=3, **config):
-    hand = SiteRing(founders, **config)
+    hand = SiteManualRing(founders, **config)
     for key in KEYS:
         hand.put("n1", key, key, ms=5)
     return hand
@@ -82,7 +82,7 @@ def test_the_plan_distinguishes_losing_recent_writes_from_losing_keys():
     ],
 )
 def test_levels_that_would_stop_overlapping_or_exceed_n_are_refused(config, bucket, count, problem):
-    hand = SiteRing(**config)
+    hand = SiteManualRing(**config)
     set_bucket(hand, **bucket)
     hand.stage_replicas(count)
     if problem:
@@ -93,7 +93,7 @@ def test_levels_that_would_stop_overlapping_or_exceed_n_are_refused(config, buck
 
 
 def test_a_bucket_level_follows_the_current_n():
-    hand = SiteRing(5)
+    hand = SiteManualRing(5)
     hand.stage_replicas(5)
     hand.apply()
     assert set_bucket(hand, r=5)["r"] == 5
@@ -116,12 +116,12 @@ def test_a_bucket_level_follows_the_current_n():
     ],
 )  # fmt: skip
 def test_an_invalid_request_stages_nothing(body):
-    refused(SiteRing(), "n1", "stage", **body)
+    refused(SiteManualRing(), "n1", "stage", **body)
 
 
 @pytest.mark.parametrize(("site", "count"), [("eu", 0), ("us", 3)])
 def test_a_plan_needs_replicas_and_nodes_for_them(site, count):
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.stage_replicas(count, site)
     refused(hand, "n1", "plan")
     assert done(hand, "n1", "clear", node=site)["staged"] == []
@@ -129,7 +129,7 @@ def test_a_plan_needs_replicas_and_nodes_for_them(site, count):
 
 @pytest.mark.parametrize("level", [SITES - 1, None])
 def test_both_features_wait_until_every_member_has_reported_support(level):
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.launch("u1")
     releases = hand.nodes["n1"].components.gossip.releases
     hand.stage_replicas(2)
@@ -145,7 +145,7 @@ def test_both_features_wait_until_every_member_has_reported_support(level):
 
 
 def test_the_first_commit_marks_every_node_and_its_frames():
-    hand = SiteRing(first_site="default")
+    hand = SiteManualRing(first_site="default")
     hand.stage_replicas(2)
     hand.run(200)
     assert not any(node.turn.has_sites for node in hand.nodes.values())
@@ -162,7 +162,7 @@ def test_the_first_commit_marks_every_node_and_its_frames():
 
 
 def test_the_stored_first_site_and_founding_n_override_the_configuration():
-    hand = SiteRing(5)
+    hand = SiteManualRing(5)
     hand.stage_replicas(5)
     hand.apply()
     edited = Config(n=5, first_site="us")
@@ -225,7 +225,7 @@ def test_adding_a_site_moves_nothing_in_the_first_and_sends_each_row_once():
 
 
 def test_a_node_keeps_its_site_and_a_replacement_inherits_it():
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.add_site("us")
     hand.launch("x1")
     assert "--site" in refused(hand, "n1", "stage", verb="join", node="x1")[0]
@@ -237,7 +237,7 @@ def test_a_node_keeps_its_site_and_a_replacement_inherits_it():
 
 
 def test_retiring_a_site_hands_over_writes_that_it_had_not_sent():
-    hand = SiteRing(exchange_ms=600_000)
+    hand = SiteManualRing(exchange_ms=600_000)
     hand.add_site("us")
     hand.run(1_500)
     hand.lose = lambda source, target, x: (
@@ -256,7 +256,7 @@ def test_retiring_a_site_hands_over_writes_that_it_had_not_sent():
 
 
 def test_retiring_site_does_not_forward_a_put_to_the_site_that_replaces_it():
-    hand = SiteRing(4)
+    hand = SiteManualRing(4)
     hand.add_site("us")
     (spare,) = {"n1", "n2", "n3", "n4"} - {*hand.owners()}
     hand.hold = lambda source, target, message: isinstance(message, m.Roots)
@@ -269,7 +269,7 @@ def test_retiring_site_does_not_forward_a_put_to_the_site_that_replaces_it():
 
 
 def test_a_site_that_is_added_again_is_the_newest():
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.add_site("us")
     for count in 0, 3:
         hand.stage_replicas(count, "eu")
@@ -313,7 +313,7 @@ def test_a_wiped_and_isolated_site_does_not_report_missing_keys():
 
 
 def test_a_node_with_a_wrong_n_does_not_lock_out_earlier_releases():
-    hand = SiteRing(n=2)
+    hand = SiteManualRing(n=2)
     node = hand.nodes["n1"]
     node.cluster.adopt(0, ring.proposal(9, ring.STABLE, ("n1", "n2", "n3"), ()))
     assert not node.turn.has_sites
@@ -336,7 +336,7 @@ def test_a_driver_that_abstained_after_losing_its_disk_confirms_later():
 
 def with_unreported_nodes(*names):
     """Return a ring in which n1 knows of these nodes only through others, and rarely gossips."""
-    hand = SiteRing(gossip_ms=600_000)
+    hand = SiteManualRing(gossip_ms=600_000)
     gossip = (m.Gossip, m.Buckets, m.Items)
     hand.lose = lambda source, target, x: type(x) in gossip and source in names and target == "n1"
     hand.launch(*names)
@@ -366,7 +366,7 @@ def test_a_node_requests_the_version_of_a_joining_node_that_has_not_reported_it(
     ],
 )
 def test_a_node_requests_the_version_of_a_member_that_has_not_reported_it(verb, body):
-    hand = SiteRing(gossip_ms=600_000)
+    hand = SiteManualRing(gossip_ms=600_000)
     hand.stage_replicas(2)
     if verb == "commit":
         body = {"plan": done(hand, "n1", "plan")["plan"]}

@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from tests.support.ring_changes import commit, stage
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -12,7 +12,7 @@ ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
 
 
 def two_sites(founders=3, **config):
-    hand = SiteRing(founders, **config)
+    hand = SiteManualRing(founders, **config)
     hand.put("n1", "old", "other")
     hand.add_site("us")
     hand.until(lambda: is_current(hand))
@@ -20,7 +20,7 @@ def two_sites(founders=3, **config):
 
 
 def small_sites():
-    hand = SiteRing(2, partitions=1)
+    hand = SiteManualRing(2, partitions=1)
     hand.put("n1", "old", "other")
     hand.add_site("us", nodes=1, replicas=1)
     hand.until(lambda: is_current(hand))
@@ -63,13 +63,13 @@ def test_a_read_between_steps_ages_the_bound():
 
 
 def test_a_ring_with_one_site_sends_no_polls():
-    hand = SiteRing()
+    hand = SiteManualRing()
     assert hand.nodes["n1"].components.site_lag.report()["sites"] == {}
     assert not any(isinstance(message, m.AskLag) for *_, message in hand.sent)
 
 
 def test_there_is_no_bound_for_a_site_that_lacks_partitions():
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.stage_site("us")
     hand.lose = lambda source, target, message: isinstance(message, m.Promise) and message.arc == 0
     commit(hand, "n1")
@@ -191,7 +191,7 @@ def test_the_surviving_site_keeps_ageing_the_last_bound():
 
 
 def test_the_bound_waits_for_replicas_that_were_added_after_the_write():
-    hand = SiteRing(exchange_ms=600_000)
+    hand = SiteManualRing(exchange_ms=600_000)
     hand.add_site("us", replicas=1)
     hand.until(lambda: is_current(hand))
     stop_rows(hand)

@@ -12,7 +12,7 @@ from dynamo.core.cluster.items import IN
 from tests.core.admin.test_changes import down, introduce
 from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import commit, done, stage
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -100,7 +100,7 @@ def test_writes_cannot_be_restored_from_discarded_nodes() -> None:
 
 
 def test_only_nodes_of_one_site_form_a_write_quorum() -> None:
-    hand = SiteRing()
+    hand = SiteManualRing()
     names = hand.add_site("us")
     remove(hand, "n2", "u1")
     assert not warning(hand)

@@ -11,8 +11,8 @@ from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.rows.coverage import RANGES_MAX, intersection, parse_coverage, union
 from dynamo.sim import Ring
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingRing
-from tests.support.site_ring import SiteRing
+from tests.support.moving_ring import MovingManualRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -216,7 +216,7 @@ def test_report_and_its_time_survive_restarts_and_the_replacement_of_every_disk(
 @pytest.mark.parametrize("n", [1, 3])
 @pytest.mark.parametrize("is_decided", [True, False])
 def test_report_moves_with_its_partition(n, is_decided):
-    hand = MovingRing(nodes=2 * n, n=n, partitions=1)
+    hand = MovingManualRing(nodes=2 * n, n=n, partitions=1)
     origin, *others = hand.owners()
     hand.stores[origin].corrupt_range(OBJECTS, b"", None)
     replace_disks(hand, *others)
@@ -325,7 +325,7 @@ def test_rows_that_the_other_replicas_have_purged_are_no_loss(how):
 
 @pytest.mark.parametrize("wiped", [("n2",), ("n2", "u1", "u2")])
 def test_other_site_repairs_a_loss_unless_its_disks_are_lost_too(wiped):
-    hand = SiteRing(2, n=2, partitions=1, exchange_ms=400)
+    hand = SiteManualRing(2, n=2, partitions=1, exchange_ms=400)
     hand.add_site("us", nodes=2, replicas=2)
     write(hand, KEYS)
     hand.settle()

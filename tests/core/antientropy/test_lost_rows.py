@@ -19,7 +19,7 @@ from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
 from tests.support.manual_ring import ManualRing, never
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 
 ALL = (b"", None)
 
@@ -337,7 +337,7 @@ def test_commands_report_lost_keys_until_the_loss_is_accepted(
 
 def test_incoming_replica_that_loses_rows_resyncs_before_the_switch():
     """The rows are lost after the last one arrives, but before the transfer is confirmed."""
-    hand = MovingRing(partitions=1, exchange_rows=2)
+    hand = MovingManualRing(partitions=1, exchange_rows=2)
     new = hand.spare[0]
     goal = (new, hand.b, hand.c)
 

@@ -11,7 +11,7 @@ from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -37,7 +37,7 @@ def test_a_page_of_large_values_is_bounded_in_bytes():
 
 def test_resyncing_replica_does_not_wait_for_a_force_removed_node():
     """X1 regression: with one replica dead and one unsynced, the partition could not move."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     x = hand.spare[0]
     hand.kill(hand.a)
     hand.run(400)

@@ -5,12 +5,12 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 
 @pytest.fixture(scope="module")
 def hand():
-    hand = SiteRing(1, partitions=1)
+    hand = SiteManualRing(1, partitions=1)
     hand.put("n1")
     hand.add_site("us", nodes=1, replicas=1)
     return hand

@@ -35,7 +35,7 @@ pytestmark = [
 ]
 
 
-class DiskRing(ManualRing):
+class ReadAheadManualRing(ManualRing):
     """n1 has a real store. `most_reads` is the most that a step has made before its commit."""
 
     def __init__(self, path: Path) -> None:
@@ -99,10 +99,10 @@ class DiskRing(ManualRing):
 
 
 @pytest.fixture
-def hand(tmp_path, monkeypatch) -> Iterator[DiskRing]:
+def hand(tmp_path, monkeypatch) -> Iterator[ReadAheadManualRing]:
     monkeypatch.setattr(read_speed, "WAIT_S_MIN", float("inf"))
     monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: 0)
-    ring = DiskRing(tmp_path / "n1")
+    ring = ReadAheadManualRing(tmp_path / "n1")
     monkeypatch.setattr(loader, "CHECK_S", 0.0)
     monkeypatch.setattr(disk_waits, "thread_sleeps", ring.reads)
     monkeypatch.setattr(disk_waits, "off_cpu_s", lambda: ring.reads() * READ_S)

@@ -12,7 +12,7 @@ from dynamo.storage import StoreFailed
 from tests.support.manual_ring import ManualRing
 
 
-class SlowRing(ManualRing):
+class SlowSyncManualRing(ManualRing):
     """A ring with the key "old", whose syncs last until `end_syncs`."""
 
     def __init__(self) -> None:
@@ -39,8 +39,8 @@ class SlowRing(ManualRing):
 
 
 @pytest.fixture
-def ring() -> SlowRing:
-    return SlowRing()
+def ring() -> SlowSyncManualRing:
+    return SlowSyncManualRing()
 
 
 @pytest.mark.parametrize("flags", [m.SLOPPY, m.SLOPPY | m.DURABLE])

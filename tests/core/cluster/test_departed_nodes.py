@@ -7,15 +7,15 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.gossip import GONE_ROUNDS
 from dynamo.core.cluster.items import IN, REMOVED, DesiredStatus
 from dynamo.core.cluster.ringtime import SET_MS
-from tests.core.cluster.test_gossip import Ring, items_message, removed, status_item
+from tests.core.cluster.test_gossip import GossipManualRing, items_message, removed, status_item
 
 GOSSIP_MS = 20
 ROUND_MS = 2 * GONE_ROUNDS * GOSSIP_MS  # enough for a gossip round of a removed node
 
 
-def removed_after_its_own_change(key: str, desired: DesiredStatus) -> Ring:
+def removed_after_its_own_change(key: str, desired: DesiredStatus) -> GossipManualRing:
     """Return a ring that removed n1 during a network partition, in which n1 changed an item."""
-    some = Ring(gossip_ms=GOSSIP_MS, partitions=1)
+    some = GossipManualRing(gossip_ms=GOSSIP_MS, partitions=1)
     some.isolate("n1")
     some.cluster("n1").change(key, desired)
     some.cluster("n2").change("w/n1", DesiredStatus(2, REMOVED, 1, 0))
@@ -47,7 +47,7 @@ def test_removed_node_accepts_a_replica_that_only_it_had_removed() -> None:
 
 
 def test_removed_node_with_a_rolled_back_disk_learns_the_current_replicas() -> None:
-    some = Ring(gossip_ms=GOSSIP_MS, partitions=1)
+    some = GossipManualRing(gossip_ms=GOSSIP_MS, partitions=1)
     image = some.stores["n1"].snapshot()
     for _ in range(3):
         some.kill("n1")
@@ -72,7 +72,7 @@ def test_removed_node_with_a_rolled_back_disk_learns_the_current_replicas() -> N
 
 
 def test_clock_of_a_node_that_is_down_is_kept_only_if_it_is_a_member() -> None:
-    some = Ring(partitions=1)
+    some = GossipManualRing(partitions=1)
     some.epoch_ms = SET_MS
     some.start("n4", founders=(), seeds=["n1"], run=300)
     clocks = some.nodes["n1"].detector.clocks

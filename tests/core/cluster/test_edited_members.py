@@ -6,14 +6,14 @@ import pytest
 
 from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.ring import Member
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
 KEYS = [f"k{number}" for number in range(8)]
 
 
-class EditedRing(SiteRing):
+class EditedManualRing(SiteManualRing):
     def __init__(self, nodes: int = 5, partitions: int = 8) -> None:
         self.edits: dict[str, dict[str, object]] = {}
         super().__init__(nodes, partitions=partitions)
@@ -53,7 +53,7 @@ class EditedRing(SiteRing):
 
 @pytest.mark.parametrize("what", ["zone", "weight", "added", "removed"])
 def test_an_empty_node_takes_the_replicas_of_the_ring(what):
-    hand = EditedRing()
+    hand = EditedManualRing()
     before = hand.tables()
     hand.edit(what)
     hand.restart("n1", is_empty=True)
@@ -62,7 +62,7 @@ def test_an_empty_node_takes_the_replicas_of_the_ring(what):
 
 
 def test_a_new_node_that_lists_itself_as_an_initial_member_gets_no_replicas():
-    hand = EditedRing()
+    hand = EditedManualRing()
     before = hand.tables()
     hand.edit("added")
     hand.launch("n6")
@@ -70,7 +70,7 @@ def test_a_new_node_that_lists_itself_as_an_initial_member_gets_no_replicas():
 
 
 def test_a_restart_with_the_edit_protects_the_ring_from_nodes_that_form_another():
-    hand = EditedRing()
+    hand = EditedManualRing()
     before = hand.tables()
     hand.edit("zone")
     hand.restart("n5")
@@ -87,7 +87,7 @@ def test_a_restart_with_the_edit_protects_the_ring_from_nodes_that_form_another(
 
 
 def test_the_same_replicas_in_another_order_do_not_confirm_the_rest_of_an_edited_table():
-    hand = EditedRing(6, partitions=32)
+    hand = EditedManualRing(6, partitions=32)
     before = hand.tables()
     hand.edit("zone")
     hand.restart("n2")
@@ -96,6 +96,6 @@ def test_the_same_replicas_in_another_order_do_not_confirm_the_rest_of_an_edited
 
 
 def test_a_restart_without_an_edit_keeps_the_ring_version():
-    hand = EditedRing()
+    hand = EditedManualRing()
     hand.restart("n1")
     assert {node.cluster.table.version for node in hand.nodes.values()} == {1}

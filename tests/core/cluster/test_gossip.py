@@ -30,7 +30,7 @@ from tests.support.manual_ring import CLUSTER, ManualRing
 SPOKEN = (m.Gossip, m.Buckets, m.Items)
 
 
-class Ring(ManualRing):
+class GossipManualRing(ManualRing):
     """A `ManualRing` that routes frames to the address that the sender has for a node.
 
     Nodes can join through a seed and change their addresses.
@@ -97,11 +97,11 @@ class Ring(ManualRing):
         return len({self.cluster(name).hash for name in names or self.nodes}) == 1
 
 
-def ring_settings(some: Ring) -> list[int]:
+def ring_settings(some: GossipManualRing) -> list[int]:
     return [some.config.n, 2, 2, some.config.partitions]
 
 
-def items_message(some: Ring, items, step: int = g.NEWS, heard: int = 0) -> m.Message:
+def items_message(some: GossipManualRing, items, step: int = g.NEWS, heard: int = 0) -> m.Message:
     return m.Items(ring_settings(some), 1, heard, step, [list(x) for x in items], [], LEVEL)
 
 
@@ -114,7 +114,7 @@ def status_item(name: str, status: int = it.IN, ver: int = 2, flags: int = 0):
 
 def test_fresh_nodes_serve_after_one_round_trip():
     """G5: local rings and tests start many nodes and expect them to serve immediately."""
-    some = Ring(nodes=8)
+    some = GossipManualRing(nodes=8)
     for name in list(some.nodes):
         some.kill(name)
         some.wipe(name)
@@ -129,7 +129,7 @@ def test_fresh_nodes_serve_after_one_round_trip():
 
 
 def test_isolated_fresh_node_retries_with_backoff():
-    some = Ring(gossip_ms=1000)
+    some = GossipManualRing(gossip_ms=1000)
     some.kill("n1")
     some.wipe("n1")
     some.isolate("n1")
@@ -144,7 +144,7 @@ def test_isolated_fresh_node_retries_with_backoff():
 
 
 def test_gossip_starts_as_soon_as_a_peer_comes_up():
-    some = Ring(gossip_ms=60_000)
+    some = GossipManualRing(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
     some.cluster("n2").merge(*status_item("n9"))
@@ -155,7 +155,7 @@ def test_gossip_starts_as_soon_as_a_peer_comes_up():
 
 def test_response_to_a_previous_boot_does_not_confirm_membership():
     """G5: the response was in flight while the node lost its disk."""
-    some = Ring()
+    some = GossipManualRing()
     some.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.Items)
     some.nodes["n1"].components.gossip.hurry(["n2"])
     some.run(300)
@@ -172,7 +172,7 @@ def test_response_to_a_previous_boot_does_not_confirm_membership():
 
 def test_pushed_updates_do_not_confirm_membership():
     """G5: partial cluster state is not enough to start serving."""
-    some = Ring()
+    some = GossipManualRing()
     some.kill("n1")
     some.wipe("n1")
     some.isolate("n1")
@@ -184,7 +184,7 @@ def test_pushed_updates_do_not_confirm_membership():
 
 def test_two_joiners_do_not_confirm_each_other():
     """G5: neither is a member or knows the ring."""
-    some = Ring()
+    some = GossipManualRing()
     some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
     some.start("n8", founders=())
     some.start("n9", founders=(), seeds=["n8"], run=500)
@@ -195,7 +195,7 @@ def test_two_joiners_do_not_confirm_each_other():
 
 def test_two_empty_members_do_not_confirm_each_other():
     """G5: a removed node tells each only that it is a member."""
-    some = Ring()
+    some = GossipManualRing()
     some.lose = lambda src, dst, message: {src, dst} != {"n8", "n9"}
     some.start("n8", founders=())
     some.start("n9", founders=(), seeds=["n8"])
@@ -211,7 +211,7 @@ def test_two_empty_members_do_not_confirm_each_other():
 
 
 def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
-    some = Ring(nodes=5)
+    some = GossipManualRing(nodes=5)
     some.start("n9", founders=(), seeds=["n3"], run=150)
     code, text = some.cluster("n9").closed
     assert code == m.NOT_A_MEMBER
@@ -227,7 +227,7 @@ def test_a_joiner_learns_the_ring_from_a_seed_and_all_learn_of_it():
 
 @pytest.mark.thorough
 def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
-    some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
+    some = GossipManualRing(nodes=3, partitions=4096, gossip_ms=60_000)
     for partition in range(0, 4096, 3):
         owners = ("n2", "n3", "n1")
         some.cluster("n3").merge(f"g/{partition}", (1, tie_of(owners, ()), owners))
@@ -246,7 +246,7 @@ def test_large_state_is_sent_in_bounded_messages_without_waiting_for_rounds():
 @pytest.mark.thorough
 def test_large_differences_are_reconciled_in_both_directions():
     """Only one side continues at a time; otherwise each exchange would trigger two more."""
-    some = Ring(nodes=3, partitions=4096, gossip_ms=60_000)
+    some = GossipManualRing(nodes=3, partitions=4096, gossip_ms=60_000)
     for name, partition_ids in (("n1", range(2048)), ("n2", range(2048, 4096))):
         for partition in partition_ids:
             ownership = ring.proposal(
@@ -266,7 +266,7 @@ def test_large_differences_are_reconciled_in_both_directions():
 
 
 def test_pushed_update_reaches_most_nodes_before_the_next_round():
-    some = Ring(nodes=8, gossip_ms=60_000, probe_ms=10_000)
+    some = GossipManualRing(nodes=8, gossip_ms=60_000, probe_ms=10_000)
     some.run(200)
     some.sent.clear()
     some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
@@ -278,7 +278,7 @@ def test_pushed_update_reaches_most_nodes_before_the_next_round():
 
 
 def test_rounds_spread_updates_that_were_not_pushed():
-    some = Ring(nodes=8, gossip_ms=100)
+    some = GossipManualRing(nodes=8, gossip_ms=100)
     some.cluster("n4").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
     some.cluster("n4").changed_keys.clear()
     some.run(100 * 12)
@@ -286,7 +286,7 @@ def test_rounds_spread_updates_that_were_not_pushed():
 
 
 def test_updates_stay_queued_until_a_peer_is_reachable():
-    some = Ring(gossip_ms=60_000)
+    some = GossipManualRing(gossip_ms=60_000)
     some.isolate("n1")
     some.run(500)
     some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
@@ -300,7 +300,7 @@ def test_updates_stay_queued_until_a_peer_is_reachable():
 
 @pytest.mark.thorough
 def test_too_many_updates_are_left_to_rounds():
-    some = Ring(partitions=1024, gossip_ms=500)
+    some = GossipManualRing(partitions=1024, gossip_ms=500)
     some.sent.clear()
     for partition in range(g.PUSH_ITEMS_MAX + 1):
         owners = some.cluster("n1").table.owners(partition)
@@ -313,7 +313,7 @@ def test_too_many_updates_are_left_to_rounds():
 
 
 def test_report_lists_peers_with_the_same_state():
-    some = Ring()
+    some = GossipManualRing()
     report = some.nodes["n1"].components.gossip.report()
     assert report["hash"] == f"{some.cluster('n2').hash:016x}"
     assert sorted(report["peers"]) == ["n2", "n3"]
@@ -325,7 +325,7 @@ def test_report_lists_peers_with_the_same_state():
 
 
 def test_state_converges_after_changes_on_both_sides_of_a_network_partition():
-    some = Ring(nodes=6, gossip_ms=200)
+    some = GossipManualRing(nodes=6, gossip_ms=200)
     some.isolate("n1", "n2", "n3")
     some.run(400)
     some.cluster("n1").change("w/n8", DesiredStatus(1, it.IN, 1, 0))
@@ -346,7 +346,7 @@ def test_state_converges_after_changes_on_both_sides_of_a_network_partition():
 
 def test_ring_reconnects_through_seeds_after_all_addresses_change():
     """Without seeds, every node would look for its peers at their old addresses."""
-    some = Ring(nodes=4, gossip_ms=100)
+    some = GossipManualRing(nodes=4, gossip_ms=100)
     for name in some.names:
         some.kill(name)
         some.move(name)
@@ -362,7 +362,7 @@ def test_ring_reconnects_through_seeds_after_all_addresses_change():
 
 def test_wiped_node_at_a_new_address_supersedes_its_old_record():
     """G4: peers have a higher incarnation for it, and respond to its old address."""
-    some = Ring(gossip_ms=100)
+    some = GossipManualRing(gossip_ms=100)
     for _ in range(3):
         some.kill("n1")
         some.move("n1")
@@ -378,7 +378,7 @@ def test_wiped_node_at_a_new_address_supersedes_its_old_record():
 
 
 def test_node_listed_in_its_own_seeds_does_not_gossip_with_itself():
-    some = Ring()
+    some = GossipManualRing()
     some.tell("n1", "n1", items_message(some, [status_item("n9")]))
     assert not some.cluster("n1").is_member("n9")
     assert some.nodes["n1"].stats["refused_own_name"] == 1
@@ -389,7 +389,7 @@ def test_node_listed_in_its_own_seeds_does_not_gossip_with_itself():
 
 
 def test_joiner_finds_the_only_live_seed_among_many():
-    some = Ring(nodes=3)
+    some = GossipManualRing(nodes=3)
     nobody = [f"x{number}" for number in range(3 * g.FIRST_PEERS)]
     for number, name in enumerate(nobody):
         some.places[name] = 9_000 + number
@@ -398,7 +398,7 @@ def test_joiner_finds_the_only_live_seed_among_many():
 
 
 def test_founder_of_a_large_ring_queries_only_some_peers_at_once():
-    some = Ring(nodes=g.FIRST_PEERS + 4)
+    some = GossipManualRing(nodes=g.FIRST_PEERS + 4)
     some.kill("n1")
     some.wipe("n1")
     some.isolate("n1")
@@ -411,7 +411,7 @@ def test_founder_of_a_large_ring_queries_only_some_peers_at_once():
 # --- removed nodes --------------------------------------------------------------------------------
 
 
-def removed(some: Ring, name: str = "n1") -> None:
+def removed(some: GossipManualRing, name: str = "n1") -> None:
     """Stop a node and remove it from the ring."""
     some.kill(name)
     some.run(20)
@@ -422,7 +422,7 @@ def removed(some: Ring, name: str = "n1") -> None:
 @pytest.mark.parametrize("disk", ["kept", "lost", "lost, and joins"])
 def test_removed_node_learns_of_its_removal_on_first_contact(disk):
     """Invariant G2."""
-    some = Ring()
+    some = GossipManualRing()
     removed(some)
     if disk != "kept":
         some.wipe("n1")
@@ -441,7 +441,7 @@ def test_removed_node_learns_of_its_removal_on_first_contact(disk):
 
 
 def test_removed_node_is_notified_at_its_new_address():
-    some = Ring()
+    some = GossipManualRing()
     removed(some)
     some.move("n1")
     some.start("n1", seeds=["n2"], run=some.config.probe_timeout_ms + 10)
@@ -449,7 +449,7 @@ def test_removed_node_is_notified_at_its_new_address():
 
 
 def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
-    some = Ring(gossip_ms=1000)
+    some = GossipManualRing(gossip_ms=1000)
     some.isolate("n1")
     some.cluster("n2").change("w/n1", DesiredStatus(2, it.REMOVED, 1, 0))
     some.run(30)
@@ -467,7 +467,7 @@ def test_requests_from_a_removed_node_are_dropped_with_rate_limited_notices():
 
 
 def test_only_the_address_is_accepted_from_a_removed_node():
-    some = Ring()
+    some = GossipManualRing()
     removed(some)
     before = some.cluster("n2").hash
     record = ["n/n1", [9, "10.0.0.7", 6000, 7009, ""]]
@@ -483,7 +483,7 @@ def test_only_the_address_is_accepted_from_a_removed_node():
 
 def test_member_refutes_the_address_of_its_clone_that_only_a_removed_node_has_heard():
     """The removed node could otherwise never reach that member again."""
-    some = Ring(gossip_ms=50)
+    some = GossipManualRing(gossip_ms=50)
     removed(some)
     some.start("n1", seeds=["n3"], run=100)
     incarnation = some.cluster("n1").item("n/n2").incarnation
@@ -495,7 +495,7 @@ def test_member_refutes_the_address_of_its_clone_that_only_a_removed_node_has_he
 
 def test_removed_node_learns_the_current_partition_owners():
     """It needs them for handoff: its stored registers still list it as an owner."""
-    some = Ring()
+    some = GossipManualRing()
     removed(some)
     cluster = some.cluster("n2")
     for partition, ownership in enumerate(cluster.table.ownerships):
@@ -510,7 +510,7 @@ def test_removed_node_learns_the_current_partition_owners():
 
 def test_nodes_that_removed_each_other_both_stop_serving():
     """Otherwise each would keep serving after the network partition heals."""
-    some = Ring(nodes=4, gossip_ms=100)
+    some = GossipManualRing(nodes=4, gossip_ms=100)
     some.isolate("n1", "n2")
     some.cluster("n1").change("w/n3", DesiredStatus(2, it.REMOVED, 1, 0))
     some.cluster("n3").change("w/n1", DesiredStatus(2, it.REMOVED, 1, 0))
@@ -535,7 +535,7 @@ def blank(kind):
 
 
 def test_non_member_can_send_only_membership_messages():
-    some = Ring()
+    some = GossipManualRing()
     for kind in m.FROM_PEER:
         before = some.nodes["n2"].stats["refused_of_strangers"]
         some.sent.clear()
@@ -549,7 +549,7 @@ def test_non_member_can_send_only_membership_messages():
 
 def test_request_from_an_unknown_member_triggers_gossip():
     """Its requests arrive before the update that says it has joined."""
-    some = Ring(gossip_ms=60_000)
+    some = GossipManualRing(gossip_ms=60_000)
     some.start("n9", founders=(), seeds=["n1"], run=50)
     some.lose = lambda src, dst, message: dst == "n3" and type(message) in SPOKEN
     some.cluster("n1").change("w/n9", DesiredStatus(1, it.IN, 1, 0))
@@ -561,7 +561,7 @@ def test_request_from_an_unknown_member_triggers_gossip():
 
 
 def test_node_with_different_ring_settings_is_rejected_and_logged_once():
-    some = Ring(gossip_ms=100)
+    some = GossipManualRing(gossip_ms=100)
     some.kill("n1")
     some.start("n1", config=replace(some.config, w=3))
     some.cluster("n1").change("w/n8", DesiredStatus(1, it.IN, 1, 0))
@@ -582,7 +582,7 @@ def test_node_with_different_ring_settings_is_rejected_and_logged_once():
 
 def test_joiner_with_different_ring_settings_logs_the_mismatch():
     """Operators look in the log of the node that they have just started."""
-    some = Ring(gossip_ms=100)
+    some = GossipManualRing(gossip_ms=100)
     some.start("n9", founders=(), seeds=["n1"], config=replace(some.config, n=2), run=2_000)
     assert some.cluster("n9").closed[0] == m.NOT_READY
     assert [event for event in some.nodes["n9"].events if "settings" in event[0]] == [
@@ -600,7 +600,7 @@ def test_joiner_with_different_ring_settings_logs_the_mismatch():
 
 def test_ring_settings_are_compared_by_effective_value():
     """The default r=0 means a quorum, so it matches r=2."""
-    some = Ring()
+    some = GossipManualRing()
     some.kill("n1")
     some.wipe("n1")
     some.start("n1", config=replace(some.config, r=2, w=2), run=10)
@@ -612,7 +612,7 @@ def test_ring_settings_are_compared_by_effective_value():
 
 def test_invalid_item_is_counted_and_dropped_while_valid_items_spread():
     """Invariant G3."""
-    some = Ring(nodes=4)
+    some = GossipManualRing(nodes=4)
     bad = ["r/3", [1 << 60, 0, 5, ["n1"], []]]
     some.sent.clear()
     some.tell(
@@ -656,9 +656,9 @@ MESSAGES = (
 
 
 @pytest.fixture(scope="module")
-def shared_ring() -> Ring:
+def shared_ring() -> GossipManualRing:
     """One ring, shared by all generated examples."""
-    return Ring()
+    return GossipManualRing()
 
 
 @pytest.mark.thorough
@@ -707,7 +707,7 @@ def test_message_with_a_flipped_byte_never_crashes_a_node(at, flip, other):
 @pytest.mark.thorough
 def test_irreconcilable_gossip_bucket_does_not_starve_the_others():
     """A peer holds items that this node rejects, enough to fill every message."""
-    some = Ring(nodes=2, partitions=2048, gossip_ms=50)
+    some = GossipManualRing(nodes=2, partitions=2048, gossip_ms=50)
     for partition in range(1024):
         ownership = ring.proposal(it.JUMP_MAX + 2, ring.STABLE, ("n1", "n2"), ())
         some.cluster("n1")._set(f"r/{partition}", ownership)

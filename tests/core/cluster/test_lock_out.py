@@ -2,12 +2,12 @@
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from tests.core.cluster.test_releases import Mixed
+from tests.core.cluster.test_releases import MixedReleaseManualRing
 
 
-def downgraded() -> tuple[Mixed, str]:
+def downgraded() -> tuple[MixedReleaseManualRing, str]:
     """Return a ring with groups in which a replica of "k" has been downgraded, and that node."""
-    hand = Mixed()
+    hand = MixedReleaseManualRing()
     old = hand.owners()[2]
     for name in hand.names:
         if name != old:
@@ -18,7 +18,7 @@ def downgraded() -> tuple[Mixed, str]:
     return hand, old
 
 
-def states(hand: Mixed, name: str) -> set[str]:
+def states(hand: MixedReleaseManualRing, name: str) -> set[str]:
     return {node.detector.state(name) for node in hand.nodes.values() if node.name != name}
 
 

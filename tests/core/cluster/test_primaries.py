@@ -14,7 +14,7 @@ from dynamo.core.cluster import goals, primaries, ring
 from dynamo.core.cluster.planner import Members, Owners, plan, tie_of
 from dynamo.core.cluster.primaries import assign
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 from tests.support.ring_changes import change, commit
 
 pytestmark = pytest.mark.thorough
@@ -90,7 +90,7 @@ def test_the_first_table_does_not_change_between_releases() -> None:
 
 def test_an_upgraded_ring_changes_primaries_by_commit_without_copying() -> None:
     with legacy_bootstrap():
-        hand = MovingRing(3, partitions=16)
+        hand = MovingManualRing(3, partitions=16)
     assert len(loads(tables(hand)[0])) == 3
     hand.kill("n3")  # a move quorum is enough
     assert commit(hand, "n1")["moves"] == 0
@@ -112,7 +112,7 @@ def test_primaries_stay_while_a_member_runs_an_older_release() -> None:
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_replacing_a_disk_keeps_the_primaries_of_an_upgraded_ring(nodes: int) -> None:
     with legacy_bootstrap():
-        hand = MovingRing(nodes, partitions=32)
+        hand = MovingManualRing(nodes, partitions=32)
     before = tables(hand)
     hand.kill("n2")
     hand.wipe("n2")

@@ -16,7 +16,7 @@ GOSSIP = (m.Gossip, m.Buckets, m.Items)
 HOUR_MS = 3_600_000
 
 
-class Mixed(ManualRing):
+class MixedReleaseManualRing(ManualRing):
     """A ring in which some nodes omit their release from gossip, as the first release does."""
 
     def __init__(self, *old: str) -> None:
@@ -67,7 +67,7 @@ def test_package_version_and_feature_levels_are_consistent() -> None:
 
 
 def test_crdt_ttl_is_rejected_until_all_nodes_are_upgraded() -> None:
-    hand = Mixed("n3")
+    hand = MixedReleaseManualRing("n3")
     hand.run(200)
     for via in ("n1", "n2", "n4"):
         answer = hand.counts(via, f"by {via}")
@@ -86,7 +86,7 @@ def test_crdt_ttl_is_rejected_until_all_nodes_are_upgraded() -> None:
 
 
 def test_known_peer_releases_survive_a_restart() -> None:
-    hand = Mixed("n3", "n4")
+    hand = MixedReleaseManualRing("n3", "n4")
     hand.run(200)
     hand.kill("n3")
     hand.kill("n4")
@@ -97,7 +97,7 @@ def test_known_peer_releases_survive_a_restart() -> None:
 
 
 def test_member_of_unknown_release_does_not_block_features() -> None:
-    hand = Mixed()
+    hand = MixedReleaseManualRing()
     hand.kill("n4")
     for name in ("n1", "n2", "n3"):
         hand.kill(name)
@@ -111,7 +111,7 @@ def test_member_of_unknown_release_does_not_block_features() -> None:
 
 
 def test_retry_is_exempt_from_the_release_check() -> None:
-    hand = Mixed("n3")
+    hand = MixedReleaseManualRing("n3")
     hand.run(200)
     answer = hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS, attempt=1)
     assert isinstance(answer, m.PutOk)

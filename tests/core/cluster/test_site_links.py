@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import BASE_MS_MAX, BASE_RISE_MS, PACE_MS, Links
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -12,7 +12,7 @@ REMOTE = ["u1", "u2", "u3"]
 
 
 def two_sites(**config):
-    ring = SiteRing(1, partitions=1, exchange_ms=600_000, **config)
+    ring = SiteManualRing(1, partitions=1, exchange_ms=600_000, **config)
     ring.add_site("us")
     ring.run(1_000)
     ring.sent.clear()

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.thorough
 LARGE = "v" * (LARGE_BYTES + 1)
 
 
-class LargeRing(ManualRing):
+class LargeValueManualRing(ManualRing):
     """A ring that puts one large value, and can deliver its chunks slowly."""
 
     def __init__(self, nodes: int = 4, **config) -> None:
@@ -54,7 +54,7 @@ class LargeRing(ManualRing):
 
 
 def test_a_slow_replica_is_sent_the_value_once_even_after_the_clients_deadline():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     assert type(hand.put_large(timeout_ms=300)) is m.PutOk
     hand.trickle(hand.last, 2_000)
@@ -63,7 +63,7 @@ def test_a_slow_replica_is_sent_the_value_once_even_after_the_clients_deadline()
 
 
 def test_a_put_that_is_still_in_transit_times_out_at_the_clients_deadline():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold_chunks(hand.last)
     hand.put_large(w=3, timeout_ms=330)
     hand.trickle(hand.last, 300)
@@ -76,7 +76,7 @@ def test_a_put_that_is_still_in_transit_times_out_at_the_clients_deadline():
 
 
 def test_a_small_put_overtakes_a_large_one():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold_chunks(hand.second, hand.last)
     hand.put_large()
     assert type(hand.put(hand.first, key="small", w=3)) is m.PutOk
@@ -84,7 +84,7 @@ def test_a_small_put_overtakes_a_large_one():
 
 
 def test_a_silent_replica_is_replaced_after_the_usual_timeout():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.isolate(hand.last)
     assert type(hand.put_large(w=3, ms=180)) is m.PutOk
     hand.heal()
@@ -94,7 +94,7 @@ def test_a_silent_replica_is_replaced_after_the_usual_timeout():
 
 
 def test_a_short_pause_of_a_replica_that_w_does_not_need_creates_no_hint():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     assert type(hand.put_large(ms=2 * hand.config.replica_timeout_ms)) is m.PutOk
     hand.release()
@@ -104,7 +104,7 @@ def test_a_short_pause_of_a_replica_that_w_does_not_need_creates_no_hint():
 
 
 def test_a_replica_that_stops_receiving_is_replaced():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 100)
@@ -113,7 +113,7 @@ def test_a_replica_that_stops_receiving_is_replaced():
 
 
 def test_a_replica_that_is_too_slow_for_the_deadline_is_replaced():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     hand.put_large(w=3, timeout_ms=500)
     hand.trickle(hand.last, 400, every_ms=100)
@@ -121,7 +121,7 @@ def test_a_replica_that_is_too_slow_for_the_deadline_is_replaced():
 
 
 def test_a_transfer_that_outlasts_the_longest_deadline_leaves_a_hint():
-    hand = LargeRing(3, timeout_ms_max=1_000)
+    hand = LargeValueManualRing(3, timeout_ms_max=1_000)
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 900, every_ms=100)
@@ -131,7 +131,7 @@ def test_a_transfer_that_outlasts_the_longest_deadline_leaves_a_hint():
 
 
 def test_a_stopping_node_stores_a_hint_for_a_transfer():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 200)
@@ -141,7 +141,7 @@ def test_a_stopping_node_stores_a_hint_for_a_transfer():
 
 
 def test_answered_puts_do_not_pile_up_behind_a_slow_replica():
-    hand = LargeRing(3, pending_bytes_max=4 * len(LARGE))
+    hand = LargeValueManualRing(3, pending_bytes_max=4 * len(LARGE))
     hand.hold_chunks(hand.last)
     for number in range(6):
         assert type(hand.put_large(key=f"k{number}", put_id=f"p{number}")) is m.PutOk
@@ -149,7 +149,7 @@ def test_answered_puts_do_not_pile_up_behind_a_slow_replica():
 
 
 def test_a_forwarded_put_leaves_a_replica_that_is_too_slow():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.first)
     hand.put_large(hand.outsider)
     hand.trickle(hand.first, 600, every_ms=100)
@@ -157,7 +157,7 @@ def test_a_forwarded_put_leaves_a_replica_that_is_too_slow():
 
 
 def test_a_row_is_not_purged_while_a_page_with_its_value_is_in_transit():
-    hand = LargeRing(3, timeout_ms_max=200, background_timeout_ms=200)
+    hand = LargeValueManualRing(3, timeout_ms_max=200, background_timeout_ms=200)
     context = hand.put_large(w=3).context
     obj = hand.nodes[hand.first].replica.obj(hand.storage_key())
     page = m.KeysAre(1, [], [[hand.storage_key(), obj]], b"", 1)
@@ -172,7 +172,7 @@ def test_a_row_is_not_purged_while_a_page_with_its_value_is_in_transit():
 
 
 def test_a_forwarded_put_is_not_forwarded_again_while_it_is_replicated():
-    hand = LargeRing()
+    hand = LargeValueManualRing()
     hand.hold_chunks(hand.last)
     hand.put_large(hand.outsider, w=3, timeout_ms=5_000)
     hand.trickle(hand.last, 2_000)
@@ -182,7 +182,7 @@ def test_a_forwarded_put_is_not_forwarded_again_while_it_is_replicated():
 
 
 def test_neither_read_repair_nor_anti_entropy_repeats_a_transfer():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 50)
@@ -194,7 +194,7 @@ def test_neither_read_repair_nor_anti_entropy_repeats_a_transfer():
 
 
 def test_a_read_is_not_hedged_while_its_row_is_arriving():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.isolate(hand.first)
     hand.put(hand.second, LARGE + "2", put_id="second", ms=30)
     hand.heal()
@@ -206,7 +206,7 @@ def test_a_read_is_not_hedged_while_its_row_is_arriving():
 
 
 def test_a_read_does_not_wait_for_the_previous_value_of_a_slow_replica():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     context = hand.put_large(w=3).context
     hand.hold = lambda src, dst, x: hand.second in (src, dst) and type(x) is m.Chunk
     hand.put_large(put_id="second", context=context)
@@ -216,7 +216,7 @@ def test_a_read_does_not_wait_for_the_previous_value_of_a_slow_replica():
 
 
 def test_an_overwrite_does_not_move_the_previous_value():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.put_large(w=3)
     flags = m.SLOPPY | m.PLAIN | m.RESERVE
     conflict = hand.put_large(put_id="second", flags=flags, attempt=1, again=False)
@@ -227,14 +227,14 @@ def test_an_overwrite_does_not_move_the_previous_value():
 
 
 def test_an_older_node_gets_whole_messages():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.nodes[hand.first].components.gossip.releases.heard(hand.last, CHUNKS - 1)
     assert type(hand.put_large(w=3)) is m.PutOk
     assert (hand.copies_to(hand.second), hand.copies_to(hand.last)) == (1, 0)
 
 
 def test_a_lost_chunk_is_sent_again():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold = lambda src, dst, x: dst == hand.last and type(x) is m.Chunk and not x.offset
     hand.put_large()
     hand.held.clear()
@@ -245,7 +245,7 @@ def test_a_lost_chunk_is_sent_again():
 
 
 def test_the_last_chunk_is_never_sent_again():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
 
     def is_last(src: str, dst: str, x: m.Message) -> bool:
         return dst == hand.last and type(x) is m.Chunk and 0 < x.offset + len(x.data) == x.size
@@ -257,7 +257,7 @@ def test_the_last_chunk_is_never_sent_again():
 
 
 def test_a_transfer_ends_when_its_receiver_has_restarted():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 100)
@@ -271,7 +271,7 @@ def test_a_transfer_ends_when_its_receiver_has_restarted():
 
 
 def test_a_message_keeps_its_age_and_an_incomplete_one_expires():
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     hand.hold_chunks(hand.last)
     hand.put_large()
     hand.trickle(hand.last, 100)
@@ -287,7 +287,7 @@ def test_a_message_keeps_its_age_and_an_incomplete_one_expires():
     "fields", [{}, {"offset": -1}, {"offset": 1}, {"size": 1 << 40}, {"age_ms": -1}], ids=str
 )
 def test_an_invalid_chunk_is_counted(fields):
-    hand = LargeRing(3)
+    hand = LargeValueManualRing(3)
     chunk = m.Chunk(1, 1_000, number=1, age_ms=0, is_write=False, size=3, offset=0, data=b"bad")
     hand.flying.append(("n1", "n2", replace(chunk, **fields)))
     hand.run()

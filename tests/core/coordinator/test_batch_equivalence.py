@@ -1,7 +1,7 @@
 """C7: a ring sends the same messages and stores the same rows with and without batches.
 
 Several clients send frames of mixed requests, while the network loses, repeats and delays frames.
-`PairedRing` compares each step of each node with that of a copy that forms no batches.
+`PairedManualRing` compares each step of each node with that of a copy that forms no batches.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.core.coordinator.requests import Batch, Operations
 from dynamo.core.values import crdt
 from tests.support.manual_ring import CLUSTER, checked
-from tests.support.paired_ring import PairedRing
+from tests.support.paired_ring import PairedManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -54,7 +54,7 @@ def ordered_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Operations, "run", run_in_order)
 
 
-class LossyRing(PairedRing):
+class LossyManualRing(PairedManualRing):
     """While `rng` is set, all that a node sends to a peer in one step shares its fate."""
 
     rng: random.Random | None = None
@@ -80,7 +80,7 @@ class LossyRing(PairedRing):
 class Clients:
     """Sends frames whose puts mostly share their options, and keeps the contexts it receives."""
 
-    def __init__(self, hand: LossyRing, rng: random.Random, buckets: list[bytes]) -> None:
+    def __init__(self, hand: LossyManualRing, rng: random.Random, buckets: list[bytes]) -> None:
         self.hand, self.rng, self.buckets = hand, rng, buckets
         self.puts = 0
         self.contexts: defaultdict[bytes, list[bytes]] = defaultdict(lambda: [b""])
@@ -186,30 +186,30 @@ class Clients:
                 self._send(CLIENTS[0], via, replace(put, req=self.hand.new_put(b"").req, **fields))
 
 
-def run_load(hand: LossyRing, clients: Clients, frames: int) -> None:
+def run_load(hand: LossyManualRing, clients: Clients, frames: int) -> None:
     for _ in range(frames):
         clients.send_frame()
         hand.run(clients.rng.choice((0, 1, 1, 2, 5, 20)))
         clients.receive()
 
 
-def rotate_secret(hand: LossyRing) -> None:
+def rotate_secret(hand: LossyManualRing) -> None:
     for pair in hand.nodes.values():
         for node in pair.both:
             node.components.visibility.use_secrets(b"rotated" * 5, CLUSTER.secret)
 
 
-def stop_a_node(hand: LossyRing) -> None:
+def stop_a_node(hand: LossyManualRing) -> None:
     hand.kill("n2")
     hand.run(2_500)
 
 
-def stop_the_primary(hand: LossyRing) -> None:
+def stop_the_primary(hand: LossyManualRing) -> None:
     hand.kill(hand.owners()[0])
     hand.run(2_500)
 
 
-def skew_clocks(hand: LossyRing) -> None:
+def skew_clocks(hand: LossyManualRing) -> None:
     hand.ahead_ms |= {"n1": -400, "n2": 400}
 
 
@@ -230,7 +230,7 @@ SCENARIOS: dict[str, tuple[dict[str, Any], Any]] = {
 
 def compare(scenario: str, seed: int, frames: int) -> None:
     arguments, halfway = SCENARIOS[scenario]
-    hand = LossyRing(key_bytes_max=40, value_bytes_max=100, siblings_max=4, **arguments)
+    hand = LossyManualRing(key_bytes_max=40, value_bytes_max=100, siblings_max=4, **arguments)
     if scenario.startswith("two sites"):
         hand.add_site("us", nodes=2, replicas=2)
         hand.run(5_000)

@@ -1,4 +1,4 @@
-"""Which puts form a batch. `PairedRing` also checks that each gets its usual response."""
+"""Which puts form a batch. `PairedManualRing` also checks that each gets its usual response."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from dynamo.core.coordinator import batches
 from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.core.values import crdt
 from tests.support.manual_ring import ManualRing
-from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
+from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
 
 # Everything else in `m.Put` must take the general path, including what is added later.
 SAFE_FLAGS = (m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)
@@ -26,11 +26,11 @@ SAFE_FIELDS = (
 
 
 @pytest.fixture
-def hand() -> PairedRing:
+def hand() -> PairedManualRing:
     return one_partition()
 
 
-def batched(hand: PairedRing, puts: list[m.Put], via: str = "n1") -> int:
+def batched(hand: PairedManualRing, puts: list[m.Put], via: str = "n1") -> int:
     """Send puts in one frame, and return how many of them were in a batch."""
     before = hand.count("puts_batched")
     hand.send(via, puts)
@@ -38,11 +38,13 @@ def batched(hand: PairedRing, puts: list[m.Put], via: str = "n1") -> int:
     return hand.count("puts_batched") - before
 
 
-def new_puts(hand: PairedRing, count: int, bucket: bytes = b"default", **fields: Any) -> list[Any]:
+def new_puts(
+    hand: PairedManualRing, count: int, bucket: bytes = b"default", **fields: Any
+) -> list[Any]:
     return [hand.new_put(key, **fields) for key in hand.keys_of("n1", count, bucket)]
 
 
-def batch_sizes(hand: PairedRing) -> list[int]:
+def batch_sizes(hand: PairedManualRing) -> list[int]:
     """The number of rows in each message that n2 was sent, in order."""
     sent = [x for _, to, x in hand.sent if to == "n2"]
     kinds = m.ReplicateBatch | m.Replicate
@@ -176,7 +178,7 @@ def test_only_the_primary_batches_a_put(hand):
     assert batched(hand, new_puts(hand, 3), via="n2") == 0
 
 
-def stop(hand: PairedRing, name: str) -> None:
+def stop(hand: PairedManualRing, name: str) -> None:
     hand.kill(name)
     hand.until(lambda: not any(x.detector.usable(name) for x in hand.nodes.values()))
 
@@ -270,7 +272,7 @@ def test_a_partition_that_is_being_moved_is_not_batched():
 
 
 def test_puts_are_not_batched_while_the_link_to_another_site_is_congested(monkeypatch):
-    hand = PairedRing(2, partitions=1)
+    hand = PairedManualRing(2, partitions=1)
     hand.add_site("us", nodes=1, replicas=1)
     primary = hand.owners()[0]
     for node in hand.nodes[primary].both:
@@ -281,7 +283,7 @@ def test_puts_are_not_batched_while_the_link_to_another_site_is_congested(monkey
 
 def test_the_w_of_a_bucket_is_limited_by_the_replicas_of_each_key():
     """While the replication factor is being raised, some partitions have fewer replicas."""
-    hand = PairedRing(partitions=2)
+    hand = PairedManualRing(partitions=2)
     hand.set_properties(b"default", w=3)
     hand.adopt(0, ring.proposal(1, ring.DONE, ("n1",), ()))
     hand.adopt(1, ring.proposal(1, ring.DONE, ("n1", "n2", "n3"), ()))

@@ -18,17 +18,17 @@ from dynamo.core.rows.trees import PartialTree
 from dynamo.core.tombstones import collection
 from dynamo.core.values import dvv
 from tests.support.manual_ring import checked
-from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
+from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
 
 NAMES = "abc"
 
 
 @pytest.fixture
-def hand() -> PairedRing:
+def hand() -> PairedManualRing:
     return one_partition()
 
 
-def new_puts(hand: PairedRing, **fields: Any) -> list[m.Put]:
+def new_puts(hand: PairedManualRing, **fields: Any) -> list[m.Put]:
     """Return a put for each of `NAMES`, which replaces what n1 has."""
     node, puts = hand.nodes["n1"], []
     for name in NAMES:
@@ -37,7 +37,7 @@ def new_puts(hand: PairedRing, **fields: Any) -> list[m.Put]:
     return puts
 
 
-def begin(hand: PairedRing, *slow: str, **fields: Any) -> list[m.Put]:
+def begin(hand: PairedManualRing, *slow: str, **fields: Any) -> list[m.Put]:
     """Send a batch, and hold it on its way to the slow replicas."""
     hand.hold = lambda src, to, message: to in slow and type(message) is m.ReplicateBatch
     held = len(hand.held)
@@ -48,7 +48,7 @@ def begin(hand: PairedRing, *slow: str, **fields: Any) -> list[m.Put]:
     return puts
 
 
-def payloads(hand: PairedRing, name: str) -> list[bytes]:
+def payloads(hand: PairedManualRing, name: str) -> list[bytes]:
     return [value.encode() for key in NAMES for value in hand.values(name, key)]
 
 
@@ -279,14 +279,16 @@ def test_lost_rows_that_a_batch_overwrites_are_counted(hand):
 # --- unusual messages -----------------------------------------------------------------------------
 
 
-def deliver(hand: PairedRing, to: str, message: m.Message, age_ms: int = 0) -> list[m.Message]:
+def deliver(
+    hand: PairedManualRing, to: str, message: m.Message, age_ms: int = 0
+) -> list[m.Message]:
     """Return the individual responses of a node to a message from n1."""
     inbox = [("n1", checked(message, m.FROM_PEER), hand.now - age_ms)]
     outbox = hand.nodes[to].node.step(hand.now, inbox, hand.epoch_ms + hand.now)
     return [x for _, each in outbox for x in expand(each) if type(x) is m.ReplicateOk]
 
 
-def held_batch(hand: PairedRing) -> m.ReplicateBatch:
+def held_batch(hand: PairedManualRing) -> m.ReplicateBatch:
     begin(hand, "n2")
     return hand.held.pop()[2]
 

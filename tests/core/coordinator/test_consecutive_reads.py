@@ -13,7 +13,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.core.values.records import encode_record
 from tests.support.manual_ring import ManualRing
-from tests.support.paired_ring import PairedRing
+from tests.support.paired_ring import PairedManualRing
 
 KEYS = [full_key(bucket, b"k%d" % x) for bucket in (b"default", b"latest") for x in range(6)]
 DIRECT = m.Get(0, 1_000, b"", 1, 0, 0, 0, m.SLOPPY | m.DIRECT)
@@ -31,7 +31,7 @@ UNUSUAL_GETS: list[dict[str, Any]] = [
 ]
 
 
-def random_request(hand: PairedRing, rng: random.Random) -> m.Request:
+def random_request(hand: PairedManualRing, rng: random.Random) -> m.Request:
     key = rng.choice(KEYS)
     value = bytes(rng.choice((1, 1, LARGE_VALUE_BYTES)))
     put = hand.new_put(key, value=value, mode=m.BLIND, ttl_ms=rng.choice((5, 40)))
@@ -41,7 +41,7 @@ def random_request(hand: PairedRing, rng: random.Random) -> m.Request:
     return replace(get, **rng.choice(UNUSUAL_GETS)) if rng.random() < 0.15 else get
 
 
-def corrupt(hand: PairedRing, name: str, key: bytes) -> None:
+def corrupt(hand: PairedManualRing, name: str, key: bytes) -> None:
     for disk in hand.disks[name]:
         disk.put(OBJECTS, storage_key(key, hand.config.partitions), b"a corrupt record")
         disk.commit(sync=True)
@@ -49,7 +49,7 @@ def corrupt(hand: PairedRing, name: str, key: bytes) -> None:
 
 @pytest.mark.parametrize("sync_ms", [0, 7])
 def test_frames_of_gets_and_puts_get_the_same_responses_at_the_same_times(sync_ms):
-    hand = PairedRing(4, sync_ms, pending_bytes_max=BUDGET_BYTES, pending_ops_max=6)
+    hand = PairedManualRing(4, sync_ms, pending_bytes_max=BUDGET_BYTES, pending_ops_max=6)
     hand.set_properties(b"latest", conflicts="newest", r=3)
     counts: list[int] = []
     for pair in hand.nodes.values():

@@ -27,7 +27,7 @@ REQUESTS = (
 )
 
 
-class Still(ManualRing):
+class PausedMoveManualRing(ManualRing):
     """A ring with moves frozen: key "k" is on a, b and c, and d is about to replace c.
 
     `r0` to `r3` are the ownership registers for the four phases of the move.
@@ -101,7 +101,7 @@ def ok(answer: m.Message | None) -> bool:
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_put_goes_to_both_current_and_incoming_replicas(phase):
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(phase)
     answer = hand.put(hand.a, "v", w=m.ALL)
     both = phase in (COPYING, SWITCHED)
@@ -117,7 +117,7 @@ def test_put_goes_to_both_current_and_incoming_replicas(phase):
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_get_reads_old_replicas_before_the_switch_and_new_ones_after(phase):
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(phase)
     hand.put(hand.a, "v", w=m.ALL)
     hand.sent.clear()
@@ -131,7 +131,7 @@ def test_get_reads_old_replicas_before_the_switch_and_new_ones_after(phase):
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_scan_is_authoritative_only_on_read_replicas(phase):
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(phase)
     stamps = {}
     for name in hand.names:
@@ -144,7 +144,7 @@ def test_scan_is_authoritative_only_on_read_replicas(phase):
 
 
 def test_write_only_replica_coordinates_puts_and_forwards_gets():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v", w=m.ALL)
     hand.at(COPYING)
     hand.sent.clear()
@@ -167,7 +167,7 @@ def test_write_only_replica_coordinates_puts_and_forwards_gets():
 @pytest.mark.parametrize(("phase", "writer"), [(COPYING, "d"), (SWITCHED, "c")])
 def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writer):
     """R4: it lacks earlier writes, or will miss later ones."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v")
     hand.at(phase)
     name = getattr(hand, writer)
@@ -179,7 +179,7 @@ def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writ
 
 
 def test_retry_looks_up_its_put_id_on_read_replicas():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v", w=m.ALL)
     hand.at(SWITCHED)
     hand.sent.clear()
@@ -197,7 +197,7 @@ def test_retry_looks_up_its_put_id_on_read_replicas():
 @pytest.mark.parametrize("there", [STABLE, COPYING, SWITCHED, DONE])
 def test_request_is_served_only_when_ownership_registers_match(here, there):
     """F1, in both directions."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v")
     hand.at(there, hand.b)
     hand.forget_row(hand.b)
@@ -226,7 +226,7 @@ def test_request_is_served_only_when_ownership_registers_match(here, there):
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_repairs_and_hint_deliveries_are_accepted_in_any_phase(phase):
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v")
     hand.at(phase, hand.b)
     for here in hand.phases:
@@ -240,7 +240,7 @@ def test_repairs_and_hint_deliveries_are_accepted_in_any_phase(phase):
 
 
 def test_hint_delivered_to_a_non_replica_is_refused_or_dropped():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v")
     hand.at(DONE)
     hand.forget_row(hand.c)
@@ -253,7 +253,7 @@ def test_hint_delivered_to_a_non_replica_is_refused_or_dropped():
 
 
 def test_request_updates_the_stale_register_on_either_side():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING, hand.b)
     assert ok(hand.put(hand.a, "v", w=m.ALL))
     assert [hand.ownership(name) for name in (hand.a, hand.b, hand.c, hand.d)] == [hand.r1] * 4
@@ -263,7 +263,7 @@ def test_request_updates_the_stale_register_on_either_side():
 
 
 def test_replica_without_a_register_learns_it_from_a_put():
-    hand = Still()
+    hand = PausedMoveManualRing()
     partition = hand.partition()
     hand.nodes[hand.b].table.ownerships[partition] = Ownership(0, 0, 0, (), ())
     refusal = hand.ask(hand.b, m.Fetch(7, 500, hand.full(), *hand.r0[:2], b""))
@@ -276,7 +276,7 @@ def test_replica_without_a_register_learns_it_from_a_put():
 
 def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
     """F3: a peer that keeps refusing is treated as unresponsive."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING, hand.a)
     hand.lose = lambda src, dst, message: isinstance(message, m.Register)
     assert hand.put(hand.a, "v", flags=0, ms=500) is None
@@ -287,7 +287,7 @@ def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
 
 def test_invalid_register_in_a_refusal_is_rejected():
     """G3: a register corrupted in transit must not move a partition."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     partition = hand.partition()
     far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.current, hand.r1.next).ver
     current, coming = list(hand.r1.current), list(hand.r1.next)
@@ -314,7 +314,7 @@ def test_invalid_register_in_a_refusal_is_rejected():
 
 
 def test_adopted_register_is_synced_to_disk_before_responding():
-    hand = Still()
+    hand = PausedMoveManualRing()
     store, synced = hand.stores[hand.a], []
     real = store.commit
     store.commit = lambda sync=False: (synced.append(sync), real(sync=sync))[1]
@@ -330,7 +330,7 @@ def test_adopted_register_is_synced_to_disk_before_responding():
 
 
 def test_put_started_in_phase_0_is_retargeted_to_phase_2():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING, hand.b)
     hand.at(SWITCHED, hand.c, hand.d)
     answer = hand.put(hand.a, "v", w=m.ALL)
@@ -342,7 +342,7 @@ def test_put_started_in_phase_0_is_retargeted_to_phase_2():
 
 def two_phases_behind() -> tuple[ManualRing, m.Message | None]:
     """Put through a, which is stuck in phase 0 while the others are in phase 2."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     hand.lose = lambda src, dst, message: isinstance(message, m.Refused)
     return hand, hand.put(hand.a, "v", flags=0, ms=400, timeout_ms=300)
@@ -364,9 +364,9 @@ def test_coordinator_two_phases_behind_cannot_reach_a_quorum(monkeypatch):
     assert hand.read(hand.d, r=1) == [], "a read then misses the acknowledged write"
 
 
-def held_up_put(w: int = 2, phase: int = COPYING) -> Still:
+def held_up_put(w: int = 2, phase: int = COPYING) -> PausedMoveManualRing:
     """Start a put through a that b acknowledges, and hold back c's refusal."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(phase, hand.c)
     hand.hold = lambda src, dst, message: isinstance(message, m.Refused)
     hand.put(hand.a, "v", w=w, ms=6)
@@ -390,7 +390,7 @@ def test_retargeted_put_keeps_acknowledgements_and_needs_both_replica_lists():
 
 
 def test_acknowledgements_before_a_refusal_can_satisfy_both_replica_lists():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING, hand.c)
     hand.hold = lambda src, dst, message: (
         (isinstance(message, m.ReplicateOk) and src == hand.b) or isinstance(message, m.Refused)
@@ -413,9 +413,9 @@ def test_acknowledged_put_still_reaches_the_replica_that_refused_it():
     assert not hand.nodes[hand.a].operations.pending
 
 
-def left_by_the_coordinator() -> tuple[Still, m.Message | None]:
+def left_by_the_coordinator() -> tuple[PausedMoveManualRing, m.Message | None]:
     """Move from (a, b, c) to (d, b, c); a coordinates in phase 0, the others are in phase 3."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.b, hand.c, hand.d)
     hand.lose = lambda src, dst, message: isinstance(message, m.ReplicateOk) and src != hand.b
@@ -450,7 +450,7 @@ def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
 
 
 def test_coordinator_that_lost_the_partition_succeeds_with_w_current_replicas():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.b, hand.c, hand.d)
     answer = hand.put(hand.a, "v", flags=0)
@@ -463,7 +463,7 @@ def test_coordinator_that_lost_the_partition_succeeds_with_w_current_replicas():
 
 def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     """d stores a hint for c and then becomes a replica. Its late response covers only the hint."""
-    hand = Still(nodes=4)
+    hand = PausedMoveManualRing(nodes=4)
     hand.kill(hand.c)
     hand.hold = lambda src, dst, message: src == hand.d and isinstance(message, m.ReplicateOk)
     hand.put(hand.a, "v", w=3, ms=200)
@@ -489,7 +489,7 @@ def test_fallback_acknowledgement_does_not_count_as_a_replicas():
 
 def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_once():
     """C2: d coordinates while a, b and c are down, and then becomes a replica itself."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
     for name in (hand.a, hand.b, hand.c):
         hand.kill(name)
@@ -510,7 +510,7 @@ def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_onc
 
 def test_put_keeps_its_original_register_until_refused():
     """F2: the node learns of phase 1 separately, but still contacts a fallback under phase 0."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.lose = lambda src, dst, message: dst == hand.c
     hand.hold = lambda src, dst, message: dst == hand.b
     hand.put(hand.a, "v", ms=4)
@@ -528,7 +528,7 @@ def test_put_keeps_its_original_register_until_refused():
 
 
 def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING, hand.b, hand.c, hand.d)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
     answer = hand.put(hand.a, "v", attempt=1, ms=6)
@@ -546,7 +546,7 @@ def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
 
 def test_retry_uses_the_register_that_is_current_after_its_put_id_lookup():
     """No replica refused; the node learned of the new phase separately."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
     hand.put(hand.a, "v", attempt=1, ms=4)
     hand.at(COPYING)
@@ -559,7 +559,7 @@ def test_retry_uses_the_register_that_is_current_after_its_put_id_lookup():
 
 
 def test_retry_becomes_a_hint_when_its_coordinator_loses_the_partition():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
     hand.put(hand.a, "v", attempt=1, ms=4)
@@ -573,7 +573,7 @@ def test_retry_becomes_a_hint_when_its_coordinator_loses_the_partition():
 
 
 def test_strict_retry_fails_unapplied_when_its_coordinator_loses_the_partition():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
     hand.put(hand.a, "v", attempt=1, flags=0, ms=4)
@@ -589,11 +589,11 @@ def test_strict_retry_fails_unapplied_when_its_coordinator_loses_the_partition()
 
 
 def test_w_1_needs_one_of_each_list():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING)
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
     assert ok(hand.put(hand.a, "v", w=1, ms=2)), "a is in both lists"
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(COPYING)
     hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
     hand.put(hand.c, "v", w=1, ms=3)
@@ -604,7 +604,7 @@ def test_w_1_needs_one_of_each_list():
 
 
 def test_pw_must_be_met_by_real_replicas_in_each_list():
-    hand = Still(nodes=6)
+    hand = PausedMoveManualRing(nodes=6)
     hand.at(COPYING)
     hand.kill(hand.d)
     hand.run(600)
@@ -615,7 +615,7 @@ def test_pw_must_be_met_by_real_replicas_in_each_list():
 
 
 def test_fallbacks_store_hints_for_replicas_of_either_list():
-    hand = Still(nodes=6)
+    hand = PausedMoveManualRing(nodes=6)
     hand.at(COPYING)
     hand.kill(hand.c)
     hand.kill(hand.d)
@@ -630,7 +630,7 @@ def test_fallbacks_store_hints_for_replicas_of_either_list():
 
 def test_only_fallback_covers_a_replica_that_is_in_both_lists():
     """Moving from (a, b, c) to (d, b, c), with only c and one other node running."""
-    hand = Still(nodes=5)
+    hand = PausedMoveManualRing(nodes=5)
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(COPYING)
     for name in (hand.a, hand.b, hand.d):
@@ -646,7 +646,7 @@ def test_only_fallback_covers_a_replica_that_is_in_both_lists():
 
 
 def test_put_with_all_replicas_down_is_hinted_for_both_lists():
-    hand = Still(nodes=7)
+    hand = PausedMoveManualRing(nodes=7)
     hand.at(COPYING)
     for name in (hand.a, hand.b, hand.c, hand.d):
         hand.kill(name)
@@ -664,7 +664,7 @@ def test_put_with_all_replicas_down_is_hinted_for_both_lists():
 @pytest.mark.parametrize("grows", [True, False])
 @pytest.mark.parametrize("level", [3, m.ALL])
 def test_consistency_level_is_validated_by_the_longer_list_and_capped_by_the_shorter(grows, level):
-    hand = Still(nodes=4)
+    hand = PausedMoveManualRing(nodes=4)
     short, long = (hand.a, hand.b), hand.owners()
     lists = (short, long) if grows else (long, short)
     hand.plan(*lists)
@@ -678,7 +678,7 @@ def test_consistency_level_is_validated_by_the_longer_list_and_capped_by_the_sho
 
 
 def test_put_succeeds_when_the_replica_list_shrinks_below_w():
-    hand = Still(nodes=4)
+    hand = PausedMoveManualRing(nodes=4)
     hand.plan(hand.owners(), (hand.a, hand.b))
     hand.at(DONE, hand.b, hand.c)
     answer = hand.put(hand.a, "v", w=3)
@@ -690,7 +690,7 @@ def test_put_succeeds_when_the_replica_list_shrinks_below_w():
 
 
 def test_refused_read_restarts_under_the_new_register():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.at(SWITCHED, hand.b, hand.c, hand.d)
     assert ok(hand.put(hand.b, "v", w=m.ALL))
     hand.nodes[hand.a].table.ownerships[hand.partition()] = hand.r0  # undo the update
@@ -706,7 +706,7 @@ def test_refused_read_restarts_under_the_new_register():
 
 def test_responses_from_different_phases_do_not_form_a_quorum():
     """b responds late in phase 0, after c has refused with phase 2. b's response is ignored."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.put(hand.a, "v", w=m.ALL)
     hand.hold = lambda src, dst, message: isinstance(message, m.Fetched) and src == hand.b
     hand.at(SWITCHED, hand.c, hand.d)
@@ -726,7 +726,7 @@ def test_responses_from_different_phases_do_not_form_a_quorum():
 
 
 def test_former_read_replica_does_not_count_itself():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.put(hand.a, "v", w=m.ALL)
     hand.at(DONE, hand.b, hand.c, hand.d)
@@ -739,7 +739,7 @@ def test_former_read_replica_does_not_count_itself():
 def test_read_completes_when_its_read_repair_is_refused():
     """The read quorum is still valid; the repair is resent or dropped, depending on ownership."""
     for loser in ("b", "c"):
-        hand = Still()
+        hand = PausedMoveManualRing()
         old = {"b": hand.b, "c": hand.c}[loser]
         others = tuple(name for name in (hand.a, hand.b, hand.c) if name != old)
         hand.plan((hand.a, hand.b, hand.c), (*others, hand.d))
@@ -761,7 +761,7 @@ def test_read_completes_when_its_read_repair_is_refused():
 def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
     """Two clients use different coordinators, which are in consecutive phases."""
     for before, after in ((STABLE, COPYING), (COPYING, SWITCHED), (SWITCHED, DONE)):
-        hand = Still()
+        hand = PausedMoveManualRing()
         hand.at(before)
         hand.lose = lambda src, dst, message, d=hand.d: (
             isinstance(message, m.Replicate) and dst == d
@@ -779,7 +779,7 @@ def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
 
 
 def test_request_forwarded_to_a_former_replica_is_redirected():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     hand.at(DONE, hand.a, hand.b, hand.c, hand.d)
     via = hand.rest[0]
@@ -794,7 +794,7 @@ def test_request_forwarded_to_a_former_replica_is_redirected():
 
 
 def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
     via = hand.rest[0]
     hand.at(DONE, via)
@@ -807,7 +807,7 @@ def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
 
 
 def test_reforwarded_put_gets_one_dot_and_ignores_a_duplicate_refusal():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
     hand.at(COPYING, hand.a, hand.b, hand.c, hand.d)
     via = hand.rest[0]
@@ -829,7 +829,7 @@ def test_reforwarded_put_gets_one_dot_and_ignores_a_duplicate_refusal():
 
 def test_forwarded_put_is_maybe_applied_after_a_duplicate_refusal():
     """I2: the replica may still apply one attempt, although it rejected another."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     via = hand.rest[0]
     hand.at(COPYING, hand.a)
     hand.hold = lambda src, dst, message: (
@@ -854,7 +854,7 @@ def test_forwarded_put_is_maybe_applied_after_a_duplicate_refusal():
 
 
 def test_refusal_restarts_the_forwarding_timeout():
-    hand = Still()
+    hand = PausedMoveManualRing()
     via = hand.rest[0]
     hand.at(COPYING, hand.a)
     hand.lose = lambda src, dst, message: isinstance(message, m.Forwarded)
@@ -872,7 +872,7 @@ def test_refusal_restarts_the_forwarding_timeout():
 
 @pytest.mark.parametrize("code", [m.NOT_READY, m.NOT_A_MEMBER])
 def test_non_serving_node_rejects_clients_with_its_reason(code):
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.nodes[hand.a].cluster.closed = (code, "ask another node")
     for answer in (hand.put(hand.a, "v"), hand.get(hand.a)):
         assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, code, 0)
@@ -886,14 +886,14 @@ def test_non_serving_node_rejects_clients_with_its_reason(code):
 
 
 def test_non_serving_node_still_acts_as_a_replica():
-    hand = Still()
+    hand = PausedMoveManualRing()
     hand.nodes[hand.b].cluster.closed = (m.NOT_READY, "wait")
     assert ok(hand.put(hand.a, "v", w=m.ALL))
     assert hand.read(hand.a, r=m.ALL) == ["v"]
 
 
 def test_request_forwarded_to_a_non_serving_replica_goes_to_the_next():
-    hand = Still()
+    hand = PausedMoveManualRing()
     via = hand.rest[0]
     hand.nodes[hand.a].cluster.closed = (m.NOT_READY, "wait")
     assert ok(hand.put(via, "v"))
@@ -903,7 +903,7 @@ def test_request_forwarded_to_a_non_serving_replica_goes_to_the_next():
 
 def test_node_coordinates_itself_when_no_replica_is_serving():
     """After a full restart, replicas handle peer requests before they serve clients."""
-    hand = Still()
+    hand = PausedMoveManualRing()
     via = hand.rest[0]
     hand.put(hand.a, "v", w=m.ALL)
     for name in (hand.a, hand.b, hand.c):
@@ -913,7 +913,7 @@ def test_node_coordinates_itself_when_no_replica_is_serving():
 
 
 def test_removed_node_rejects_requests_for_its_own_partitions():
-    hand = Still()
+    hand = PausedMoveManualRing()
     assert hand.nodes[hand.a].cluster.merge("w/" + hand.a, (2, REMOVED, 1, 0))
     answer = hand.put(hand.a, "v")
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.NOT_A_MEMBER, 0)
@@ -926,7 +926,7 @@ def test_removed_node_rejects_requests_for_its_own_partitions():
 
 
 def test_removed_node_does_not_accept_hints():
-    hand = Still(6)
+    hand = PausedMoveManualRing(6)
     hand.put(hand.a, "v")
     (member, removed) = hand.rest
     assert hand.nodes[removed].cluster.merge("w/" + removed, (2, REMOVED, 1, 0))

@@ -20,7 +20,7 @@ HEAD = groups.prefix(b"default", b"ada")
 WHOLE = m.Span(b"", sort_keys.END, False, 100)
 
 
-class Grouped(ManualRing):
+class GroupManualRing(ManualRing):
     """A ring whose keys are all in one group."""
 
     def full(self, key: str = "k") -> bytes:
@@ -35,8 +35,8 @@ def listed(answer: m.RangeIs) -> str:
     return "".join(map(sort_keys.decode, answer.keys))
 
 
-def filled(nodes: int = 3) -> Grouped:
-    hand = Grouped(nodes)
+def filled(nodes: int = 3) -> GroupManualRing:
+    hand = GroupManualRing(nodes)
     for key in "abcd":
         assert isinstance(hand.put("n1", key, key), m.PutOk)
     return hand
@@ -93,7 +93,7 @@ def test_pages_are_short_once_a_step_has_examined_many_rows(monkeypatch):
 
 
 def test_malformed_keys_are_rejected():
-    hand = Grouped()
+    hand = GroupManualRing()
     keys = [HEAD[:length] for length in range(len(HEAD))]
     keys += [HEAD + tail for tail in (b"\x03", b"\x04a", b"\x01a", b"\x02" + bytes(9))]
     for key in [*keys, b"\0\0\1a\3a", b"\0\1a\0\3a"]:
@@ -103,7 +103,7 @@ def test_malformed_keys_are_rejected():
 
 
 def test_a_member_of_unknown_version_blocks_the_first_group():
-    hand = Grouped(4)
+    hand = GroupManualRing(4)
     for name in hand.names:
         hand.kill(name)
         hand.wipe(name)

@@ -20,7 +20,7 @@ SIZE = 10_000
 READER = b"client"  # the token of `ManualRing`'s client
 
 
-class BudgetRing(ManualRing):
+class BudgetManualRing(ManualRing):
     """A ring with one value, and a budget in which one reader can hold four such values."""
 
     def __init__(self, nodes: int = 3, size: int = SIZE) -> None:
@@ -54,7 +54,7 @@ class BudgetRing(ManualRing):
 
 @pytest.mark.parametrize("flags", [0, m.DIRECT, m.DIRECT | m.BRIEF, m.NO_HINTS])
 def test_a_burst_of_gets_is_served_up_to_the_clients_share(flags: int) -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.store()
     for _ in range(2):
         hand.send_gets(hand.first, 20, flags)
@@ -80,7 +80,7 @@ def test_a_client_completes_a_burst_of_gets_by_waiting(is_batch: bool) -> None:
 
 
 def test_responses_that_arrive_for_forwarded_gets_are_counted() -> None:
-    hand = BudgetRing(4)
+    hand = BudgetManualRing(4)
     hand.store()
     outsider = next(name for name in hand.names if name not in hand.owners())
     hand.hold = lambda src, dst, message: type(message) is m.Forwarded
@@ -94,7 +94,7 @@ def test_responses_that_arrive_for_forwarded_gets_are_counted() -> None:
 
 
 def test_forwarded_gets_hold_only_the_share_of_the_node_that_forwards_them() -> None:
-    hand = BudgetRing(4)
+    hand = BudgetManualRing(4)
     hand.store()
     outsider = next(name for name in hand.names if name not in hand.owners())
     hand.hold = lambda src, dst, message: type(message) is m.Fetched
@@ -112,7 +112,7 @@ def test_forwarded_gets_hold_only_the_share_of_the_node_that_forwards_them() -> 
 
 
 def test_rows_that_arrive_from_other_replicas_are_counted() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Replicate
     hand.store()
     hand.hold = lambda src, dst, message: type(message) is m.Fetched
@@ -126,7 +126,7 @@ def test_rows_that_arrive_from_other_replicas_are_counted() -> None:
 
 @pytest.mark.parametrize("size", [SIZE, LARGE_BYTES + 1])
 def test_a_replica_limits_the_rows_that_it_holds_for_a_coordinator(size: int) -> None:
-    hand = BudgetRing(size=size)
+    hand = BudgetManualRing(size=size)
     hand.store()
     hand.hold = lambda src, dst, message: type(message) is m.Chunk
     version = hand.nodes[hand.first].table.ownerships[hand.partition()]
@@ -143,7 +143,7 @@ def test_a_replica_limits_the_rows_that_it_holds_for_a_coordinator(size: int) ->
 
 
 def test_a_small_put_counts_the_whole_row_that_it_replicates() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.store()
     hand.hold = lambda src, dst, message: type(message) is m.Replicate
     hand.put(hand.first, "sibling", mode=m.CAUSAL)
@@ -151,7 +151,7 @@ def test_a_small_put_counts_the_whole_row_that_it_replicates() -> None:
 
 
 def test_a_value_that_exceeds_the_budget_is_written_and_read() -> None:
-    hand = BudgetRing(4)
+    hand = BudgetManualRing(4)
     hand.value = "v" * (hand.config.pending_bytes_max + 1)
     hand.store()
     hand.run(30)
@@ -160,7 +160,7 @@ def test_a_value_that_exceeds_the_budget_is_written_and_read() -> None:
 
 
 def test_a_row_that_exceeds_the_budget_is_fetched_from_another_replica() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.value = "v" * (hand.config.pending_bytes_max + 1)
     hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Chunk
     hand.store()
@@ -169,7 +169,7 @@ def test_a_row_that_exceeds_the_budget_is_fetched_from_another_replica() -> None
 
 
 def test_a_full_budget_stops_neither_replication_nor_status_requests() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.fill(hand.last)
     hand.store(w=3)
     assert hand.read(hand.first, r=3) == [hand.value]
@@ -180,7 +180,7 @@ def test_a_full_budget_stops_neither_replication_nor_status_requests() -> None:
 
 
 def test_a_replica_with_a_full_budget_still_returns_a_row_to_a_coordinator() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Replicate
     hand.store()
     hand.fill(hand.first)
@@ -190,7 +190,7 @@ def test_a_replica_with_a_full_budget_still_returns_a_row_to_a_coordinator() -> 
 
 @pytest.mark.parametrize("kind", ["put", "range", "scan", "relayed scan", "watch"])
 def test_a_client_that_does_not_read_is_refused_further_requests(kind: str) -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.fill(hand.first, READER)
     if kind == "put":
         hand.put(hand.first)
@@ -217,7 +217,7 @@ def test_slow_readers_leave_room_for_other_clients() -> None:
 
 
 def test_timers_do_not_keep_ended_gets_in_memory() -> None:
-    hand = BudgetRing()
+    hand = BudgetManualRing()
     hand.store()
     hand.lose = lambda src, dst, message: type(message) is m.Fetch and message.req % 4 == 0
     hand.send_gets(hand.first, 4)

@@ -4,10 +4,10 @@ import random
 
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.request_order import gets_before_puts
-from tests.support.paired_ring import PairedRing, one_partition
+from tests.support.paired_ring import PairedManualRing, one_partition
 
 
-def new_get(hand: PairedRing, key: bytes) -> m.Get:
+def new_get(hand: PairedManualRing, key: bytes) -> m.Get:
     req, flags = hand.new_put(key).req, m.SLOPPY | m.DIRECT
     return m.Get(req, 1_000, key=key, ver=1, phase=0, r=0, pr=0, flags=flags)
 

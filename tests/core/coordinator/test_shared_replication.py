@@ -12,10 +12,10 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.paired_ring import REPLICAS, PairedRing, one_partition
+from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
 
 
-def with_a_value(nodes: int = 3) -> PairedRing:
+def with_a_value(nodes: int = 3) -> PairedManualRing:
     hand = one_partition(nodes)
     hand.put("n1", "old", w=m.ALL)
     hand.sent.clear()
@@ -23,15 +23,15 @@ def with_a_value(nodes: int = 3) -> PairedRing:
 
 
 @pytest.fixture
-def hand() -> PairedRing:
+def hand() -> PairedManualRing:
     return with_a_value()
 
 
-def siblings(hand: PairedRing, count: int, **fields: Any) -> list[m.Put]:
+def siblings(hand: PairedManualRing, count: int, **fields: Any) -> list[m.Put]:
     return [hand.new_put(hand.full(), **{"mode": m.CAUSAL} | fields) for _ in range(count)]
 
 
-def replicates_to(hand: PairedRing, name: str) -> list[m.Replicate]:
+def replicates_to(hand: PairedManualRing, name: str) -> list[m.Replicate]:
     return [x for _, to, x in hand.sent if to == name and type(x) is m.Replicate]
 
 

@@ -7,14 +7,14 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from tests.support.ring_changes import commit
-from tests.support.site_ring import SiteRing
+from tests.support.site_ring import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 
 
 @pytest.fixture
 def hand():
-    hand = SiteRing(4)
+    hand = SiteManualRing(4)
     hand.add_site("us", nodes=4)
     return hand
 
@@ -113,7 +113,7 @@ def test_the_ring_lists_one_site(hand):
 
 
 def test_a_site_refuses_clients_until_it_is_filled_but_not_during_later_changes():
-    hand = SiteRing()
+    hand = SiteManualRing()
     hand.put("n1")
     hand.stage_site("us", nodes=4)
     commit(hand, "n1")
@@ -131,7 +131,7 @@ def test_a_site_refuses_clients_until_it_is_filled_but_not_during_later_changes(
 
 
 def test_an_explicit_majority_stays_a_majority_when_n_rises():
-    hand = SiteRing(5)
+    hand = SiteManualRing(5)
     hand.stage_replicas(5)
     hand.apply()
     hand.config = replace(hand.config, r=2, w=2)

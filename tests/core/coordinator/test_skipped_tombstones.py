@@ -21,7 +21,7 @@ from dynamo.sim.hardware.slow_pages import SlowLoader
 from dynamo.storage import open_store
 from tests.support.engines import on_each_engine
 from tests.support.manual_ring import ManualRing, value_id
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 from tests.support.old_disks import run_until
 
 HEAD = groups.prefix(b"default", b"jobs")
@@ -46,7 +46,7 @@ def sibling(key: int) -> bytes:
     return dvv.encode([(WRITER, 2, [(value_id(f"again {key}"), 0, 2, 0, b"v")])])
 
 
-class Queue(ManualRing):
+class QueueManualRing(ManualRing):
     """A ring whose keys are all in one group."""
 
     head = HEAD
@@ -99,8 +99,8 @@ class Queue(ManualRing):
 
 
 @pytest.fixture
-def hand() -> Queue:
-    hand = Queue()
+def hand() -> QueueManualRing:
+    hand = QueueManualRing()
     hand.record_spans(hand.names)
     return hand
 
@@ -136,7 +136,7 @@ def only(*kinds):
 @pytest.mark.parametrize("with_hints", [False, True])
 def test_a_second_listing_reads_no_tombstone(reverse, with_hints, monkeypatch):
     monkeypatch.setattr(group_pages, "ROWS_MAX", 50)
-    hand, span = Queue(), replace(WHOLE, reverse=reverse)
+    hand, span = QueueManualRing(), replace(WHOLE, reverse=reverse)
     hand.kill("n3")
     hand.store(["n1"], range(160))
     hand.store(["n1"], [-1, 160], value)
@@ -165,7 +165,7 @@ def test_any_bounds_and_direction_list_exactly_the_live_keys(rows_max, monkeypat
     """Among them are bounds inside a span, and live keys between two spans."""
     monkeypatch.setattr(group_pages, "RUN_ROWS_MIN", 2)
     monkeypatch.setattr(group_pages, "ROWS_MAX", rows_max)
-    hand, rng = Queue(1), random.Random(1)
+    hand, rng = QueueManualRing(1), random.Random(1)
     keys = sorted(stem + tail for stem in "abcdefghij" for tail in ("", "\0", "\0\0", "x"))
     hand.store(["n1"], keys)
     live = set()
@@ -202,7 +202,7 @@ def test_a_put_is_listed_by_its_coordinator_and_replicas(hand, key):
 
 
 def test_a_new_key_between_two_tombstones_is_listed():
-    hand = Queue(1)
+    hand = QueueManualRing(1)
     hand.store(["n1"], range(0, 80, 2))
     assert (hand.listed("n1"), hand.spans("n1")) == ([], 1)
     hand.put("n1", key=21)
@@ -211,7 +211,7 @@ def test_a_new_key_between_two_tombstones_is_listed():
 
 def test_a_batch_of_puts_is_listed(monkeypatch):
     monkeypatch.setattr(failback, "FAILBACK_MS", 0)
-    hand = Queue()
+    hand = QueueManualRing()
     hand.record_spans(hand.names)
     via, keys = hand.owners()[0], (10, 11, 30)
     hand.put(via, key=LAST)
@@ -263,13 +263,13 @@ def test_a_row_restored_from_quarantine_is_listed(hand):
     hand.assert_lists_again("n1")
 
 
-class MovingQueue(Queue, MovingRing):
+class MovingQueueManualRing(QueueManualRing, MovingManualRing):
     pass
 
 
 @pytest.mark.thorough
 def test_a_partition_that_moves_away_and_back_lists_the_writes_in_between():
-    hand = MovingQueue(4)
+    hand = MovingQueueManualRing(4)
     first, second, third = owners = hand.owners()
     hand.store(owners, DELETED)
     hand.store(owners, [LAST], value)
@@ -286,7 +286,7 @@ def test_a_partition_that_moves_away_and_back_lists_the_writes_in_between():
 
 
 def test_a_key_written_after_its_purge_is_listed():
-    hand = Queue(timeout_ms_max=200, background_timeout_ms=200, exchange_ms=200)
+    hand = QueueManualRing(timeout_ms_max=200, background_timeout_ms=200, exchange_ms=200)
     hand.record_spans(hand.names)
     run_until(hand, lambda: not any(hand.row(name, INSIDE) for name in hand.names))
     hand.put("n1", key=INSIDE)
@@ -295,7 +295,7 @@ def test_a_key_written_after_its_purge_is_listed():
 
 
 def test_a_value_is_listed_again_if_its_delete_was_never_committed():
-    hand = Queue(1)
+    hand = QueueManualRing(1)
     hand.store(["n1"], DELETED, value)
     node, head = hand.nodes["n1"], ring.storage_key(HEAD, hand.config.partitions)
     for key in DELETED:
@@ -318,7 +318,7 @@ def test_a_replica_with_a_full_disk_lists_the_write_that_it_stores_later(hand):
 
 @on_each_engine
 def test_each_engine_lists_the_gaps_in_both_directions(tmp_path):
-    hand = Queue(1)
+    hand = QueueManualRing(1)
     hand.kill("n1")
     store = hand.stores["n1"] = open_store(tmp_path / "n1", "fsync", "test", "n1")
     try:
@@ -337,7 +337,7 @@ def test_each_engine_lists_the_gaps_in_both_directions(tmp_path):
 
 @pytest.mark.parametrize("space", [OBJECTS, HINTS])
 def test_an_expired_value_is_listed_again_after_the_clock_goes_back(space):
-    hand = Queue()
+    hand = QueueManualRing()
     hand.lose = only()
     expires_ms = hand.epoch_ms + 5_000
     for key in DELETED:
@@ -352,7 +352,7 @@ def test_an_expired_value_is_listed_again_after_the_clock_goes_back(space):
 
 
 def test_released_values_form_a_span():
-    hand = Queue()
+    hand = QueueManualRing()
     hand.store(["n1"], DELETED, lambda key: value(key, expires_ms=2))
     assert (hand.listed("n1"), hand.spans("n1")) == ([], 0)
     for key in DELETED:
@@ -363,7 +363,7 @@ def test_released_values_form_a_span():
 # --- corruption -----------------------------------------------------------------------------------
 
 
-def assert_counts_only_after_a_sync(hand: Queue) -> None:
+def assert_counts_only_after_a_sync(hand: QueueManualRing) -> None:
     assert not hand.spans("n1")
     assert hand.range("n2", r=3, ms=210).silent == ["n1"]
     hand.settle()
@@ -408,7 +408,7 @@ def test_a_loss_of_hints_clears_the_spans(hand):
 @pytest.mark.thorough
 def test_more_groups_than_spans_are_all_listed_correctly(monkeypatch):
     monkeypatch.setattr(group_pages, "RUN_ROWS_MIN", 3)
-    hand = Queue(1)
+    hand = QueueManualRing(1)
     heads = [groups.prefix(b"default", b"%d" % n) for n in range(deleted_spans.SPANS_MAX + 50)]
     for keys, obj, expected in (((0, 1, 2), tombstone, []), ((1,), sibling, [1])):
         for hand.head in heads:
@@ -436,7 +436,7 @@ def test_a_span_does_not_keep_the_bounds_of_a_request(hand):
 @both_directions
 def test_a_thousand_empty_gaps_stay_within_the_budget_of_a_step(reverse, monkeypatch):
     monkeypatch.setattr(group_pages, "STEP_ROWS", 500)
-    hand, span = Queue(1), replace(WHOLE, reverse=reverse)
+    hand, span = QueueManualRing(1), replace(WHOLE, reverse=reverse)
     hand.store(["n1"], range(0, 2_000, 2))
     hand.store(["n1"], [1_501], value)
     spans = hand.nodes["n1"].replica.deleted_spans
@@ -454,7 +454,7 @@ def test_a_thousand_empty_gaps_stay_within_the_budget_of_a_step(reverse, monkeyp
 
 @both_directions
 def test_a_slow_disk_loads_the_gaps_and_not_the_span(reverse, monkeypatch):
-    hand = Queue(1)
+    hand = QueueManualRing(1)
     hand.record_spans(["n1"])
     hand.store(["n1"], [-1], value)
     read_ahead, store = hand.nodes["n1"].read_ahead, hand.stores["n1"]

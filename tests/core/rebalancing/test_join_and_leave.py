@@ -6,13 +6,13 @@ from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import ABSTAIN_MS
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 
 
 def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(monkeypatch):
     """G5 regression: it checked its partitions during the transfer, but not at the end."""
     monkeypatch.setattr("dynamo.core.cluster.gossip.MESSAGE_BYTES", 200)
-    hand = MovingRing(partitions=64)
+    hand = MovingManualRing(partitions=64)
     new = hand.spare[0]
     hand.isolate(new)
     hand.run(400)
@@ -24,7 +24,7 @@ def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(mon
     hand.until_done(new, hand.b, hand.c)
 
 
-class Wide(MovingRing):
+class FiveReplicaManualRing(MovingManualRing):
     """A ring with N=5 and no periodic anti-entropy, so that only moves transfer rows."""
 
     def __init__(self) -> None:
@@ -35,7 +35,7 @@ class Wide(MovingRing):
 
 def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
     """V8 without an incoming replica: a row that was sent may not have been stored."""
-    hand = Wide()
+    hand = FiveReplicaManualRing()
     a, b, c, d, e = hand.owners()
     hand.lose = lambda src, dst, message: (
         isinstance(message, (m.Replicate, m.Offer)) and dst in (d, e)
@@ -55,7 +55,7 @@ def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
 
 def test_leave_completes_under_continuous_writes_to_one_key():
     """The move waits for rows already pushed, but not for later writes."""
-    hand = Wide()
+    hand = FiveReplicaManualRing()
     a, b, c, d, e = hand.owners()
     hand.put(a, "v0")
     hand.go(c, d, e)
@@ -68,7 +68,7 @@ def test_leave_completes_under_continuous_writes_to_one_key():
 
 def test_a_node_with_a_full_disk_may_leave():
     """Regression: the remaining node waited for the leaving node to store what it lacked."""
-    hand = MovingRing(nodes=2, n=2)
+    hand = MovingManualRing(nodes=2, n=2)
     a, b = hand.owners()
     hand.stores[a].disk_full = True
     hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == a

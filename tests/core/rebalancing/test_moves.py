@@ -20,7 +20,7 @@ from dynamo.core.safety import paxos
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import STAGES, MovingRing
+from tests.support.moving_ring import STAGES, MovingManualRing
 
 pytestmark = pytest.mark.thorough
 
@@ -33,7 +33,7 @@ def lost(*kinds: type[m.Message]) -> Callable[[str, str, m.Message], bool]:
 
 
 def test_move_switches_within_twelve_message_delays_without_timers():
-    hand = MovingRing()
+    hand = MovingManualRing()
     goal = (hand.a, hand.spare[0], hand.c)
     hand.go(*goal, via=hand.spare[0])
     took = hand.until(lambda: hand.ownership(hand.spare[0]).phase == SWITCHED)
@@ -57,7 +57,7 @@ def test_empty_partition_switches_in_eight_message_delays():
 
 def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monkeypatch):
     """M3 regression: the count finished during the first request, and the copy seemed complete."""
-    hand = MovingRing(partitions=1, exchange_rows=2)
+    hand = MovingManualRing(partitions=1, exchange_rows=2)
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c, via=new)
     hand.until(lambda: 2 <= len(list(hand.stores[new].scan(OBJECTS))) < 10)
@@ -76,7 +76,7 @@ def test_incoming_replica_recounts_its_rows_before_comparing_after_a_crash(monke
 
 
 def test_replicas_are_replaced_one_at_a_time():
-    hand = MovingRing(nodes=6)
+    hand = MovingManualRing(nodes=6)
     seen = []
     node = hand.nodes[hand.a]
     hand.go(*hand.spare)
@@ -92,7 +92,7 @@ def test_replicas_are_replaced_one_at_a_time():
 
 
 def test_replica_lists_can_shrink_and_grow():
-    hand = MovingRing(nodes=4, n=3)
+    hand = MovingManualRing(nodes=4, n=3)
     hand.go(hand.a, hand.b)
     hand.until_done(hand.a, hand.b)
     hand.check_data()
@@ -102,7 +102,7 @@ def test_replica_lists_can_shrink_and_grow():
 
 
 def test_writes_during_a_move_succeed_and_are_readable():
-    hand = MovingRing(nodes=6, transfer_bytes_per_s=4_000)
+    hand = MovingManualRing(nodes=6, transfer_bytes_per_s=4_000)
     payload = "x" * 3_000
     for i in range(8):
         hand.put(hand.a, payload, key=f"big{i}", put_id=f"big{i}")
@@ -117,7 +117,7 @@ def test_writes_during_a_move_succeed_and_are_readable():
 
 
 def test_satisfied_or_missing_goal_causes_no_moves():
-    hand = MovingRing()
+    hand = MovingManualRing()
     hand.go(hand.a, hand.c, hand.b)  # the same replicas and the same primary
     hand.run(300)
     kinds = {type(msg) for _, _, msg in hand.sent}
@@ -126,7 +126,7 @@ def test_satisfied_or_missing_goal_causes_no_moves():
 
 
 def test_concurrent_moves_are_limited_by_transfer_arcs():
-    hand = MovingRing(nodes=4, partitions=32, transfer_arcs=3)
+    hand = MovingManualRing(nodes=4, partitions=32, transfer_arcs=3)
     new = "n4"
     node = hand.nodes[new]
     for partition, ownership in enumerate(node.table.ownerships):
@@ -143,7 +143,7 @@ def test_concurrent_moves_are_limited_by_transfer_arcs():
 
 
 def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
-    hand = MovingRing(nodes=5, partitions=256)
+    hand = MovingManualRing(nodes=5, partitions=256)
     members = dict.fromkeys(hand.names[:4], ("", 1))
     table = hand.nodes["n1"].table
     from dynamo.core.cluster import planner
@@ -168,7 +168,7 @@ def test_moving_many_partitions_is_fast_and_batches_root_hash_requests():
 @pytest.mark.parametrize("stage", STAGES)
 def test_move_completes_after_the_incoming_replica_restarts(stage, arrives):
     """Only the phase is stored, in the register; other progress is rediscovered."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
@@ -184,7 +184,7 @@ def test_move_completes_after_the_incoming_replica_restarts(stage, arrives):
 
 @pytest.mark.parametrize("stage", STAGES)
 def test_move_completes_after_the_incoming_replica_loses_its_disk(stage):
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
@@ -199,7 +199,7 @@ def test_move_completes_after_the_incoming_replica_loses_its_disk(stage):
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("role", ["loser", "owner"])
 def test_move_completes_with_one_replica_down(role, stage):
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, victim = hand.spare[0], hand.a if role == "loser" else hand.b
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
@@ -212,7 +212,7 @@ def test_move_completes_with_one_replica_down(role, stage):
 
 @pytest.mark.parametrize("stage", ["propose", "confirm", "vote", "switch"])
 def test_move_without_a_quorum_waits_and_names_the_down_replicas(stage):
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
@@ -234,7 +234,7 @@ def test_move_without_a_quorum_waits_and_names_the_down_replicas(stage):
 
 
 def test_another_replica_finishes_phase_2_when_the_driver_dies():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("switch")
@@ -250,7 +250,7 @@ def test_another_replica_finishes_phase_2_when_the_driver_dies():
 
 def test_voted_move_is_completed_after_its_driver_dies():
     """V4: the goal changes, but the move that was voted for is completed first."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
     hand.until_sent("vote")
@@ -266,7 +266,7 @@ def test_voted_move_is_completed_after_its_driver_dies():
 
 
 def test_move_without_votes_is_superseded_by_a_new_goal():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
@@ -283,7 +283,7 @@ def test_move_without_votes_is_superseded_by_a_new_goal():
 
 @pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch", "done"])
 def test_goal_changed_at_any_stage_is_reached(stage):
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
     hand.until_sent(stage)
@@ -295,7 +295,7 @@ def test_goal_changed_at_any_stage_is_reached(stage):
 @pytest.mark.parametrize("stage", ["confirm", "copy", "vote", "switch"])
 def test_aborted_change_restores_the_original_replicas(stage):
     """In phase 1 the move is cancelled; from phase 2 on it is completed and then reversed."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     before = (hand.a, hand.b, hand.c)
     hand.go(new, hand.b, hand.c)
@@ -319,7 +319,7 @@ def test_aborted_change_restores_the_original_replicas(stage):
 def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
     """Regression: a join was aborted after a partition had switched. Every peer refused the node,
     so the partition could be neither read nor moved back."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_done(new, hand.b, hand.c)
@@ -344,7 +344,7 @@ def test_node_whose_join_was_aborted_stays_a_member_until_it_owns_nothing():
 def test_abandoned_higher_promise_does_not_block_a_move():
     """V6: one replica is down and another has promised a higher ballot, so the driver must request
     promises again."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
@@ -365,7 +365,7 @@ def test_abandoned_higher_promise_does_not_block_a_move():
 
 def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
     """Regression: the quorum size was rechecked only on a response, and none could arrive."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.kill(hand.a)
     hand.lose = lambda src, dst, msg: isinstance(msg, (m.Keys, m.RootsAre)) and dst != hand.b
@@ -389,7 +389,7 @@ def test_blocked_move_proceeds_once_its_down_replicas_are_force_removed():
 
 def test_partition_moved_back_is_not_mistaken_for_amnesia():
     """Its rows contain this node's old dots, which the node itself has dropped."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_done(new, hand.b, hand.c)
@@ -402,9 +402,9 @@ def test_partition_moved_back_is_not_mistaken_for_amnesia():
     assert sum(node.stats["amnesia"] for node in hand.nodes.values()) == 0
 
 
-def at_work() -> MovingRing:
+def at_work() -> MovingManualRing:
     """Return a ring that has been up for longer than the maximum request timeout."""
-    hand = MovingRing(timeout_ms_max=1000)
+    hand = MovingManualRing(timeout_ms_max=1000)
     hand.run(1000)
     return hand
 
@@ -422,7 +422,7 @@ def increment(hand: ManualRing, via: str, name: str, attempt: int = 0) -> m.Mess
     )
 
 
-def copying(hand: MovingRing, name: str, *owners: str) -> None:
+def copying(hand: MovingManualRing, name: str, *owners: str) -> None:
     """Start moving "hits" to `owners`, and leave `name` waiting for its rows."""
     partition = hand.partition("hits")
     hand.lose = lost(m.Keys)
@@ -460,7 +460,7 @@ def test_increment_is_not_reapplied_after_the_partition_moves_away_and_back():
 def test_move_messages_carry_their_goal():
     """Regression: gossip can take seconds to spread a large commit, and replicas that did not have
     the new goal repeatedly undid the move."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
     hand.until_done(new, hand.b, hand.c)
@@ -474,7 +474,7 @@ def test_move_messages_carry_their_goal():
 
 def test_drivers_with_conflicting_goals_back_off():
     """Regression: without gossip or latency, they undid each other's moves in a tight loop."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(hand.a, hand.b, hand.c, via=hand.a)
     hand.run(500)
@@ -490,7 +490,7 @@ def test_drivers_with_conflicting_goals_back_off():
 
 def test_completed_moves_to_conflicting_goals_back_off():
     """Unlike the previous test, each move completes before it is undone."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.lose = lost(m.Gossip, m.Buckets, m.Items, m.Goal)
     hand.go(new, hand.b, hand.c, via=new)
@@ -512,7 +512,7 @@ def split(hand: ManualRing, *names: str) -> None:
 
 
 def test_only_the_majority_side_can_move_a_partition():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     split(hand, hand.a, new)
     hand.run(500)
@@ -528,7 +528,7 @@ def test_only_the_majority_side_can_move_a_partition():
 
 
 def test_higher_goal_wins_after_a_network_partition_heals():
-    hand = MovingRing(nodes=6)
+    hand = MovingManualRing(nodes=6)
     x, y, z = hand.spare
     split(hand, hand.a, hand.b, x)
     hand.run(500)
@@ -547,7 +547,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
     """V1: one side reaches phase 3 and the outgoing replica drops its rows. The other side, still
     in phase 1, wants the old owners back. Without promises, it would restore an empty replica."""
 
-    def play(hand: MovingRing) -> tuple[str, Ownership]:
+    def play(hand: MovingManualRing) -> tuple[str, Ownership]:
         new = hand.spare[0]
         before = (hand.a, hand.b, hand.c)
         hand.go(new, hand.b, hand.c)
@@ -561,7 +561,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
         hand.heal()
         return new, there
 
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, there = play(hand)
     assert there.phase == COPYING, "c cannot decide without promises from other nodes"
     hand.run(200)
@@ -576,7 +576,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
 
     # Repeat with proposers that need no promises from other nodes.
     monkeypatch.setattr(sites, "move_quorum", lambda config, current, forced: 1)
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, there = play(hand)
     assert there.phase == STABLE, "an outdated replica list gets the highest version"
     hand.until(lambda: hand.ownership(new)[:3] == there[:3])
@@ -588,7 +588,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
 
 def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     """Invariant V7."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new, other = hand.spare
     hand.go(new, hand.b, hand.c)
     hand.until_sent("vote")
@@ -616,7 +616,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
 
 def test_wiped_replica_abstains_until_earlier_promises_expire():
     """V7: it syncs immediately, but a promise that it forgot may still be in use."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     hand.kill(hand.a)
     hand.wipe(hand.a)
     hand.start(hand.a)
@@ -630,7 +630,7 @@ def test_wiped_replica_abstains_until_earlier_promises_expire():
 
 def test_late_promises_are_ignored():
     """Invariant V7."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.hold = lambda src, dst, msg: isinstance(msg, m.Promised)
     hand.go(new, hand.b, hand.c)
@@ -647,7 +647,7 @@ def test_late_promises_are_ignored():
 
 def test_move_messages_are_sent_only_after_a_disk_sync():
     """Invariant V2."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     synced: list[tuple[str, bool]] = []
     for name, store in hand.stores.items():
 
@@ -675,7 +675,7 @@ def test_move_messages_are_sent_only_after_a_disk_sync():
 
 
 def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
-    hand = MovingRing()
+    hand = MovingManualRing()
     x, y = hand.spare
     for name in (hand.b, hand.c):
         hand.kill(name)
@@ -689,7 +689,7 @@ def test_dead_owners_are_replaced_by_force_and_the_survivor_is_copied():
 
 
 def test_partition_starts_empty_when_all_replicas_are_force_removed():
-    hand = MovingRing(nodes=6)
+    hand = MovingManualRing(nodes=6)
     x, y, z = hand.spare
     for name in (hand.a, hand.b, hand.c):
         hand.kill(name)
@@ -702,7 +702,7 @@ def test_partition_starts_empty_when_all_replicas_are_force_removed():
 
 
 def test_removed_node_stops_driving_moves():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("copy")
@@ -715,7 +715,7 @@ def test_removed_node_stops_driving_moves():
 
 def test_goal_naming_a_non_member_proceeds_once_it_joins():
     """The two updates travel separately, and the second does not touch the partition."""
-    hand = MovingRing(partitions=1)
+    hand = MovingManualRing(partitions=1)
     new = hand.spare[0]
     hand.nodes[hand.a].cluster.change(f"w/{new}", DesiredStatus(5, OUT, 1, 0))
     hand.run(200)
@@ -727,7 +727,7 @@ def test_goal_naming_a_non_member_proceeds_once_it_joins():
 
 
 def test_blocked_move_is_reported_stalled_only_after_several_attempts():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_sent("propose")
@@ -743,7 +743,7 @@ def test_blocked_move_is_reported_stalled_only_after_several_attempts():
 
 def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
     monkeypatch.setattr(moves, "STALLED_TRY_MS", -1)  # any other stage now stalls immediately
-    hand = MovingRing(exchange_rows=4, transfer_arcs=1, transfer_bytes_per_s=5_000)
+    hand = MovingManualRing(exchange_rows=4, transfer_arcs=1, transfer_bytes_per_s=5_000)
     for i in range(40):
         hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
     hand.run(20)
@@ -766,8 +766,8 @@ def test_copying_or_queued_move_is_not_reported_stalled(monkeypatch):
 # --- data transfer --------------------------------------------------------------------------------
 
 
-def loaded(rows: int, **config) -> MovingRing:
-    hand = MovingRing(partitions=1, exchange_rows=4, **config)
+def loaded(rows: int, **config) -> MovingManualRing:
+    hand = MovingManualRing(partitions=1, exchange_rows=4, **config)
     for i in range(rows):
         hand.put(hand.a, "x" * 1_000, key=f"row{i}", put_id=f"row{i}", ms=3)
     hand.run(20)
@@ -822,7 +822,7 @@ def test_transfer_switches_to_another_source_when_its_source_dies():
 @pytest.mark.parametrize("absent", [0, 1, 2])
 def test_write_on_any_two_replicas_reaches_the_incoming_replica(absent):
     """V8: one of any max(R, N - W + 1) replicas has the write; a single source might not."""
-    hand = MovingRing(exchange_ms=1_000_000)
+    hand = MovingManualRing(exchange_ms=1_000_000)
     cast = (hand.a, hand.b, hand.c)
     hand.lose = lambda src, dst, msg: dst == cast[absent] and isinstance(msg, m.Replicate)
     via = cast[absent - 1]
@@ -838,7 +838,7 @@ def test_write_on_any_two_replicas_reaches_the_incoming_replica(absent):
 
 def test_replica_that_has_not_confirmed_the_move_is_not_a_source():
     """V8: it may still acknowledge writes under the old register."""
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.lose = lambda src, dst, msg: src == hand.a and isinstance(msg, m.Registered)
     hand.go(new, hand.b, hand.c)
@@ -853,7 +853,7 @@ def test_replica_that_has_not_confirmed_the_move_is_not_a_source():
 
 def test_superseded_put_ids_move_with_the_partition():
     """D5: otherwise a late retry would reappear as a sibling of the value that replaced it."""
-    hand = MovingRing(nodes=6)
+    hand = MovingManualRing(nodes=6)
     hand.put(hand.a, "w1")
     hand.put(hand.a, "w2")
     hand.go(*hand.spare)
@@ -864,7 +864,7 @@ def test_superseded_put_ids_move_with_the_partition():
 
 
 def test_unsynced_replica_is_not_a_source():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.kill(hand.b)
     hand.wipe(hand.b)
@@ -891,7 +891,7 @@ def test_all_nodes_stay_ready_during_a_transfer():
 
 
 def test_former_replica_starts_unsynced_when_the_partition_returns():
-    hand = MovingRing()
+    hand = MovingManualRing()
     new = hand.spare[0]
     hand.go(new, hand.b, hand.c)
     hand.until_done(new, hand.b, hand.c)
@@ -913,7 +913,7 @@ KINDS = (m.Promise, m.Promised, m.Register, m.Registered, m.Vote, m.Voted, m.Roo
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_move_tolerates_lost_messages(kind):
-    hand = MovingRing()
+    hand = MovingManualRing()
     count = itertools.count()
     hand.lose = lambda src, dst, msg: type(msg) is kind and next(count) < 3
     hand.go(hand.spare[0], hand.b, hand.c)
@@ -923,7 +923,7 @@ def test_move_tolerates_lost_messages(kind):
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_move_tolerates_duplicated_and_late_messages(kind):
-    hand = MovingRing()
+    hand = MovingManualRing()
     hand.hold = lambda src, dst, msg: False
     hand.go(hand.spare[0], hand.b, hand.c)
     again = []
@@ -939,7 +939,7 @@ def test_move_tolerates_duplicated_and_late_messages(kind):
 
 
 def test_invalid_move_messages_are_counted_and_ignored():
-    hand = MovingRing()
+    hand = MovingManualRing()
     partition, current = hand.partition(), list(hand.owners())
     ownership = hand.ownership(hand.a)
     far = ownership.ver + (1 << 46)
@@ -971,7 +971,7 @@ def test_invalid_move_messages_are_counted_and_ignored():
 
 def test_wiped_node_starts_with_no_moves():
     """A node with an empty store has no goals to drive."""
-    hand = MovingRing(nodes=4)
+    hand = MovingManualRing(nodes=4)
     hand.stores["n4"] = MemoryStore()
     hand.kill("n4")
     hand.wipe("n4")

@@ -18,7 +18,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety import paxos
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.thorough
 KEYS = ("k", "key1", "key2")
 
 
-class Storm(MovingRing):
+class RandomFaultsManualRing(MovingManualRing):
     def __init__(self, seed: int, wipes: bool = False, **config) -> None:
         self.rng = random.Random(seed)
         self.later: list[tuple[int, int, tuple]] = []
@@ -194,8 +194,8 @@ class Storm(MovingRing):
         )
 
 
-def play(seed: int, ms: int = 4_000, **config) -> Storm:
-    storm = Storm(seed, **config)
+def play(seed: int, ms: int = 4_000, **config) -> RandomFaultsManualRing:
+    storm = RandomFaultsManualRing(seed, **config)
     storm.play(ms)
     storm.rest()
     return storm

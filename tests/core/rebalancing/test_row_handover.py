@@ -25,7 +25,7 @@ TELLING = (m.Gossip, m.Buckets, m.Items)
 OLD, NEW = ("n1", "n2", "n3"), ("n4", "n5", "n6")
 
 
-class Ring(ManualRing):
+class HandoverManualRing(ManualRing):
     """Six nodes and one partition, owned by n1, n2 and n3. Only `RowHandover` transfers rows.
 
     Whenever a node drops rows, every replica is checked for them (O1).
@@ -128,13 +128,13 @@ class Ring(ManualRing):
 
 
 @pytest.fixture
-def hand(monkeypatch) -> Ring:
-    return Ring(monkeypatch)
+def hand(monkeypatch) -> HandoverManualRing:
+    return HandoverManualRing(monkeypatch)
 
 
-def small(monkeypatch, **config) -> Ring:
+def small(monkeypatch, **config) -> HandoverManualRing:
     """Return a ring with pages of four rows."""
-    return Ring(monkeypatch, **{"exchange_rows": 4} | config)
+    return HandoverManualRing(monkeypatch, **{"exchange_rows": 4} | config)
 
 
 # --- Handover -------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def test_crash_before_the_drop_is_committed_keeps_all_rows(hand):
 # --- Events during a handover ---------------------------------------------------------------------
 
 
-def alone(hand: Ring, keys: int = 30) -> list[str]:
+def alone(hand: HandoverManualRing, keys: int = 30) -> list[str]:
     """Write keys and leave n1 as the only node that holds them."""
     names = hand.fill(keys)
     for name in ("n2", "n3"):
@@ -621,7 +621,7 @@ def test_member_without_partitions_stays_in_the_ring(hand):
 
 
 def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
-    hand = Ring(monkeypatch, partitions=16)
+    hand = HandoverManualRing(monkeypatch, partitions=16)
     hand.fill(100)
     hand.give(*NEW, partition_ids=tuple(range(9)))
     hand.run(SCAN_MS // 2)
@@ -632,7 +632,7 @@ def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
 
 
 def test_transfer_view_names_the_receiving_node(monkeypatch):
-    hand = Ring(monkeypatch)
+    hand = HandoverManualRing(monkeypatch)
     alone(hand, 5)
     hand.hold = lambda src, dst, message: isinstance(message, m.Offered) and src != "n5"
     hand.give("n4")
@@ -684,7 +684,7 @@ def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(hand):
 
 
 def test_offers_of_large_objects_are_bounded_in_bytes(monkeypatch):
-    hand = Ring(monkeypatch)
+    hand = HandoverManualRing(monkeypatch)
     big = "x" * (300 << 10)
     for i in range(8):
         hand.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
@@ -701,7 +701,7 @@ def test_offers_of_large_objects_are_bounded_in_bytes(monkeypatch):
 
 
 def test_handover_obeys_the_transfer_rate_limit(monkeypatch):
-    hand = Ring(monkeypatch, transfer_bytes_per_s=1 << 20)
+    hand = HandoverManualRing(monkeypatch, transfer_bytes_per_s=1 << 20)
     big = "x" * (300 << 10)
     for i in range(8):
         hand.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
@@ -718,7 +718,7 @@ def test_handover_obeys_the_transfer_rate_limit(monkeypatch):
 
 
 def test_handover_limits_concurrent_partitions_and_pages(monkeypatch):
-    hand = Ring(monkeypatch, partitions=16, transfer_arcs=2)
+    hand = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
     hand.fill(100)
     hand.give(*NEW)
     hand.hold = lambda src, dst, message: isinstance(message, m.Offered)
@@ -736,7 +736,7 @@ def test_handover_limits_concurrent_partitions_and_pages(monkeypatch):
 
 def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
     """Otherwise a few waiting partitions would hold every slot for as long as it is down."""
-    hand = Ring(monkeypatch, partitions=16, transfer_arcs=2)
+    hand = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
     hand.fill(100)
     hand.kill("n6")
     hand.run(400)

@@ -9,7 +9,7 @@ from dynamo.core.base.spaces import IDS
 from dynamo.core.hints.hints import SUPERSEDED_IDS_MAX
 from dynamo.core.rows.put_ids import marker_of
 from tests.support.manual_ring import ManualRing, value_id
-from tests.support.moving_ring import MovingRing
+from tests.support.moving_ring import MovingManualRing
 
 IDS_MAX = 24
 PUT = value_id("resent")
@@ -189,7 +189,7 @@ def test_a_resent_dot_that_was_superseded_unseen_hides_the_first_attempt():
 
 
 def test_a_new_replica_receives_the_marker_of_a_resent_put():
-    hand = MovingRing(nodes=4)
+    hand = MovingManualRing(nodes=4)
     a, b, (future,) = hand.a, hand.b, hand.spare
     hand.put(a, "resent", attempt=1)
     delete(hand, a)

@@ -10,11 +10,11 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN
 from dynamo.core.node import Node
 from dynamo.core.safety.duplicates import ADDRESS_REPORT
-from tests.core.safety.test_duplicates import DuplicatesRing
+from tests.core.safety.test_duplicates import DuplicatesManualRing
 from tests.support.manual_ring import CLUSTER
 
 
-class CopiedRing(DuplicatesRing):
+class CopiedManualRing(DuplicatesManualRing):
     """Nodes with persistent disks, whose copies are named "copy of n1" and so on."""
 
     def __init__(self, nodes: int, **config) -> None:
@@ -64,7 +64,7 @@ class CopiedRing(DuplicatesRing):
 
 
 def test_nodes_in_their_first_run_report_no_loss_after_their_copies_have_served():
-    ring = CopiedRing(2, n=2)
+    ring = CopiedManualRing(2, n=2)
     copies = ring.copy_all()
     ring.start_unnoticed(copies)
     ring.run(300)
@@ -79,7 +79,7 @@ def test_nodes_in_their_first_run_report_no_loss_after_their_copies_have_served(
 
 
 def test_nodes_that_restarted_after_they_were_copied_do_not_yield_to_their_copies():
-    ring = CopiedRing(2, n=2)
+    ring = CopiedManualRing(2, n=2)
     copies = ring.copy_all()
     for name in ring.names * 2:  # until their boot numbers are above those of the copies
         ring.kill(name)
@@ -91,7 +91,7 @@ def test_nodes_that_restarted_after_they_were_copied_do_not_yield_to_their_copie
 
 
 def test_moved_node_does_not_yield_to_an_outdated_disk_at_its_previous_address():
-    ring = CopiedRing(3)
+    ring = CopiedManualRing(3)
     ring.clone("n3", "moved")
     ring.kill("n3")
     ring.start("moved")
@@ -110,7 +110,7 @@ def test_moved_node_does_not_yield_to_an_outdated_disk_at_its_previous_address()
 @pytest.mark.parametrize("is_moved", [False, True])
 @pytest.mark.parametrize("names", [("n1",), ("n1", "n2")])
 def test_replicas_that_all_lose_their_disks_report_the_loss(names, is_moved):
-    ring = CopiedRing(3, n=len(names))
+    ring = CopiedManualRing(3, n=len(names))
     ring.replace_disks(*names, is_moved=is_moved)
     ring.run(600)
     assert ring.lost_partitions("n1") == ring.owned_only_by(*names) != []
@@ -118,7 +118,7 @@ def test_replicas_that_all_lose_their_disks_report_the_loss(names, is_moved):
 
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_lost_disks_are_reported_when_the_node_that_remembers_them_returns(is_moved):
-    ring = CopiedRing(3, n=2)
+    ring = CopiedManualRing(3, n=2)
     ring.kill("n3")
     ring.replace_disks("n1", "n2", is_moved=is_moved)
     ring.run(300)
@@ -129,7 +129,7 @@ def test_lost_disks_are_reported_when_the_node_that_remembers_them_returns(is_mo
 
 
 def test_lost_disks_are_reported_when_one_node_of_the_new_ring_is_restored():
-    ring = CopiedRing(3, n=2)
+    ring = CopiedManualRing(3, n=2)
     backup = ring.stores["n3"].snapshot()
     ring.replace_disks(*ring.names, is_moved=False)
     ring.run(300)
@@ -141,7 +141,7 @@ def test_lost_disks_are_reported_when_one_node_of_the_new_ring_is_restored():
 
 
 def test_empty_disk_is_reported_by_a_node_that_rejoins_through_a_seed_from_a_new_address():
-    ring = CopiedRing(3)
+    ring = CopiedManualRing(3)
     ring.replace_disks("n3", is_moved=True)
     ring.wipe("n3")
     ring.stores["n3"].durability = "fsync"
@@ -158,7 +158,7 @@ def test_empty_disk_is_reported_by_a_node_that_rejoins_through_a_seed_from_a_new
 
 def test_boot_number_of_a_grown_ring_is_not_taken_for_that_of_a_copy():
     """A later member reports that it knows n1 from before the ring was created again."""
-    ring = CopiedRing(2, n=2)
+    ring = CopiedManualRing(2, n=2)
     number = GROWN << EPOCH_BITS
     report = m.Claim("n1", ADDRESS_REPORT, 0, 0, number, 1, "10.0.0.1", 6090, 7090)
     ring.flying.append(("n2", "n1", report))

@@ -15,7 +15,7 @@ from dynamo.storage.memory import MemoryStore
 from tests.support.manual_ring import CLUSTER, ManualRing
 
 
-class DuplicatesRing(ManualRing):
+class DuplicatesManualRing(ManualRing):
     """A `ManualRing` in which several processes can share a name, each at its own address.
 
     `nodes` is keyed by handle. Frames go to the address that the sender has for a node.
@@ -87,7 +87,7 @@ class DuplicatesRing(ManualRing):
 
 
 def test_clone_started_next_to_its_original_yields_without_effect():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
     known = ring.nodes["n1"].cluster.records["n3"]
@@ -113,7 +113,7 @@ def test_clone_started_next_to_its_original_yields_without_effect():
 
 
 def test_yielded_clone_rejects_writes():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.clone("n3", "copy")
     ring.start("copy")
     ring.run(30)
@@ -124,7 +124,7 @@ def test_yielded_clone_rejects_writes():
 
 
 def test_clone_replaces_a_down_node_and_the_returning_original_yields():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v")
     ring.clone("n3", "copy")
     ring.kill("n3")
@@ -146,7 +146,7 @@ def test_clone_replaces_a_down_node_and_the_returning_original_yields():
 
 
 def test_original_wins_after_both_served_during_a_network_partition():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
     assert sorted(ring.serving("n3")) == ["copy", "n3"], "neither can detect the other"
@@ -170,7 +170,7 @@ def test_original_wins_after_both_served_during_a_network_partition():
 
 @pytest.mark.parametrize(("timeout_ms", "pause_ms"), [(400, 1_000), (10, 0)])
 def test_duplicate_lists_a_write_whose_deadline_preceded_its_replica_timeout(timeout_ms, pause_ms):
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.clone("n3", "copy")
     ring.isolate("n3")
     assert isinstance(ring.put("n3", "alone", w=1, timeout_ms=timeout_ms, ms=2), m.PutOk)
@@ -188,7 +188,7 @@ def test_duplicate_lists_a_write_whose_deadline_preceded_its_replica_timeout(tim
 
 
 def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v0", key="old")
     copy = ring.copy_alone()
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
@@ -208,7 +208,7 @@ def test_clone_lists_its_isolated_writes_even_after_rollback_detection():
 
 @pytest.mark.parametrize("has_finished", [False, True])
 def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finished):
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     copy = ring.copy_alone()
     assert isinstance(ring.put("copy", "alone", key="k1", w=1, timeout_ms=400, ms=100), m.PutOk)
     ring.lose = lambda src, dst, message: "copy" in (src, dst) and not isinstance(message, m.Claim)
@@ -225,7 +225,7 @@ def test_clone_lists_its_isolated_writes_after_their_partition_moves(has_finishe
 
 
 def test_exactly_one_of_two_identical_clones_serves():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     for handle in ("one", "two"):
         ring.clone("n3", handle)
     ring.kill("n3")
@@ -237,7 +237,7 @@ def test_exactly_one_of_two_identical_clones_serves():
 
 
 def test_moved_node_serves_once_its_old_address_does_not_respond():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v")
     ring.kill("n3")
     ring.places["n3"] = 7050
@@ -253,7 +253,7 @@ def test_moved_node_serves_once_its_old_address_does_not_respond():
 
 def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
     """The ring knows later boots of both at other addresses, and responds to those."""
-    ring = DuplicatesRing(5)
+    ring = DuplicatesManualRing(5)
     for name, handle in (("n4", "copy4"), ("n5", "copy5")):
         ring.clone(name, handle)
         ring.kill(name)
@@ -278,7 +278,7 @@ def test_originals_in_contact_with_each_other_rejoin_after_their_clones_stop():
 
 
 def test_node_replaces_a_stopped_clone_that_reached_the_same_boot_number():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.run(100)
     ring.isolate("n3")
     original = ring.nodes["n3"]
@@ -295,7 +295,7 @@ def test_node_replaces_a_stopped_clone_that_reached_the_same_boot_number():
 
 
 def test_returning_peer_does_not_revert_a_moved_nodes_address():
-    ring = DuplicatesRing(5)
+    ring = DuplicatesManualRing(5)
     ring.kill("n2")
     ring.kill("n3")
     ring.places["n3"] = 7050
@@ -308,13 +308,13 @@ def test_returning_peer_does_not_revert_a_moved_nodes_address():
     assert ring.stores["n3"].get(3, b"incarnation") == before
 
 
-def claim(ring: DuplicatesRing, rank: int, answers: int = 0, port: int = 7090) -> m.Message:
+def claim(ring: DuplicatesManualRing, rank: int, answers: int = 0, port: int = 7090) -> m.Message:
     return m.Claim("n3", rank, 5, answers, 1 << 20, 9, "10.0.0.1", port - 1000, port)
 
 
 def test_node_yields_only_to_a_claim_that_responds_to_it():
     """An unsolicited claim may be a delayed message from a process that has exited."""
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     node = ring.nodes["n3"]
     for _ in range(5):
         ring.flying.append(("n1", "n3", claim(ring, rank=0)))
@@ -326,7 +326,7 @@ def test_node_yields_only_to_a_claim_that_responds_to_it():
 
 
 def test_claim_relayed_by_a_removed_node_is_ignored():
-    ring = DuplicatesRing(4)
+    ring = DuplicatesManualRing(4)
     ring.nodes["n1"].cluster.change("w/n4", DesiredStatus(2, REMOVED, 1, 0))
     ring.run(60)
     asks = claim(ring, rank=0, answers=ring.nodes["n3"].components.duplicates._ident)
@@ -340,7 +340,7 @@ def test_claim_relayed_by_a_removed_node_is_ignored():
 
 @pytest.mark.parametrize(("number", "incarnation"), [(1 << 47, 2), (2, 1 << 47)])
 def test_claim_with_an_implausible_counter_is_rejected(number, incarnation):
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     yielded = m.Claim("n3", d.YIELDED, 5, 0, number, incarnation, "10.0.0.1", 6090, 7090)
     ring.flying.append(("n1", "n3", yielded))
     ring.run(50)
@@ -350,7 +350,7 @@ def test_claim_with_an_implausible_counter_is_rejected(number, incarnation):
 
 
 def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.copy_alone()
     ring.settle()
     assert ring.nodes["copy"].trust.is_duplicate
@@ -364,7 +364,7 @@ def test_restart_next_to_a_yielded_clone_keeps_the_incarnation():
 
 
 def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.clone("n3", "copy")
     copy = ring.start("copy")
     ring.run(500)
@@ -377,7 +377,7 @@ def test_yielded_clone_may_restart_after_the_winner_is_silent_for_minutes():
 
 
 def test_claim_traffic_between_duplicates_is_bounded():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.clone("n3", "copy")
     ring.start("copy")
     ring.run(100)
@@ -399,7 +399,7 @@ def test_claim_traffic_between_duplicates_is_bounded():
     ],
 )
 def test_malformed_claim_is_counted_and_dropped(wrong):
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.flying.append(("n2", "n1", wrong))
     ring.run(3)
     assert ring.nodes["n1"].stats["malformed"] == 1
@@ -407,7 +407,7 @@ def test_malformed_claim_is_counted_and_dropped(wrong):
 
 
 def test_remembered_claims_are_bounded():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     for number in range(d.NAMES_MAX + 20):
         for port in range(7100, 7100 + d.ADDRESSES_MAX + 3):
             message = m.Claim(f"x{number}", 1, 2, 0, 3, 4, "10.0.0.1", port - 1000, port)
@@ -420,7 +420,7 @@ def test_remembered_claims_are_bounded():
 
 
 def test_known_node_starting_with_an_empty_disk_is_reported():
-    ring = DuplicatesRing()
+    ring = DuplicatesManualRing()
     ring.put("n1", "v")
     ring.kill("n3")
     ring.wipe("n3")

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, DUE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster.releases import PURGE_BESIDE_HINTS
-from tests.core.tombstones.test_release import QUIET_MS, ClockedRing
+from tests.core.tombstones.test_release import QUIET_MS, ClockedManualRing
 from tests.support.manual_ring import ManualRing
 from tests.support.ring_changes import commit, stage
 from tests.support.tombstones import collecting_ring, delete, rows
@@ -52,7 +52,7 @@ def test_a_put_that_has_waited_for_a_lookup_does_not_use_the_reserve():
 
 @pytest.mark.parametrize("nodes", [3, 4])
 def test_small_expired_values_are_purged_while_full_disks_refuse_the_hints_of_lasting_ones(nodes):
-    hand = ClockedRing(nodes)
+    hand = ClockedManualRing(nodes)
     first, _, away, *_ = roles(hand)
     for key in keys_beside(hand, 5):
         hand.put(first, key.ljust(50), key, put_id=key, ttl_ms=700)
@@ -122,7 +122,7 @@ def test_refused_hints_block_their_partition_while_a_member_runs_an_older_releas
 
 
 def test_deletes_stop_before_they_pause_a_node_and_are_purged_when_a_member_returns():
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     first, second, away = hand.owners()
     keys = keys_beside(hand, 12)
     for key in keys:
@@ -165,7 +165,7 @@ def test_deletes_stop_before_they_pause_a_node_and_are_purged_when_a_member_retu
 def test_low_reserve_takes_a_tombstone_only_if_it_frees_space_or_can_be_purged(
     share, is_member_down, size, is_stored
 ):
-    hand = ClockedRing(4)
+    hand = ClockedManualRing(4)
     first, _, full, other = roles(hand)
     hand.put(first, "v" * size, put_id="value")
     if is_member_down:
@@ -179,7 +179,7 @@ def test_low_reserve_takes_a_tombstone_only_if_it_frees_space_or_can_be_purged(
 
 
 def test_refused_tombstone_blocks_the_purge_of_its_own_key_only():
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     first, _, full = hand.owners()
     (large,) = keys_beside(hand, 1)
     hand.put(first, "small")
@@ -201,7 +201,7 @@ def test_refused_tombstone_blocks_the_purge_of_its_own_key_only():
     ("ttl_ms", "share", "values"), [(700, 1, ["lasting"]), (700, 0.5, []), (0, 1, [])]
 )
 def test_unsynced_replica_uses_half_of_its_reserve_only_if_a_purge_waits(ttl_ms, share, values):
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     first, _, away = hand.owners()
     hand.put(first, "other", keys_beside(hand, 1)[0], ttl_ms=ttl_ms)
     hand.stop(away)
@@ -214,7 +214,7 @@ def test_unsynced_replica_uses_half_of_its_reserve_only_if_a_purge_waits(ttl_ms,
 
 
 def test_partition_with_expired_values_moves_to_a_full_disk_and_is_purged():
-    hand = ClockedRing(4)
+    hand = ClockedManualRing(4)
     first, _, leaving, gaining = roles(hand)
     hand.put(first, "lasting")
     hand.stores[gaining].disk_full = True
@@ -233,7 +233,7 @@ def test_partition_with_expired_values_moves_to_a_full_disk_and_is_purged():
 
 
 def test_row_of_a_former_replica_is_handed_over_to_full_disks_so_that_they_can_purge():
-    hand = ClockedRing(4)
+    hand = ClockedManualRing(4)
     first, *_, former = roles(hand)
     hand.put(first, "left behind")
     row = hand.nodes[first].replica.obj(hand.storage_key())
@@ -253,7 +253,7 @@ def test_row_of_a_former_replica_is_handed_over_to_full_disks_so_that_they_can_p
 
 
 def test_node_without_space_serves_reads_without_writing_and_resumes_by_itself():
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     first, second, _ = hand.owners()
     expiring, deleted = keys_beside(hand, 2)
     hand.put(first, "lasting")

@@ -21,8 +21,14 @@ from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
-from tests.support.faulty_ring import DUPLICATE, FaultyRing, run_twice
-from tests.support.hand_transport import HandTransport, Named, Out, run_cli, use_transport
+from tests.support.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
+from tests.support.hand_transport import (
+    AddressedManualRing,
+    ManualTransport,
+    Out,
+    run_cli,
+    use_transport,
+)
 from tests.support.removed_node import NEW, ring_with_removed
 from tests.support.tombstones import collecting_ring, delete
 
@@ -32,9 +38,9 @@ PAYLOAD = bytes([AUTO]) + msgspec.msgpack.encode(7)
 
 
 @pytest.fixture
-def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
+def hand(monkeypatch: pytest.MonkeyPatch) -> AddressedManualRing:
     """n4 and n5 were removed, and return with puts that the other side has deleted."""
-    hand = Named("n4", "n5", partitions=1)
+    hand = AddressedManualRing("n4", "n5", partitions=1)
     hand.part()
     for key in ("a", "b"):
         hand.write(key, PAYLOAD.decode(), via="n5")
@@ -44,7 +50,7 @@ def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
         hand.end(key)
     hand.collect()
     hand.reunite()
-    use_transport(monkeypatch, HandTransport(hand))
+    use_transport(monkeypatch, ManualTransport(hand))
     return hand
 
 
@@ -52,7 +58,7 @@ def hand(monkeypatch: pytest.MonkeyPatch) -> Named:
 
 
 def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
-    hand: Named, capsys: Out
+    hand: AddressedManualRing, capsys: Out
 ) -> None:
     for name in ("n4", "n5"):
         what = f"{name} has quarantined 2 keys that may have been deleted"
@@ -63,7 +69,7 @@ def test_status_health_and_doctor_report_keys_set_aside_on_removed_nodes(
         assert f"dynamo quarantine --node {name} --restore" in output
 
 
-def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
+def test_aside_prints_one_export_line_per_key(hand: AddressedManualRing, capsys: Out) -> None:
     capsys.readouterr()
     assert main(["aside"]) == exits.OK
     out, err = capsys.readouterr()
@@ -75,7 +81,7 @@ def test_aside_prints_one_export_line_per_key(hand: Named, capsys: Out) -> None:
 
 @pytest.mark.parametrize("command", [("quarantine", "--restore"), ("aside", "--offer")])
 def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
-    hand: Named, capsys: Out, command: tuple[str, str]
+    hand: AddressedManualRing, capsys: Out, command: tuple[str, str]
 ) -> None:
     assert "n4: 2 keys restored." in run_cli(capsys, *command)
     assert [hand.read("n1", key) for key in ("a", "b")] == [[PAYLOAD.decode()]] * 2
@@ -88,7 +94,7 @@ def test_offered_keys_return_to_the_ring_and_are_no_longer_reported(
     run_cli(capsys, "aside", code=exits.ABSENT)
 
 
-def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) -> None:
+def test_forgotten_keys_stay_purged_after_a_restart(hand: AddressedManualRing, capsys: Out) -> None:
     for action in ("--purge", "--restore"):  # an unset variable does not select every node
         run_cli(capsys, "quarantine", action, "--node", "", code=exits.USAGE)
     assert "n5: 2 keys purged." in run_cli(capsys, "quarantine", "--purge", "--node", "n5")
@@ -104,7 +110,7 @@ def test_forgotten_keys_stay_purged_after_a_restart(hand: Named, capsys: Out) ->
     run_cli(capsys, "aside", "--offer", "--forget", code=exits.USAGE)
 
 
-def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
+def test_removed_node_can_be_queried_directly(hand: AddressedManualRing, capsys: Out) -> None:
     for name in hand.rest:
         hand.nodes[name].components.returned_nodes._reports.clear()
     output = run_cli(capsys, "aside", "--url", "dynamo://127.0.0.1:7005")
@@ -114,7 +120,7 @@ def test_removed_node_can_be_queried_directly(hand: Named, capsys: Out) -> None:
 def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    hand = Named("n5")
+    hand = AddressedManualRing("n5")
     hand.write(key := hand.key_of("n5"), PAYLOAD.decode())
     hand.run(1_500)
     hand.part()
@@ -122,7 +128,7 @@ def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
     hand.end(key)
     hand.collect()
     hand.reunite()
-    use_transport(monkeypatch, HandTransport(hand))
+    use_transport(monkeypatch, ManualTransport(hand))
     assert "quarantine --node n5 --all lists 1 older key" in run_cli(capsys, "status")
     run_cli(capsys, "health")
     run_cli(capsys, "quarantine", code=exits.ABSENT)
@@ -135,7 +141,7 @@ def test_outdated_keys_are_named_by_status_and_reached_only_with_all(
 def test_duplicate_process_can_only_export_its_keys(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    class Twins(FaultyRing):
+    class TwoProcessFakeRing(FaultyFakeRing):
         def status(self, nodes: Any, what: str, timeout: float) -> dict[str, dict[str, Any]]:
             if not what.startswith("aside"):
                 return super().status(nodes, what, timeout)
@@ -143,7 +149,7 @@ def test_duplicate_process_can_only_export_its_keys(
             row["values"] = [[b64encode(PAYLOAD).decode(), 0]]
             return {name: {"rows": [row], "next": ""} for name in nodes}
 
-    twins = Twins()
+    twins = TwoProcessFakeRing()
     use_transport(monkeypatch, twins)
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
     run_twice(twins, 1)

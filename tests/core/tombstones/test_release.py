@@ -21,7 +21,7 @@ HOUR_MS = 3_600_000
 LARGE = "x" * 2_000
 
 
-class ClockedRing(ManualRing):
+class ClockedManualRing(ManualRing):
     """A ring with fast purges, whose nodes exchange their clocks."""
 
     epoch_ms = 1_800_000_000_000
@@ -58,7 +58,7 @@ def holders(stores) -> list[str]:
 
 
 def test_rows_and_hints_lose_expired_values_while_a_member_is_down():
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     first, second, away = hand.owners()
     hand.put(first, "old")
     hand.stop(away)
@@ -81,7 +81,7 @@ def test_rows_and_hints_lose_expired_values_while_a_member_is_down():
 
 
 def test_a_healthy_ring_purges_without_releasing():
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     hand.put_large(hand.owners()[0], ttl_ms=100)
     hand.run(8 * QUIET_MS)
     assert not any(rows(hand).values())
@@ -89,7 +89,7 @@ def test_a_healthy_ring_purges_without_releasing():
 
 
 def test_an_expired_sibling_of_a_permanent_value_is_released():
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     first = hand.owners()[0]
     hand.put(first, "stays")
     hand.put_large(first, mode=m.BLIND, ttl_ms=100)
@@ -100,7 +100,7 @@ def test_an_expired_sibling_of_a_permanent_value_is_released():
 
 
 def test_a_hint_keeps_the_unexpired_sibling_of_a_released_value():
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     first, _, away = hand.owners()
     (fallback,) = set(hand.names) - set(hand.owners())
     hand.stop(away)
@@ -116,7 +116,7 @@ def test_a_hint_keeps_the_unexpired_sibling_of_a_released_value():
 
 
 def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     first, _, away = hand.owners()
     hand.put_large(first, ttl_ms=300)
     hand.stop(away)
@@ -131,7 +131,7 @@ def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
 
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_one_wrong_clock_releases_nothing_early(is_alone):
-    hand = ClockedRing(3)
+    hand = ClockedManualRing(3)
     first, second, away = hand.owners()
     hand.put_large(first, ttl_ms=HOUR_MS // 2)
     hand.stop(away)
@@ -147,7 +147,7 @@ def test_one_wrong_clock_releases_nothing_early(is_alone):
 
 
 def test_nothing_is_released_while_a_member_is_too_old():
-    hand = ClockedRing(3, old="n3")
+    hand = ClockedManualRing(3, old="n3")
     hand.run(300)
     hand.stop("n3")
     hand.put_large("n1", ttl_ms=100)
@@ -161,7 +161,7 @@ def test_nothing_is_released_while_a_member_is_too_old():
 
 def test_full_disks_accept_the_hints_of_expired_and_deleted_values():
     """Otherwise the hints block the purge, which is needed to free the disks."""
-    hand = ClockedRing()
+    hand = ClockedManualRing()
     first, _, away = hand.owners()
     (fallback,) = set(hand.names) - set(hand.owners())
     other = next(key for n in range(99) if hand.owners(key := f"k{n}") == hand.owners())
@@ -181,7 +181,7 @@ def test_full_disks_accept_the_hints_of_expired_and_deleted_values():
 
 
 def test_a_full_disk_refuses_only_objects_that_add_a_value():
-    hand = ClockedRing(1)
+    hand = ClockedManualRing(1)
     hand.put_large("n1")
     hand.stores["n1"].disk_full = True
     replica, stored = hand.nodes["n1"].replica, hand.row("n1")

@@ -19,7 +19,7 @@ from tests.support.tombstones import collecting_ring
 LIVE = ("a", "b", "c")
 
 
-class RestoredRing:
+class RestoredManualRing:
     """One partition with three replicas, and a fourth member that knows of the purges."""
 
     def __init__(self) -> None:
@@ -67,8 +67,8 @@ class RestoredRing:
 
 
 @pytest.fixture
-def ring() -> RestoredRing:
-    return RestoredRing()
+def ring() -> RestoredManualRing:
+    return RestoredManualRing()
 
 
 def read_fails(hand: ManualRing, via: str) -> bool:

@@ -17,17 +17,24 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.tombstones import last_contact, returning
 from dynamo.core.tombstones.marks import MARK_MAX
 from dynamo.core.values import dvv
-from tests.support.removed_node import BRIEF, NEW, OLD, RemovalRing, numbered, ring_with_removed
+from tests.support.removed_node import (
+    BRIEF,
+    NEW,
+    OLD,
+    RemovalManualRing,
+    numbered,
+    ring_with_removed,
+)
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 
 
-def present(hand: RemovalRing, keys: list[str]) -> list[str]:
+def present(hand: RemovalManualRing, keys: list[str]) -> list[str]:
     return [key for key in keys if hand.read(hand.rest[-1], key)]
 
 
-def restart(hand: RemovalRing, *names: str) -> None:
+def restart(hand: RemovalManualRing, *names: str) -> None:
     for name in names:
         hand.kill(name)
         hand.start(name)
@@ -76,7 +83,7 @@ def test_purging_all_keys_deletes_every_row():
 
 
 def test_last_contact_survives_restarts_and_ignores_nodes_that_were_removed_too():
-    hand = RemovalRing("n4", "n5")
+    hand = RemovalManualRing("n4", "n5")
     old, new = [key for key in numbered("k", 99) if {"n4", "n5"} <= {*hand.owners(key)}][:2]
     hand.write(old, "old")
     hand.run(1_500)
@@ -94,7 +101,7 @@ def test_last_contact_survives_restarts_and_ignores_nodes_that_were_removed_too(
 
 
 def test_contact_just_after_a_network_partition_does_not_count():
-    hand = RemovalRing("n5")
+    hand = RemovalManualRing("n5")
     hand.run(1_500)
     hand.part()
     hand.write(key := hand.key_of("n5"), "new", via="n5", w=1)
@@ -110,7 +117,7 @@ def test_contact_just_after_a_network_partition_does_not_count():
 
 
 def test_contact_does_not_hide_writes_while_hints_are_undelivered():
-    hand = RemovalRing("n5")
+    hand = RemovalManualRing("n5")
     hand.lose = lambda src, dst, message: src == "n5" and isinstance(message, m.Replicate | m.Roots)
     hand.hold = lambda src, dst, message: dst == "n5" and isinstance(message, m.Roots)
     key = hand.key_of("n5")
@@ -127,7 +134,7 @@ def test_contact_does_not_hide_writes_while_hints_are_undelivered():
 
 @pytest.mark.parametrize("healthy_ms", [1_500, 0], ids=["after contacts", "before any contact"])
 def test_contact_does_not_hide_a_write_whose_other_replicas_are_unreachable(healthy_ms):
-    hand = RemovalRing("n5")
+    hand = RemovalManualRing("n5")
     hand.run(healthy_ms)
     key = hand.key_of("n5")
     replicas = {*hand.owners(key)} - {"n5"}
@@ -179,7 +186,7 @@ def test_node_without_a_record_of_its_contacts_offers_all_that_the_ring_lacks():
 
 
 def test_idle_node_stops_storing_its_contacts():
-    hand = RemovalRing(nodes=3)
+    hand = RemovalManualRing(nodes=3)
     hand.write("k", "v")
     hand.run(3_000)
     before = list(hand.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END))
@@ -189,7 +196,7 @@ def test_idle_node_stops_storing_its_contacts():
 
 
 def test_put_that_the_ring_has_from_a_retry_is_not_offered():
-    hand = RemovalRing("n5")
+    hand = RemovalManualRing("n5")
     hand.part()
     for via, w in ("n5", 1), ("n1", 0):
         hand.write("k", "v", via=via, w=w, put_id="one put")
@@ -234,7 +241,7 @@ def test_rows_are_compared_again_if_the_result_is_corrupt():
 
 
 def test_restore_applies_deletes_and_keeps_newer_values():
-    hand = RemovalRing("n5", partitions=1)
+    hand = RemovalManualRing("n5", partitions=1)
     hand.cut, hand.rest = (cut := hand.owners()[0],), [x for x in hand.names if x != cut]
     for key in ("deleted", "rewritten", "moot"):
         hand.write(key, "old")
@@ -254,7 +261,7 @@ def test_restore_applies_deletes_and_keeps_newer_values():
 
 
 def test_delete_on_one_removed_node_applies_to_the_value_on_another():
-    hand = RemovalRing("n4", "n5")
+    hand = RemovalManualRing("n4", "n5")
     key = hand.key_of("n4", "n5")
     hand.part()
     hand.write(key, "v", via="n4")
@@ -362,7 +369,7 @@ def test_handover_of_an_earlier_release_is_refused_and_makes_it_quarantine_its_r
 
 
 def test_purge_log_of_an_earlier_release_is_deleted():
-    hand = RemovalRing(nodes=1)
+    hand = RemovalManualRing(nodes=1)
     hand.kill("n1")
     for key in (b"removed/n5/", b"erased/\0\0"):
         hand.stores["n1"].put(COMPARED, key, b"")
@@ -377,7 +384,7 @@ def test_purge_log_of_an_earlier_release_is_deleted():
 class Model:
     """Tracks which values clients wrote, overwrote and deleted."""
 
-    def __init__(self, hand: RemovalRing, rng: random.Random) -> None:
+    def __init__(self, hand: RemovalManualRing, rng: random.Random) -> None:
         self.hand = hand
         self.rng = rng
         self.acked: dict[str, str] = {}  # value -> key
@@ -422,7 +429,9 @@ class Model:
 def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
-    hand = RemovalRing(*cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000)))
+    hand = RemovalManualRing(
+        *cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000))
+    )
     model = Model(hand, rng)
     for _ in range(10):
         model.act(rng.choice(hand.names))
@@ -446,7 +455,7 @@ def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
 
 def test_a_delete_that_the_ring_has_is_restored_if_it_also_covers_the_copy_of_a_resent_put():
     """Another removed node has restored the tombstone, beside a copy that it could not identify."""
-    hand = RemovalRing("n5")
+    hand = RemovalManualRing("n5")
     key = hand.key_of("n5")
     hand.part()
     hand.remove()
