@@ -4,8 +4,9 @@ import subprocess
 
 import pytest
 
-from tests.support import ROOT, changed_areas
-from tests.support.changed_areas import changed_files, cheap_arguments, heavy_arguments
+from tests.support import ROOT
+from tests.tools import changed_areas
+from tests.tools.changed_areas import changed_files, cheap_arguments, heavy_arguments
 
 pytestmark = pytest.mark.thorough
 
@@ -59,7 +60,7 @@ def test_a_page_does_not_narrow_what_a_package_selects():
 
 
 def test_a_helper_selects_the_tests_that_import_it_indirectly():
-    selected = heavy_arguments(["tests/support/site_ring.py"])
+    selected = heavy_arguments(["tests/support/rings/manual/sites.py"])
     assert "tests/core/coordinator/test_consecutive_reads.py" in selected
 
 

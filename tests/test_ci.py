@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.passed_tests import VARIABLE
+from tests.support.plugins.passed_tests import VARIABLE
 
 pytestmark = pytest.mark.thorough
 
@@ -64,7 +64,7 @@ def test_only_checks_that_failed_or_did_not_run_are_repeated(tmp_path: Path) -> 
 def test_only_tests_that_failed_or_did_not_run_are_repeated(tmp_path: Path, workers: int) -> None:
     def run(*options: str) -> tuple[int, list[str]]:
         command = [sys.executable, "-m", "pytest", "-n", str(workers), *options]
-        command += ["-p", "xdist", "-p", "tests.support.passed_tests"]
+        command += ["-p", "xdist", "-p", "tests.support.plugins.passed_tests"]
         env = {VARIABLE: str(tmp_path / "passed"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         done = subprocess.run(command, cwd=tmp_path, env=os.environ | env, capture_output=True)
         return done.returncode, take_log(tmp_path)
@@ -124,7 +124,15 @@ def test_slow(): pass
 
 def test_the_tiers_have_every_test_once_except_the_slow_ones(tmp_path: Path) -> None:
     def collect(*options: str) -> list[str]:
-        command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "-m", "not slow"]
+        command = [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-p",
+            "tests.support.plugins.tiers",
+            "-m",
+            "not slow",
+        ]
         env = os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         output = subprocess.check_output([*command, "--co", "-q", *options], cwd=tmp_path, env=env)
         return [".".join(x) for x in re.findall(r"test_(\w)\.py::test_(\w+)", output.decode())]

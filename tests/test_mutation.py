@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.mutation.mutant import sample
+from tests.tools.mutation.mutant import sample
 
 pytestmark = pytest.mark.thorough
 
@@ -37,9 +37,9 @@ def test_price():
 PROGRAM = """\
 import argparse, inspect, sys, textwrap, pytest
 from shop.prices import Shop
-from tests.support.mutation import scoring
-from tests.support.mutation.__main__ import MutationRun
-from tests.support.mutation.mutant import Mutant
+from tests.tools.mutation import scoring
+from tests.tools.mutation.__main__ import MutationRun
+from tests.tools.mutation.mutant import Mutant
 
 scoring.TIMEOUT_SECONDS = 0.5
 name, source = "shop.prices:Shop.price", textwrap.dedent(inspect.getsource(Shop.price))
@@ -110,7 +110,7 @@ def test_no_mutant_runs_if_a_test_fails_without_one(project):
 @needs_monitoring
 def test_the_command_runs_a_sample_and_then_only_its_survivors(project):
     pytest.importorskip("mutmut")
-    command = "-m", "tests.support.mutation", "--tests", "test_shop.py"
+    command = "-m", "tests.tools.mutation", "--tests", "test_shop.py"
     assert "Score: 2 of 5 detected" in python(project, *command).stdout
     (project / "test_shop.py").write_text(f"{TESTS}    assert Shop().price(10) == 30\n")
     assert "Score: 1 of 3 detected" in python(project, *command, "--survivors").stdout

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.forked_nodes import PROGRAM
+from tests.support.plugins.forked_nodes import PROGRAM
 from tests.support.repetitions import each_value_once
 
 pytestmark = pytest.mark.thorough

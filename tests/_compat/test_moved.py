@@ -15,9 +15,9 @@ import pytest
 import dynamo
 from dynamo import _import_hooks as hooks
 from dynamo._compat import moved
-from tests.compatibility import update_moved
 from tests.support import ROOT
-from tests.support.releases import RELEASES, WITH_STABLE_INTERNALS, code_of
+from tests.support.builds.releases import RELEASES, WITH_STABLE_INTERNALS, code_of
+from tests.tools import update_moved
 
 NO_TABLE = {"modules": {}, "names": {}}
 

@@ -13,9 +13,9 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.embedded.ring import Ring
 from tests.support.commands import run_json, run_text
-from tests.support.fakering import AdminFakeRing
-from tests.support.gateway import until
-from tests.support.large_ring import admin_of
+from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.large_ring import admin_of
+from tests.support.servers.gateway import until
 
 KEYS = [f"key:{number}" for number in range(400)]
 

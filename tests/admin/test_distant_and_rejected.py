@@ -26,8 +26,8 @@ from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_text
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

@@ -8,8 +8,8 @@ import pytest
 
 from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
-from tests.support.fake_sites import SiteFakeRing
-from tests.support.hand_transport import use_transport
+from tests.support.fakes.site_ring import SiteFakeRing
+from tests.support.rings.manual.transport import use_transport
 
 pytestmark = pytest.mark.thorough
 

@@ -20,9 +20,9 @@ from dynamo.console.monitor import Monitor
 from dynamo.core.base.messages import Malformed, Site
 from dynamo.net.tcp_probe import OPEN, REFUSED, SMALL_ONLY
 from tests.cli.test_links import healthy_replies, survey_of
-from tests.support.operator_ring import run
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.operator_ring import run
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

@@ -10,8 +10,8 @@ from dynamo import admin
 from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.core.base import reports
-from tests.support.operator_ring import remove_from_url, run, succeed
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.operator_ring import remove_from_url, run, succeed
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(300)]
 

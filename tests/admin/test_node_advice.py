@@ -15,8 +15,8 @@ from dynamo.net.tcp_probe import REFUSED
 from dynamo.server.startup import launch_detection
 from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_json, run_text
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 
 @pytest.mark.parametrize("action", [START, STOP, RESTART, RETIRE])

@@ -18,8 +18,8 @@ from dynamo.admin.tasks import task_nodes
 from dynamo.core.cluster.items import FORCED
 from dynamo.core.cluster.membership_ops import MembershipOp
 from dynamo.embedded.ring import Ring
-from tests.support.fakering import AdminFakeRing
-from tests.support.large_ring import admin_of
+from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.large_ring import admin_of
 
 pytestmark = pytest.mark.thorough
 

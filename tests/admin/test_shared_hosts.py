@@ -11,9 +11,9 @@ from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.hosts import find_shared_hosts
 from dynamo.core.cluster.ring import Member
 from tests.support.commands import run_json
-from tests.support.hand_transport import ManualTransport, use_transport
-from tests.support.ring_changes import done, stage
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import done, stage
+from tests.support.rings.manual.sites import SiteManualRing
+from tests.support.rings.manual.transport import ManualTransport, use_transport
 
 pytestmark = pytest.mark.thorough
 

@@ -17,9 +17,9 @@ from dynamo.cli.common import exits
 from dynamo.console.snapshot import snapshot
 from dynamo.core.base.messages import EMPTY, FILLING, RETIRING, SERVING
 from tests.support.commands import run_json, run_text
-from tests.support.fake_sites import SiteFakeRing
-from tests.support.fakering import AdminFakeRing
-from tests.support.large_ring import admin_of
+from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.large_ring import admin_of
+from tests.support.fakes.site_ring import SiteFakeRing
 
 pytestmark = pytest.mark.thorough
 

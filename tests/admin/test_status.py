@@ -19,9 +19,9 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
 from dynamo.embedded.ring import Ring
-from tests.support.fakering import AdminFakeRing
-from tests.support.large_ring import admin_of
-from tests.support.ports import port_ranges
+from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.large_ring import admin_of
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = pytest.mark.thorough
 

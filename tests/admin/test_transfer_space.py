@@ -24,10 +24,10 @@ from dynamo.admin.transfer_space import (
 )
 from dynamo.cli.common import exits
 from dynamo.storage import space_policy
-from tests.support.operator_ring import run, succeed
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
-from tests.support.small_disks import small_disk
+from tests.support.hosts.small_disks import small_disk
+from tests.support.rings.processes.operator_ring import run, succeed
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

@@ -18,8 +18,8 @@ from dynamo.backups.node_fetch import FetchContext, NodeFetch
 from dynamo.cli.common import exits
 from dynamo.server.backups.manifest import BackupError, read_manifest
 from tests.support.commands import Out, run_json, run_text
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

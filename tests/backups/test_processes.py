@@ -35,11 +35,11 @@ from tests.backups.catalog import (
     saved_contents,
 )
 from tests.backups.ledger import Contents, Ledger, number_of
-from tests.support.engines import ENGINES
-from tests.support.ports import port_ranges
+from tests.support.plugins.engines import ENGINES
+from tests.support.plugins.ports import port_ranges
 from tests.support.repetitions import slow_after
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600), pytest.mark.heavy]
 

@@ -21,7 +21,7 @@ from dynamo.server.backups.manifest import BackupError
 from dynamo.storage.engines import engine_of
 from dynamo.storage.losses import Losses
 from tests.support.commands import Out, run_json, run_text
-from tests.support.engines import hide_rocksdict
+from tests.support.plugins.engines import hide_rocksdict
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 

@@ -13,9 +13,9 @@ from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.server.security.keyring import new_pair, read_key, write_key
 from tests.support.commands import Out, run_json, run_text
-from tests.support.ports import port_ranges
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.plugins.ports import port_ranges
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(240)]
 

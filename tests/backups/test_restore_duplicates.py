@@ -18,7 +18,7 @@ from dynamo.backups.restore_job import COPY_PROCEDURE
 from dynamo.cli.common import exits
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 

@@ -13,7 +13,7 @@ from dynamo.bench.engine.loops import OUTCOMES
 from dynamo.bench.results.document import run_document
 from dynamo.bench.results.report import run_report
 from dynamo.bench.workloads.files import load
-from tests.support.bench import SETTINGS, Row, measurement
+from tests.support.fakes.measurements import SETTINGS, Row, measurement
 
 measured = partial(measurement, detailed=False)
 

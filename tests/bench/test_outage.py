@@ -12,7 +12,7 @@ from bench import arguments
 from bench.faults import outage
 from bench.faults.traffic import Traffic
 from bench.results import recount
-from tests.support.bench import ops_of
+from tests.support.fakes.measurements import ops_of
 
 pytestmark = pytest.mark.thorough
 

@@ -16,7 +16,7 @@ from dynamo.bench.engine.loops import OUTCOMES
 from dynamo.bench.results import oplog, plots, report, summary
 from dynamo.bench.results.hdr import Latencies
 from dynamo.bench.workloads.definition import KINDS
-from tests.support.bench import measurement, ops_of
+from tests.support.fakes.measurements import measurement, ops_of
 
 pytestmark = pytest.mark.thorough
 

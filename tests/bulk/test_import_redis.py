@@ -18,12 +18,12 @@ from dynamo.cli.main import main
 from dynamo.client.deadlines import SystemClock
 from dynamo.embedded.processes import free_ports
 from tests.gateway.test_command import secure  # noqa: F401
-from tests.support import json_fields
 from tests.support.commands import run_json, run_text
-from tests.support.gateway import until
-from tests.support.operator_ring import run, succeed
-from tests.support.redis_client import RedisClient, redis_listener
-from tests.support.redis_server import redis_server
+from tests.support.docs import json_fields
+from tests.support.rings.processes.operator_ring import run, succeed
+from tests.support.servers.gateway import until
+from tests.support.servers.redis_client import RedisClient, redis_listener
+from tests.support.servers.redis_server import redis_server
 
 pytest.importorskip("redis", reason="needs the redis extra")
 pytestmark = [pytest.mark.net, pytest.mark.thorough]

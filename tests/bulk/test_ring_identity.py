@@ -12,8 +12,9 @@ import pytest
 import dynamo
 from dynamo.backups.ring_identity import RingIdentity
 from dynamo.cli.common.exits import OK, REFUSED
-from tests.support import json_fields, releases
-from tests.support.operator_ring import ring, run, succeed  # noqa: F401
+from tests.support.builds import releases
+from tests.support.docs import json_fields
+from tests.support.rings.processes.operator_ring import ring, run, succeed  # noqa: F401
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

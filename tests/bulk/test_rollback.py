@@ -20,7 +20,7 @@ from dynamo.cli.common import exits
 from dynamo.client.api.raw import Raw, StoredKey
 from dynamo.testing import Ring as SimRing
 from tests.support.commands import run_json, run_text
-from tests.support.engines import ENGINES
+from tests.support.plugins.engines import ENGINES
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough

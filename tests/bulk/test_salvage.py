@@ -24,7 +24,7 @@ from dynamo.core.base.spaces import ASIDE, CORRUPT, META, OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.storage import offline, open_store
 from dynamo.storage.salvage import MissingRange
-from tests.support.engines import ENGINES, on_each_engine, raw_rows
+from tests.support.plugins.engines import ENGINES, on_each_engine, raw_rows
 
 pytestmark = pytest.mark.thorough
 

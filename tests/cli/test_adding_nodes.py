@@ -14,8 +14,8 @@ import dynamo.admin
 from dynamo.admin import changes, progress
 from dynamo.cli.common.exits import OK, REFUSED
 from dynamo.server.security.keyring import new_pair, read_key, write_key
-from tests.support.fakering import AdminFakeRing, FakeNode
-from tests.support.operator_ring import ring, run, succeed  # noqa: F401
+from tests.support.fakes.admin_ring import AdminFakeRing, FakeNode
+from tests.support.rings.processes.operator_ring import ring, run, succeed  # noqa: F401
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from tests.support.commands import run_json, run_text
-from tests.support.lone_node import kill_all_but
+from tests.support.rings.processes.lone_node import kill_all_but
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

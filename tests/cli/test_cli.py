@@ -56,7 +56,7 @@ from dynamo.net.addresses import Address
 from dynamo.server.config import ConfigError
 from dynamo.sim.runs.profiles import PROFILES
 from tests.support.commands import run_text
-from tests.support.stalls import ignore_stalls
+from tests.support.fakes.stalls import ignore_stalls
 
 NOBODY = "dynamo://127.0.0.1:9"
 # The commands that do not connect to a ring.

@@ -1,6 +1,6 @@
 """Ring changes from the command line: which node gets each request, and what the operator sees.
 
-Most tests use a fake ring (see `fakering`). The last one uses real nodes.
+Most tests use an `AdminFakeRing`. The last one uses real nodes.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
-from tests.support.fakering import AdminFakeRing, FakeNode
-from tests.support.ports import port_ranges
+from tests.support.fakes.admin_ring import AdminFakeRing, FakeNode
+from tests.support.plugins.ports import port_ranges
 
 Out = pytest.CaptureFixture[str]
 ZONES = {"n1": "", "n2": "", "n3": "", "n4": "", "n5": ""}

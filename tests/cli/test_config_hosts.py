@@ -9,8 +9,8 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.server.config import load
-from tests.support.pages import DOCS, commands, shell_environment
-from tests.support.procedures import section
+from tests.support.docs.pages import DOCS, commands, shell_environment
+from tests.support.docs.procedures import section
 
 pytestmark = pytest.mark.thorough
 

@@ -16,9 +16,9 @@ from dynamo.cli import manual
 from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from tests.support import ROOT
+from tests.support.builds.releases import RELEASES, code_of
 from tests.support.commands import Out, run_json, run_text
-from tests.support.links import anchors
-from tests.support.releases import RELEASES, code_of
+from tests.support.docs.links import anchors
 
 pytestmark = pytest.mark.thorough
 

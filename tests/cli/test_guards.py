@@ -17,7 +17,7 @@ from dynamo.admin.progress import wait_until
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common.exits import OK, REFUSED, UNHEALTHY, USAGE
 from dynamo.configfiles import overwrite
-from tests.support.operator_ring import DATA, ring, run, succeed  # noqa: F401
+from tests.support.rings.processes.operator_ring import DATA, ring, run, succeed  # noqa: F401
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

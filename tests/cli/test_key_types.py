@@ -7,7 +7,7 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from tests.support.commands import run_json, run_text
-from tests.support.gateway import Api, gateway_for, running
+from tests.support.servers.gateway import Api, gateway_for, running
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

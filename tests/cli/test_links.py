@@ -29,8 +29,8 @@ from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
 from dynamo.server.monitoring.metrics import NAMED_MAX, _links
-from tests.support.fakering import AdminFakeRing
-from tests.support.manual_ring import ManualRing
+from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -16,7 +16,12 @@ import pytest
 
 from dynamo.admin import suggest
 from dynamo.cli.group import cli
-from tests.support.operator_ring import OperatorProcessRing, Outcome, ring, run, succeed  # noqa: F401
+from tests.support.rings.processes.operator_ring import (
+    OperatorProcessRing,
+    Outcome,
+    run,
+    succeed,
+)
 
 
 class Use(NamedTuple):
@@ -175,7 +180,7 @@ def take_way_back(nodes: OperatorProcessRing, outcome: Outcome) -> None:
         for mistake, runs in mistakes(use.arguments)
     ],
 )
-def test_the_ring_survives_a_mistake(ring, command, setup, mistake, runs):  # noqa: F811
+def test_the_ring_survives_a_mistake(ring, command, setup, mistake, runs):
     set_up(ring, setup)
     if mistake == "n3 is down" and "n3" in ring.processes:
         ring.fail("n3")

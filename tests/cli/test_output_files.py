@@ -11,9 +11,9 @@ import pytest
 
 import dynamo
 from dynamo.cli.common.exits import OK, REFUSED
-from tests.support.command_reference import all_commands
-from tests.support.engines import ENGINES
-from tests.support.operator_ring import run, succeed
+from tests.support.plugins.engines import ENGINES
+from tests.support.rings.processes.operator_ring import run, succeed
+from tests.tools.command_reference import all_commands
 
 pytestmark = pytest.mark.net
 

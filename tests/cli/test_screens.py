@@ -10,7 +10,7 @@ from rich.text import Text
 from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
-from tests.support.fakering import AdminFakeRing
+from tests.support.fakes.admin_ring import AdminFakeRing
 
 pytestmark = pytest.mark.thorough
 

@@ -3,8 +3,8 @@
 import pytest
 
 from dynamo.cli.change import planview
-from tests.support.ring_changes import commit, done
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import commit, done
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

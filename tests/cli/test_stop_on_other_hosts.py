@@ -12,7 +12,7 @@ import pytest
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from tests.support.commands import run_json
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -18,8 +18,8 @@ from dynamo.cli.common import shared
 from dynamo.cli.common.exits import OK, REFUSED
 from dynamo.cli.common.repeated_options import repeated_options
 from tests.support import ROOT
-from tests.support.command_reference import all_commands
-from tests.support.operator_ring import run, succeed
+from tests.support.rings.processes.operator_ring import run, succeed
+from tests.tools.command_reference import all_commands
 
 pytestmark = pytest.mark.net
 

@@ -14,8 +14,8 @@ import pytest
 import dynamo
 from dynamo.cli.command_table import COMMANDS, POSIX_ONLY
 from dynamo.cli.common import exits
-from tests.support import public_api
-from tests.support.command_reference import all_commands
+from tests.support.docs import public_api
+from tests.tools.command_reference import all_commands
 
 pytestmark = pytest.mark.thorough
 
@@ -105,7 +105,7 @@ PARTLY_REFUSED = [
     "config check node/dynamo.toml",  # its node has a data directory
 ]
 PUBLIC_NAMES = """
-from tests.support.as_windows import imitate
+from tests.support.applications.as_windows import imitate
 imitate()
 import importlib, pydoc, sys
 from unittest import mock
@@ -138,7 +138,9 @@ def windows(tmp_path):
 
 def run_lines(windows, lines, url=""):
     """Return the exit code and the output of each command line."""
-    return json.loads(windows("-m", "tests.support.as_windows", url=url, stdin=json.dumps(lines)))
+    return json.loads(
+        windows("-m", "tests.support.applications.as_windows", url=url, stdin=json.dumps(lines))
+    )
 
 
 def is_refusal(code, output):

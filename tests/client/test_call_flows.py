@@ -22,7 +22,7 @@ from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.testing import FakeClient
-from tests.support.scripted_client import CODER, N, ScriptedClient, get_ok, put_ok, stored
+from tests.support.fakes.scripted_client import CODER, N, ScriptedClient, get_ok, put_ok, stored
 
 
 def conflict(context: bytes, *siblings: Any) -> Message:

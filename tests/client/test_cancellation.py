@@ -12,7 +12,7 @@ import dynamo
 from dynamo.client.calls import batch, writing
 from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
-from tests.support.client_fakes import SocketFakeRing
+from tests.support.fakes.socket_ring import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 

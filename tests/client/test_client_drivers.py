@@ -28,8 +28,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
 from dynamo.net.key_files import write_secret
-from tests.support.client_fakes import SocketFakeRing, failed, ring_is, silent
-from tests.support.stalls import ignore_stalls
+from tests.support.fakes.socket_ring import SocketFakeRing, failed, ring_is, silent
+from tests.support.fakes.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 

@@ -31,7 +31,7 @@ from dynamo.core.base.frames import NO_TAG
 from dynamo.core.base.messages import Message
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.sim.checkers.crdts import may_apply_twice
-from tests.support.client_fakes import TAG, failed, ring_is
+from tests.support.fakes.socket_ring import TAG, failed, ring_is
 
 MEMBERS = [(f"n{i}", "10.0.0.1", 7000 + i) for i in range(1, 5)]  # n4 owns no partitions
 A1, A2, A3, A4 = (f"{host}:{port}" for _, host, port in MEMBERS)

@@ -12,7 +12,7 @@ import dynamo
 from dynamo.client.protocol.metrics import LATENCIES_MAX, RESPONSE_BITS, ClientMetrics
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient, Ring
-from tests.support.client_fakes import SocketFakeRing
+from tests.support.fakes.socket_ring import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 

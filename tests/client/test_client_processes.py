@@ -28,7 +28,7 @@ from dynamo.client.api import pickling
 from dynamo.client.causality.context import Context
 from dynamo.core.base import messages as m
 from dynamo.net.key_files import write_secret
-from tests.support.client_fakes import SocketFakeRing
+from tests.support.fakes.socket_ring import SocketFakeRing
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

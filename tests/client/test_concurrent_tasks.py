@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import dynamo
-from tests.support.client_fakes import HOLD, SocketFakeRing, silent
+from tests.support.fakes.socket_ring import HOLD, SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 

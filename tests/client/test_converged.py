@@ -12,7 +12,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring as rings
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
-from tests.support.client_fakes import ring_is
+from tests.support.fakes.socket_ring import ring_is
 
 pytestmark = pytest.mark.thorough
 

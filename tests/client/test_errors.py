@@ -12,7 +12,7 @@ import pytest
 
 import dynamo
 from dynamo.client import errors
-from tests.support.client_fakes import SocketFakeRing, silent
+from tests.support.fakes.socket_ring import SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.generate_aio import TARGET, generate
+from tests.tools.generate_aio import TARGET, generate
 
 pytestmark = pytest.mark.thorough
 
 
 def test_the_generated_asyncio_api_is_current() -> None:
     pytest.importorskip("ruff")
-    assert TARGET.read_text("utf-8") == generate(), "run `python -m tests.support.generate_aio`"
+    assert TARGET.read_text("utf-8") == generate(), "run `python -m tests.tools.generate_aio`"

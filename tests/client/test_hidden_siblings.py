@@ -24,7 +24,7 @@ from dynamo.core.base.storage_keys import full_key_of
 from dynamo.core.cluster.ring import full_key
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
-from tests.support.engines import ENGINES
+from tests.support.plugins.engines import ENGINES
 
 HIDDEN = ("deleted", "expired")
 

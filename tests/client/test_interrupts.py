@@ -30,8 +30,8 @@ from dynamo.client.drivers import sockets
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.embedded.pidfile import until
-from tests.support.client_fakes import HOLD, SocketFakeRing
-from tests.support.ports import free_ports
+from tests.support.fakes.socket_ring import HOLD, SocketFakeRing
+from tests.support.plugins.ports import free_ports
 
 pytestmark = [
     pytest.mark.thorough,

@@ -13,7 +13,7 @@ from dynamo.client.calls.responses import merge_crdt_siblings
 from dynamo.core.base import messages as m
 from dynamo.core.base.messages import VALUE_EXPIRES_MS
 from dynamo.core.values import crdt as cv
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -22,7 +22,7 @@ from dynamo.client.protocol.recent_writes import KEYS_MAX, RECENT_MS, RecentWrit
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
 from dynamo.core.coordinator.admission import WAIT_MS
-from tests.support.client_fakes import TAG, SocketFakeRing, ring_is
+from tests.support.fakes.socket_ring import TAG, SocketFakeRing, ring_is
 
 pytestmark = pytest.mark.thorough
 

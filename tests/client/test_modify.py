@@ -8,7 +8,7 @@ import pytest
 
 import dynamo
 from dynamo.testing import FakeClient
-from tests.support.scripted_client import ScriptedClient, get_ok, put_ok
+from tests.support.fakes.scripted_client import ScriptedClient, get_ok, put_ok
 
 
 @dataclass

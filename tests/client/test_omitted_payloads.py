@@ -8,7 +8,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import PREVIEW_BYTES, value_bytes
 from dynamo.core.base.omitted_payloads import restore_repeats
 from dynamo.core.coordinator.replies import Replies
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 FIRST, SECOND = "a" * 1_000, "b" * 1_000
 

@@ -19,8 +19,8 @@ from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.queues import held_by
 from dynamo.core.base import messages as m
 from tests.client.test_client_engine import MEMBERS, EngineHarness
-from tests.support.client_fakes import failed, ring_is
-from tests.support.scripted_client import stored
+from tests.support.fakes.scripted_client import stored
+from tests.support.fakes.socket_ring import failed, ring_is
 
 ADDRESSES = [f"{host}:{port}" for _, host, port in MEMBERS]
 KEYS = [f"k{number}" for number in range(40)]

@@ -21,7 +21,7 @@ from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import NO_TAG
 from dynamo.core.cluster.ring import full_key
-from tests.support.client_fakes import ring_is
+from tests.support.fakes.socket_ring import ring_is
 
 pytestmark = pytest.mark.thorough
 

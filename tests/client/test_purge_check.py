@@ -14,7 +14,7 @@ from dynamo.client.protocol.op import PAUSE, Op
 from dynamo.client.protocol.params import GetParams
 from dynamo.core.base import messages as m
 from dynamo.core.values.context import seal_context
-from tests.support.client_fakes import ring_is
+from tests.support.fakes.socket_ring import ring_is
 
 pytestmark = pytest.mark.thorough
 

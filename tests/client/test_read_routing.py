@@ -12,7 +12,7 @@ from dynamo.client.protocol.op import Op
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key
-from tests.support.client_fakes import TAG, ring_is
+from tests.support.fakes.socket_ring import TAG, ring_is
 
 MEMBERS = [(f"n{i}", "127.0.0.1", i) for i in range(1, 7)]
 GET, PUT = GetParams(0, 0, m.SLOPPY), PutParams(0, 0, m.SLOPPY, 0, b"v")

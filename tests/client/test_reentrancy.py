@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 import dynamo
-from tests.support.client_fakes import SocketFakeRing
+from tests.support.fakes.socket_ring import SocketFakeRing
 
 pytestmark = pytest.mark.thorough
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dynamo.client.protocol.routing import RoutingTable
 from dynamo.core.base import messages as m
-from tests.support.client_fakes import ring_is
+from tests.support.fakes.socket_ring import ring_is
 
 pytestmark = pytest.mark.thorough
 

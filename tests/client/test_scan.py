@@ -24,7 +24,7 @@ from dynamo.core.coordinator.scanning import QUEUE_MAX, RESPONSE_BYTES, ROWS_MAX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.testing import Ring as SimRing
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 

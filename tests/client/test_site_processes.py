@@ -11,9 +11,9 @@ from dynamo.cli.common import exits
 from dynamo.embedded import processes
 from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
+from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.commands import run_json, run_text
-from tests.support.gateway import Api, gateway_for, running, until
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.servers.gateway import Api, gateway_for, running, until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 

@@ -7,7 +7,7 @@ import pytest
 import dynamo
 from dynamo.client.api.raw import Raw
 from dynamo.core.base import messages as m
-from tests.support.slow_links import limit, quiet_ring, values_of
+from tests.support.rings.simulated.slow_links import limit, quiet_ring, values_of
 
 SMALL, LARGE = [100] * 60, [20_000] * 20
 ORDERS = {

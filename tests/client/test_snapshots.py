@@ -12,8 +12,8 @@ from dynamo.client.drivers import sockets
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.frames import encode_frame
-from tests.support.client_fakes import SocketFakeRing
-from tests.support.stalls import ignore_stalls
+from tests.support.fakes.socket_ring import SocketFakeRing
+from tests.support.fakes.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 

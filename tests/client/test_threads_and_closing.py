@@ -11,7 +11,7 @@ import pytest
 import dynamo
 from dynamo.embedded.pidfile import until
 from dynamo.sim import Ring
-from tests.support.client_fakes import SocketFakeRing, silent
+from tests.support.fakes.socket_ring import SocketFakeRing, silent
 
 pytestmark = pytest.mark.thorough
 

@@ -9,7 +9,7 @@ import pytest
 import dynamo
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeAsyncClient, Ring
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -14,7 +14,9 @@ from typing import Any
 import pytest
 
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.support import public_api, typed_program, wheel
+from tests.support.applications import typed_program
+from tests.support.builds import wheel
+from tests.support.docs import public_api
 
 pytestmark = pytest.mark.thorough
 

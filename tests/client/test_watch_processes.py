@@ -14,7 +14,7 @@ from dynamo.client.protocol import waits
 from dynamo.client.watching import watcher
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(180), pytest.mark.thorough]
 

@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.values.context import seal_context
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.support.scripted_client import ScriptedClient, get_ok, put_ok, stored
+from tests.support.fakes.scripted_client import ScriptedClient, get_ok, put_ok, stored
 
 LAGGING, READ, NEWER = (seal_context(b"secret", b"k", {b"a" * 12: n}) for n in (1, 2, 3))
 READS = {

@@ -18,7 +18,7 @@ import dynamo
 import dynamo.sim
 from dynamo.core.base import messages as m
 from dynamo.testing import FakeClient
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 Connect = Callable[..., dynamo.Client]
 

@@ -13,7 +13,7 @@ from dynamo.embedded import processes
 from dynamo.integrations.django.cache import DynamoCache
 from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

@@ -13,9 +13,9 @@ import dynamo.admin
 from dynamo.admin.survey import collect_survey
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import RELEASES, code_of, environment
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.builds.releases import RELEASES, code_of, environment
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -7,7 +7,7 @@ import pytest
 
 from dynamo.core.values import causal_context as cc
 from dynamo.core.values import crdt
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import RELEASES, code_of, environment
 
 pytestmark = pytest.mark.heavy
 

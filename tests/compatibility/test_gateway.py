@@ -4,9 +4,9 @@ import pytest
 
 import dynamo
 from dynamo.embedded import processes
-from tests.support.gateway import Api, gateway_for, running
-from tests.support.http_client import fetch
-from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.servers.gateway import Api, gateway_for, running
+from tests.support.servers.http_client import fetch
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 

@@ -13,8 +13,8 @@ import pytest
 import dynamo
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
-from tests.support.ringload import Load
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.rings.processes.modify_load import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

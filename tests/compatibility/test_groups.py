@@ -16,7 +16,7 @@ from dynamo.core.base import groups, spaces
 from dynamo.embedded import processes
 from dynamo.storage import offline
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

@@ -17,7 +17,7 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.embedded import lifecycle, processes
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

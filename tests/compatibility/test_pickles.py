@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import dynamo
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 

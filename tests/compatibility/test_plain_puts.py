@@ -10,7 +10,7 @@ import pytest
 import dynamo
 from dynamo.embedded import processes
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

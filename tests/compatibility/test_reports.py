@@ -14,7 +14,7 @@ from dynamo.cli.common.shared import Shell
 from dynamo.core.base import reports
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import RELEASES, code_of, environment
 
 pytestmark = pytest.mark.heavy
 

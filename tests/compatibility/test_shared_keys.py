@@ -8,7 +8,7 @@ import pytest
 
 import dynamo
 from dynamo.embedded import processes
-from tests.support.releases import RELEASES, code_of, environment
+from tests.support.builds.releases import RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 

@@ -11,7 +11,7 @@ import dynamo
 from dynamo.embedded import processes
 from dynamo.storage.engines import SQLITE_FILE
 from tests.support import ROOT
-from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

@@ -5,7 +5,7 @@ import pytest
 import dynamo
 from dynamo.cli.main import main
 from dynamo.embedded import processes
-from tests.support.releases import BEFORE_0_4, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_4, RELEASES, code_of, environment
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 

@@ -23,11 +23,12 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded import processes
 from dynamo.net.addresses import Address
-from tests.support import ROOT, release1
-from tests.support.release1 import FIRST_RELEASE
-from tests.support.releases import RELEASES, code_of, environment, unpack
+from tests.support import ROOT
+from tests.support.builds import release1
+from tests.support.builds.release1 import FIRST_RELEASE
+from tests.support.builds.releases import RELEASES, code_of, environment, unpack
 from tests.support.repetitions import each_value_once
-from tests.support.ringload import Load
+from tests.support.rings.processes.modify_load import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.rocksdb, pytest.mark.timeout(300)]
 

@@ -23,8 +23,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import items
 from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
-from tests.support.release1 import FRAMES
+from tests.support.builds.release1 import FRAMES
+from tests.support.rings.manual.base import ManualRing
 
 STORES = Path(__file__).with_name("version1.json")
 

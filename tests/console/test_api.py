@@ -11,8 +11,8 @@ from dynamo.cli.common import exits
 from dynamo.web.serving import LOOPBACK, listen
 from tests.gateway.test_command import secure  # noqa: F401
 from tests.support.commands import run_text
-from tests.support.http_client import fetch
-from tests.support.serving import served
+from tests.support.servers.http_client import fetch
+from tests.support.servers.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

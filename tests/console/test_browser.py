@@ -11,11 +11,11 @@ import pytest
 import dynamo
 import dynamo.admin
 from dynamo.admin.connection import AdminConnection
-from tests.support import wheel
-from tests.support.browser import WAIT_MS, chromium, expect, press, region
-from tests.support.fake_sites import SiteFakeRing
-from tests.support.large_ring import LargeFakeRing, console_of
-from tests.support.serving import served
+from tests.support.builds import wheel
+from tests.support.fakes.large_ring import LargeFakeRing, console_of
+from tests.support.fakes.site_ring import SiteFakeRing
+from tests.support.servers.browser import WAIT_MS, chromium, expect, press, region
+from tests.support.servers.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 

@@ -7,8 +7,8 @@ import pytest
 from dynamo.admin.health.collect import collect_all
 from dynamo.console.changes import ENDED_SHOWN_S, STALLED_S, ChangeTracker
 from dynamo.console.snapshot import problems, snapshot
-from tests.support.fakering import STARTED_MS, AdminFakeRing
-from tests.support.large_ring import admin_of
+from tests.support.fakes.admin_ring import STARTED_MS, AdminFakeRing
+from tests.support.fakes.large_ring import admin_of
 
 ROWS, ROW_BYTES = 1024, 1024  # so that a replica has 1 MiB
 

@@ -11,8 +11,8 @@ from dynamo.console import keys
 from dynamo.console.history import POINTS, RING, History, Point, quantile
 from dynamo.console.monitor import Monitor
 from dynamo.console.snapshot import MATRIX_NODES_MAX, problems, snapshot
-from tests.support.faulty_ring import FaultyFakeRing
-from tests.support.large_ring import LargeFakeRing, admin_of, metrics
+from tests.support.fakes.faulty_ring import FaultyFakeRing
+from tests.support.fakes.large_ring import LargeFakeRing, admin_of, metrics
 
 pytestmark = pytest.mark.thorough
 

@@ -5,9 +5,9 @@ import pytest
 from dynamo.admin.health.collect import collect_all
 from dynamo.console.snapshot import problems
 from dynamo.console.timeline import RELATED_S, Timeline
-from tests.support.fakering import FakeNode
-from tests.support.faulty_ring import FaultyFakeRing
-from tests.support.large_ring import admin_of
+from tests.support.fakes.admin_ring import FakeNode
+from tests.support.fakes.faulty_ring import FaultyFakeRing
+from tests.support.fakes.large_ring import admin_of
 
 
 class Observer:

@@ -5,7 +5,7 @@ Their `__dict__` exists only so that tests can replace methods.
 
 import pytest
 
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

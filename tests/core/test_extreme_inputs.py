@@ -11,7 +11,7 @@ from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.node import EVENTS_MAX
 from dynamo.core.values import crdt
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def test_huge_ttl_does_not_crash_a_node():

@@ -22,7 +22,7 @@ from dynamo.core.rows.identity import ReplicaIdentity
 from dynamo.core.rows.put_ids import PutIds
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 
 def to(*names: str):

@@ -27,7 +27,7 @@ from dynamo.demo.ring import Trial
 from dynamo.demo.scene import Event, NodeDisplay, Scene, advice
 from dynamo.demo.traffic import KEYS, THREADS, Counts, Rate, TrafficLog
 from dynamo.demo.view import View
-from tests.support import json_fields
+from tests.support.docs import json_fields
 
 pytestmark = pytest.mark.thorough
 

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import DOCS
-from tests.support.pods import (
+from tests.support.docs.pages import DOCS
+from tests.support.docs.procedures import steps
+from tests.support.hosts.pods import (
     OPERATOR,
     Pods,
     compose,
@@ -19,7 +20,6 @@ from tests.support.pods import (
     running,
     statefulset,
 )
-from tests.support.procedures import steps
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.heavy]
 
@@ -37,7 +37,7 @@ def passes(pods: Pods, pod: str, probe: str) -> bool:
 
 
 def start_load(pods: Pods) -> None:
-    pods.spawn(OPERATOR, sys.executable, "-m", "tests.support.checked_load")
+    pods.spawn(OPERATOR, sys.executable, "-m", "tests.support.applications.checked_load")
     await_writes(pods)
 
 

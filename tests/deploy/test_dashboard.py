@@ -24,8 +24,8 @@ from dynamo.admin.progress import wait_until
 from dynamo.embedded.processes import NodeProcess, free_ports
 from tests.support import ROOT
 from tests.support.commands import Out, run_json, run_text
-from tests.support.gateway import Api
-from tests.support.serving import served
+from tests.support.servers.gateway import Api
+from tests.support.servers.serving import served
 
 pytestmark = pytest.mark.thorough
 

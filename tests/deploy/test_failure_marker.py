@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from tests.nemesis.machines import build_shim
-from tests.support.engines import on_each_engine
-from tests.support.mounts import run_with_private_mounts
+from tests.support.hosts.mounts import run_with_private_mounts
+from tests.support.plugins.engines import on_each_engine
 
 pytestmark = [pytest.mark.thorough, on_each_engine]
 

@@ -24,10 +24,10 @@ from dynamo.hosts import lock, ring, rolling, starting
 from dynamo.hosts.model import Member, RingIdentity, RingView
 from dynamo.hosts.ssh import Connections
 from dynamo.server.security.keyring import new_pair, write_key
-from tests.support import json_fields
-from tests.support.pages import shell_environment
-from tests.support.stand_in_hosts import STATE, prepared_host
-from tests.support.stand_in_pip import install_pip, write_program, write_wheel
+from tests.support.docs import json_fields
+from tests.support.docs.pages import shell_environment
+from tests.support.hosts.stand_in_hosts import STATE, prepared_host
+from tests.support.hosts.stand_in_pip import install_pip, write_program, write_wheel
 
 pytestmark = pytest.mark.thorough
 

@@ -18,9 +18,9 @@ import pytest
 import yaml
 
 from tests.deploy.test_containers import EXTRA, FOUNDERS, scale, start_load, verify_load
-from tests.support.kubernetes import BROKEN_IMAGE, ControlPlane, Kubelet, control_plane
-from tests.support.pages import DOCS
-from tests.support.pods import DEPLOY, kubernetes_objects, running, statefulset
+from tests.support.docs.pages import DOCS
+from tests.support.hosts.kubernetes import BROKEN_IMAGE, ControlPlane, Kubelet, control_plane
+from tests.support.hosts.pods import DEPLOY, kubernetes_objects, running, statefulset
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -12,7 +12,13 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.support.pods import DEPLOY, compose, health_check, image_environment, kubernetes_objects
+from tests.support.hosts.pods import (
+    DEPLOY,
+    compose,
+    health_check,
+    image_environment,
+    kubernetes_objects,
+)
 
 MANIFESTS = ("statefulset.yaml", "backup.yaml", "gateway.yaml")
 

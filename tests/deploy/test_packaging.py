@@ -20,7 +20,7 @@ import dynamo
 from dynamo.server.exit_codes import REFUSED, exit_code
 from dynamo.storage import StoreUnusable, open_store
 from tests.support import ROOT
-from tests.support.links import links
+from tests.support.docs.links import links
 
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 # Of the text at apache.org, as every distribution has it.

@@ -21,7 +21,7 @@ from tests.support import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(5_400)]
 
-LOAD = ROOT / "tests/support/checked_load.py"
+LOAD = ROOT / "tests/support/applications/checked_load.py"
 REJOIN = "Rejoin the original ring"
 NEWEST_BACKUP = "sh -c 'ls -d /backups/2* | tail -n 1'"
 

@@ -10,7 +10,7 @@ import pytest
 
 from dynamo.cli.main import main
 from dynamo.net.key_files import SecretFileError, read_client_key
-from tests.support.mounts import run_with_private_mounts, write_secret_volume
+from tests.support.hosts.mounts import run_with_private_mounts, write_secret_volume
 
 pytestmark = pytest.mark.thorough
 

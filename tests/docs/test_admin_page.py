@@ -12,7 +12,7 @@ import pytest
 
 import dynamo
 import dynamo.admin
-from tests.support.pages import DOCS, programs
+from tests.support.docs.pages import DOCS, programs
 
 pytestmark = pytest.mark.heavy
 

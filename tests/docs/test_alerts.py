@@ -27,7 +27,7 @@ from dynamo.server.disk import forecast
 from dynamo.server.monitoring.timing import BOUNDS_MS
 from dynamo.server.network.connection_limit import CLIENTS_SHARE
 from tests.support.commands import Out, run_text
-from tests.support.pages import DOCS, ROOT, blocks
+from tests.support.docs.pages import DOCS, ROOT, blocks
 
 pytestmark = pytest.mark.thorough
 

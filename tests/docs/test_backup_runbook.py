@@ -17,7 +17,7 @@ import dynamo
 from dynamo.cli.common import exits
 from tests.docs.test_disaster_recovery import Deployment
 from tests.support.commands import Out, run_json, run_text
-from tests.support.pages import (
+from tests.support.docs.pages import (
     COMMANDS,
     COMMANDS_TIMEOUT_S,
     DOCS,
@@ -28,7 +28,7 @@ from tests.support.pages import (
     three_hosts,
     type_in,
 )
-from tests.support.procedures import section
+from tests.support.docs.procedures import section
 
 PAGE = DOCS / "operating/backup-and-repair.md"
 DRILL = section(PAGE, "Create a staging ring from a backup").partition("\n### ")[0]

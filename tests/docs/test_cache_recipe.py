@@ -9,7 +9,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
-from tests.support.pages import DOCS, blocks
+from tests.support.docs.pages import DOCS, blocks
 
 pytestmark = pytest.mark.thorough
 

@@ -14,7 +14,7 @@ import dynamo
 import dynamo.sim
 from dynamo.merge import greatest, union
 from dynamo.testing import FakeClient, check_merge
-from tests.support.pages import DOCS, blocks
+from tests.support.docs.pages import DOCS, blocks
 
 pytestmark = pytest.mark.thorough
 

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from tests.support.pages import DOCS, ROOT
+from tests.support.docs.pages import DOCS, ROOT
 
 pytestmark = pytest.mark.thorough
 

@@ -14,7 +14,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeClient
-from tests.support.pages import DOCS
+from tests.support.docs.pages import DOCS
 
 pytestmark = pytest.mark.thorough
 

@@ -19,10 +19,10 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.progress import wait_until
 from dynamo.admin.survey import collect_survey
 from dynamo.cli.main import main
-from tests.support.pages import DOCS, THREE_HOSTS, shell_environment
-from tests.support.procedures import Step, Terminal, steps
-from tests.support.recovery_steps import Reader, is_shown, procedures, quoted
-from tests.support.stand_in_hosts import on_loopback
+from tests.support.docs.pages import DOCS, THREE_HOSTS, shell_environment
+from tests.support.docs.procedures import Step, Terminal, steps
+from tests.support.docs.recovery_steps import Reader, is_shown, procedures, quoted
+from tests.support.hosts.stand_in_hosts import on_loopback
 
 BEFORE, NODE, REPLACE = "Before you start", "A node is lost", "Replace or remove a dead node"
 QUORUM, SITE, PROTECT = "A quorum is lost", "A site is lost", "Protect the founding site"

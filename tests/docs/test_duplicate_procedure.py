@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from tests.support.pages import COMMANDS_TIMEOUT_S, DOCS, Block, commands, three_hosts, type_in
-from tests.support.procedures import section
+from tests.support.docs.pages import COMMANDS_TIMEOUT_S, DOCS, Block, commands, three_hosts, type_in
+from tests.support.docs.procedures import section
 
 pytestmark = [pytest.mark.heavy, pytest.mark.net, pytest.mark.timeout(COMMANDS_TIMEOUT_S + 60)]
 

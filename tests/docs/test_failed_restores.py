@@ -17,7 +17,7 @@ from tests.docs.test_disaster_recovery import (
     lose_every_machine,
 )
 from tests.docs.test_disaster_recovery import ring as ring
-from tests.support.recovery_steps import Reader, quoted
+from tests.support.docs.recovery_steps import Reader, quoted
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.slow]
 

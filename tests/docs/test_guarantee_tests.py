@@ -8,8 +8,8 @@ import tomllib
 
 import pytest
 
-from tests.support.pages import DOCS, ROOT
-from tests.support.tiers import FILE_MARKERS
+from tests.support.docs.pages import DOCS, ROOT
+from tests.support.plugins.tiers import FILE_MARKERS
 
 pytestmark = pytest.mark.thorough
 

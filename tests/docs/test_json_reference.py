@@ -20,11 +20,13 @@ from dynamo.admin.health.checks import CHECKS
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
-from tests.support import ROOT, command_reference, json_fields
-from tests.support.command_reference import all_commands, json_commands, results
+from tests.support import ROOT
 from tests.support.commands import Out
-from tests.support.pages import DOCS
-from tests.support.ports import port_ranges
+from tests.support.docs import json_fields
+from tests.support.docs.pages import DOCS
+from tests.support.plugins.ports import port_ranges
+from tests.tools import command_reference
+from tests.tools.command_reference import all_commands, json_commands, results
 
 pytestmark = pytest.mark.thorough
 
@@ -52,7 +54,7 @@ NOT_SEEN = {
 def test_a_generated_page_is_current(page: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     assert page.read_text("utf-8") == command_reference.PAGES[page](), (
-        "python -m tests.support.command_reference"
+        "python -m tests.tools.command_reference"
     )
 
 

@@ -14,8 +14,8 @@ import pytest
 import yaml
 
 from dynamo.cli import manual
-from tests.support.links import anchors, broken_links, links, tokens
-from tests.support.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, Block, blocks
+from tests.support.docs.links import anchors, broken_links, links, tokens
+from tests.support.docs.pages import COMMANDS, DOCS, GENERATED, PAGES, README, ROOT, Block, blocks
 
 pytestmark = pytest.mark.thorough
 

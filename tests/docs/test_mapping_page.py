@@ -10,7 +10,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.cli.group import cli
-from tests.support.pages import DOCS
+from tests.support.docs.pages import DOCS
 
 pytestmark = pytest.mark.thorough
 

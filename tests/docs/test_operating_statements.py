@@ -12,7 +12,7 @@ from dynamo.core.cluster.access import change_key
 from dynamo.core.cluster.items import AccessKeyRecord
 from dynamo.server.lifecycle import DRAIN_MS_MIN, Lifecycle
 from dynamo.sim import Ring
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

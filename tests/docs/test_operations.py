@@ -26,8 +26,8 @@ from dynamo.server.monitoring.exposition import aged, format_metrics
 from dynamo.server.monitoring.metrics import NAMED_MAX, NodeMetrics
 from dynamo.server.monitoring.timing import OUTCOMES, RequestStats
 from dynamo.storage import MemoryStore
-from tests.support.pages import DOCS, ROOT
-from tests.support.stub_node import write_settings
+from tests.support.docs.pages import DOCS, ROOT
+from tests.support.fakes.stub_node import write_settings
 
 pytestmark = pytest.mark.thorough
 

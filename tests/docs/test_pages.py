@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from dynamo.cli import manual
-from tests.support import wheel
-from tests.support.links import broken_links, links
-from tests.support.pages import (
+from tests.support.builds import wheel
+from tests.support.docs.links import broken_links, links
+from tests.support.docs.pages import (
     COMMANDS,
     COMMANDS_TIMEOUT_S,
     DOCS,

@@ -21,27 +21,30 @@ import dynamo.sim
 import dynamo.testing
 from dynamo.client.api.unsupported import Unsupported
 from dynamo.testing import plugin
-from tests.support import public_api, reference
-from tests.support.pages import PAGES
+from tests.support.docs import public_api
+from tests.support.docs.pages import PAGES
+from tests.tools import python_reference
 
 pytestmark = pytest.mark.thorough
 
-PAGE = reference.PAGE.read_text("utf-8")
+PAGE = python_reference.PAGE.read_text("utf-8")
 ENTRIES = dict(re.findall(r"^### (\S+)\n(.*?)(?=^##+ (?<!#### )|\Z)", PAGE, re.M | re.S))
 COMMON = set(
-    re.findall(r"`(\w+)`", " ".join(re.findall(r"^\* (.*?):", reference.CONVENTIONS, re.M)))
+    re.findall(r"`(\w+)`", " ".join(re.findall(r"^\* (.*?):", python_reference.CONVENTIONS, re.M)))
 )
 
 
 def documented() -> dict[str, Any]:
-    return {x: obj for x, obj in public_api.names().items() if x not in reference.WITHOUT_ENTRY}
+    return {
+        x: obj for x, obj in public_api.names().items() if x not in python_reference.WITHOUT_ENTRY
+    }
 
 
 def classes() -> dict[str, type]:
     return {
         name: cls
         for name, cls in documented().items()
-        if inspect.isclass(cls) and cls.__name__ not in reference.OPAQUE
+        if inspect.isclass(cls) and cls.__name__ not in python_reference.OPAQUE
     }
 
 
@@ -49,7 +52,7 @@ def relatives(obj: Any) -> list[Any]:
     """Return an object, and the classes to which its entry refers for other members."""
     if not inspect.isclass(obj):
         return [obj]
-    models = filter(None, [obj, *map(reference.model_of, public_api.lineage(obj))])
+    models = filter(None, [obj, *map(python_reference.model_of, public_api.lineage(obj))])
     return [base for cls in models for base in public_api.lineage(cls)]
 
 
@@ -57,7 +60,7 @@ def relatives(obj: Any) -> list[Any]:
 def text_of(obj: Any) -> str:
     related = relatives(obj)
     names = [name for name, other in documented().items() if any(other is x for x in related)]
-    return "\n".join(ENTRIES[reference.heading(name)] for name in names)
+    return "\n".join(ENTRIES[python_reference.heading(name)] for name in names)
 
 
 def attributes(cls: type) -> dict[str, Any]:
@@ -81,7 +84,7 @@ def functions() -> list[tuple[str, Any, Any]]:
     for name, cls in classes().items():
         members = attributes(cls)
         members |= {x: getattr(cls, x) for x in public_api.SPECIAL_METHODS if hasattr(cls, x)}
-        if cls.__name__ in reference.CONSTRUCTED:
+        if cls.__name__ in python_reference.CONSTRUCTED:
             members["__init__"] = cls.__init__
         for member, value in members.items():
             function = inspect.unwrap(getattr(value, "fget", getattr(value, "__func__", value)))
@@ -97,14 +100,14 @@ def functions() -> list[tuple[str, Any, Any]]:
 
 
 def test_the_page_is_current() -> None:
-    assert reference.page() == PAGE, "run python -m tests.support.reference"
+    assert python_reference.page() == PAGE, "run python -m tests.tools.python_reference"
 
 
 def test_every_public_name_has_one_entry() -> None:
     headings = re.findall(r"^### (\S+)$", PAGE, re.M)
-    assert sorted(headings) == sorted(map(reference.heading, documented()))
+    assert sorted(headings) == sorted(map(python_reference.heading, documented()))
     assert len(set(headings)) == len(headings)
-    assert [name for name in reference.WITHOUT_ENTRY if name not in PAGE] == []
+    assert [name for name in python_reference.WITHOUT_ENTRY if name not in PAGE] == []
 
 
 def test_every_integration_that_the_manual_names_has_an_entry() -> None:
@@ -205,7 +208,7 @@ def test_the_objects_that_calls_return_are_instances_of_their_public_classes() -
 
 
 def test_the_asyncio_classes_repeat_no_description() -> None:
-    blocking = [x for x in classes().values() if reference.model_of(x) is None]
+    blocking = [x for x in classes().values() if python_reference.model_of(x) is None]
     descriptions = {m.doc for x in blocking for m in public_api.members(x).values()}
     paragraphs = Counter(PAGE.split("\n\n"))
     first = {text.split("\n\n")[0] for text in descriptions if len(text) > 60}

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import (
+from tests.support.docs.pages import (
     COMMANDS,
     COMMANDS_TIMEOUT_S,
     README,

@@ -14,7 +14,7 @@ from dynamo.core.base.config import Config
 from dynamo.core.cluster import access
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.server import config
-from tests.support.pages import DOCS
+from tests.support.docs.pages import DOCS
 
 pytestmark = pytest.mark.thorough
 

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from dynamo.admin.progress import wait_until
-from tests.support.operator_ring import remove_from_url, run, succeed
-from tests.support.operator_ring import ring as operator_ring  # noqa: F401
-from tests.support.pages import DOCS, commands
-from tests.support.secure_ring import ring  # noqa: F401
+from tests.support.docs.pages import DOCS, commands
+from tests.support.rings.processes.operator_ring import remove_from_url, run, succeed
+from tests.support.rings.processes.operator_ring import ring as operator_ring  # noqa: F401
+from tests.support.rings.processes.secure import ring  # noqa: F401
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(300)]
 

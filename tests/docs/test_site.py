@@ -16,10 +16,10 @@ from threading import Thread
 import pytest
 from markdown_it import MarkdownIt
 
-from tests.support.browser import WAIT_MS, chromium, expect
-from tests.support.links import links
-from tests.support.pages import DOCS, ROOT
-from tests.support.shared_builds import shared_build
+from tests.support.docs.links import links
+from tests.support.docs.pages import DOCS, ROOT
+from tests.support.plugins.shared_builds import shared_build
+from tests.support.servers.browser import WAIT_MS, chromium, expect
 
 pytest.importorskip("zensical", reason="needs the test-thorough extra")
 pytestmark = [pytest.mark.timeout(600), pytest.mark.heavy]

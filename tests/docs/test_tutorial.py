@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import dynamo.merge
-from tests.support.pages import DOCS, run
+from tests.support.docs.pages import DOCS, run
 
 pytestmark = pytest.mark.thorough
 

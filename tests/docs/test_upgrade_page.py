@@ -13,18 +13,23 @@ import pytest
 
 import dynamo
 from tests.support import ROOT
-from tests.support.pages import THREE_HOSTS, commands, shell_environment, three_hosts
-from tests.support.procedures import Terminal, section
-from tests.support.releases import RELEASES, code_of
-from tests.support.stand_in_hosts import on_loopback
-from tests.support.stand_in_pip import install_pip, start_with_release, write_program, write_wheel
-from tests.support.upgrade_runbook import (
+from tests.support.builds.releases import RELEASES, code_of
+from tests.support.docs.pages import THREE_HOSTS, commands, shell_environment, three_hosts
+from tests.support.docs.procedures import Terminal, section
+from tests.support.docs.upgrade_runbook import (
     CURRENT,
     PAGE,
     PREVIOUS,
     follow_the_page,
     inline_commands,
     shown_commands,
+)
+from tests.support.hosts.stand_in_hosts import on_loopback
+from tests.support.hosts.stand_in_pip import (
+    install_pip,
+    start_with_release,
+    write_program,
+    write_wheel,
 )
 
 pytestmark = pytest.mark.thorough

@@ -18,7 +18,7 @@ from dynamo.embedded.pidfile import until
 from dynamo.integrations import connections
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.osutil import fsync
-from tests.support.engines import ENGINES, hide_rocksdict
+from tests.support.plugins.engines import ENGINES, hide_rocksdict
 
 thorough = pytest.mark.thorough
 SHAPE = '{"nodes": 1, "n": 3, "partitions": 64}'

@@ -14,7 +14,7 @@ import dynamo
 from dynamo.embedded import access_keys
 from dynamo.embedded.held_descriptor import HeldDescriptor
 from dynamo.net.key_files import SecretFileError, read_secret, write_secret
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
 

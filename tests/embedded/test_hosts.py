@@ -16,7 +16,7 @@ import pytest
 import dynamo
 from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import are_free, free_ports
-from tests.support.client_fakes import SocketFakeRing
+from tests.support.fakes.socket_ring import SocketFakeRing
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

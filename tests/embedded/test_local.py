@@ -25,7 +25,7 @@ from dynamo.embedded.layout import with_defaults
 from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
 from dynamo.net.addresses import Address
-from tests.support.client_fakes import SocketFakeRing, failed
+from tests.support.fakes.socket_ring import SocketFakeRing, failed
 
 pytestmark = pytest.mark.net
 

@@ -27,7 +27,7 @@ from dynamo.net.addresses import Address
 from dynamo.server.cache_table import CacheTable, InvalidatingStore, TableReader
 from dynamo.storage import MemoryStore
 from dynamo.testing import FakeClient
-from tests.support import releases
+from tests.support.builds import releases
 from tests.support.commands import run_text
 from tests.support.message_fields import changed, names_of
 

@@ -19,7 +19,7 @@ from dynamo.examples.features import Features
 from dynamo.examples.limiter import Limiter
 from dynamo.examples.websessions import Browser, Sessions, merge_sessions, shop
 from dynamo.testing import FakeClient, Ring, check_merge
-from tests.support.pages import DOCS
+from tests.support.docs.pages import DOCS
 
 STORIES = {
     "cache": """\

@@ -19,8 +19,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from tests.fuzz import traffic
 from tests.fuzz.mutation import mutate_value
-from tests.support.client_fakes import TAG, failed, ring_is
-from tests.support.manual_ring import ManualRing
+from tests.support.fakes.socket_ring import TAG, failed, ring_is
+from tests.support.rings.manual.base import ManualRing
 
 ALIKE = 0.4  # share of messages that are valid but arrive out of order
 EVENTS_MAX, PENDING_MAX = 1_000, 200

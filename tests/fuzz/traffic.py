@@ -11,7 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.messages import Message
 from dynamo.core.values import crdt as cv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 Sent = tuple[str, str, Message]  # sender ("client" for any client), receiver, message
 CONFIG = {"exchange_ms": 60, "gossip_ms": 50, "timeout_ms_max": 1_000}

@@ -8,8 +8,8 @@ from itertools import count
 import pytest
 
 import dynamo
-from tests.support import nginx
-from tests.support.gateway import Api, gateway_for, running
+from tests.support.servers import nginx
+from tests.support.servers.gateway import Api, gateway_for, running
 
 _numbers = count()
 

@@ -5,10 +5,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import dynamo
-from tests.support.gateway import Api, cause, gateway_for, running, until
-from tests.support.http_client import fetch
-from tests.support.lone_node import kill_all_but
-from tests.support.serving import served
+from tests.support.rings.processes.lone_node import kill_all_but
+from tests.support.servers.gateway import Api, cause, gateway_for, running, until
+from tests.support.servers.http_client import fetch
+from tests.support.servers.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -17,8 +17,8 @@ from dynamo.client.api.raw import Raw
 from dynamo.client.encoding import values as auto
 from dynamo.gateway import json_text, messagepack
 from dynamo.gateway.values import JSON, STORED
-from tests.support.gateway import Api
-from tests.support.serving import serving
+from tests.support.servers.gateway import Api
+from tests.support.servers.serving import serving
 
 pytestmark = pytest.mark.thorough
 

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.gateway import limits
 from dynamo.gateway.values import JSON, STORED
-from tests.support.gateway import cause
+from tests.support.servers.gateway import cause
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

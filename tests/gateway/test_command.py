@@ -19,9 +19,9 @@ import pytest
 from dynamo.cli.gateway import _hosts
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
-from tests.support.gateway import Api, cause, until
-from tests.support.http_client import fetch
-from tests.support.serving import served, serving
+from tests.support.servers.gateway import Api, cause, until
+from tests.support.servers.http_client import fetch
+from tests.support.servers.serving import served, serving
 
 pytestmark = pytest.mark.thorough
 

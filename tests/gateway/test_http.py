@@ -7,8 +7,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
-from tests.support.gateway import Api, cause
-from tests.support.http_client import Reply, fetch
+from tests.support.servers.gateway import Api, cause
+from tests.support.servers.http_client import Reply, fetch
 
 pytestmark = pytest.mark.net
 

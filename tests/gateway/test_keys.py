@@ -12,8 +12,8 @@ import pytest
 
 from dynamo import PreconditionFailed
 from dynamo.gateway.values import BYTES, JSON, STORED
-from tests.support.gateway import Api, base64url, cause, key_path, until
-from tests.support.http_client import fetch
+from tests.support.servers.gateway import Api, base64url, cause, key_path, until
+from tests.support.servers.http_client import fetch
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -7,8 +7,8 @@ import pytest
 import dynamo
 from dynamo.client.calls.scan import ScanWalk
 from dynamo.gateway import names
-from tests.support.gateway import cause, gateway_for, running
-from tests.support.http_client import fetch
+from tests.support.servers.gateway import cause, gateway_for, running
+from tests.support.servers.http_client import fetch
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -11,11 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import nginx, wheel
-from tests.support.gateway import Api
-from tests.support.pages import DOCS, blocks
+from tests.support.builds import wheel
+from tests.support.docs.pages import DOCS, blocks
 from tests.support.repetitions import slow_after
-from tests.support.serving import served
+from tests.support.servers import nginx
+from tests.support.servers.gateway import Api
+from tests.support.servers.serving import served
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 

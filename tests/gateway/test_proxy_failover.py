@@ -12,8 +12,8 @@ from select import select
 import pytest
 
 from dynamo.gateway import limits
-from tests.support import nginx
-from tests.support.gateway import Api, cause, until
+from tests.support.servers import nginx
+from tests.support.servers.gateway import Api, cause, until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -12,7 +12,7 @@ from dynamo.gateway.keys import Write, parse_context
 from dynamo.gateway.redis import commands
 from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.memory import Reservation
-from tests.support.slow_links import limit, quiet_ring, values_of
+from tests.support.rings.simulated.slow_links import limit, quiet_ring, values_of
 
 ORDERS = {"large": [20_000] * 40, "small then large": [100] * 70 + [20_000] * 30}
 

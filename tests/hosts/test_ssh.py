@@ -11,7 +11,7 @@ import pytest
 
 from dynamo.hosts import ssh
 from dynamo.hosts.model import HostError, HostUnreachable
-from tests.support.stand_in_pip import write_program
+from tests.support.hosts.stand_in_pip import write_program
 
 PROGRAMS = {
     "ssh": """echo "$*" >> calls

@@ -14,7 +14,7 @@ import dynamo
 from dynamo.integrations.asgi import SessionMiddleware
 from dynamo.integrations.connections import Location
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.support.web_apps import flask_app
+from tests.support.applications.web_apps import flask_app
 
 
 def test_frameworks_are_imported_only_on_use() -> None:

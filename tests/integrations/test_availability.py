@@ -17,7 +17,7 @@ from dynamo.integrations.sessions import SessionEnded
 from dynamo.sim import Ring
 from tests.integrations.test_caches import flask_cache
 from tests.integrations.test_sessions import ADA, Request
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

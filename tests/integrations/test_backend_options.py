@@ -22,7 +22,7 @@ from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
 from tests.integrations.test_caches import flask_cache
 from tests.integrations.test_ring_down import failure
-from tests.support.web_apps import flask_app
+from tests.support.applications.web_apps import flask_app
 
 pytestmark = pytest.mark.thorough
 

@@ -19,7 +19,7 @@ for package in ("celery", "eventlet", "gevent", "uvloop"):
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy]
 
-APP = "tests.support.host_app"
+APP = "tests.support.applications.host_app"
 JOBS = 30  # in each of the rounds before, during and after the stall
 STALL_S = 1.0
 GUNICORN = f"gunicorn {APP}:wsgi --bind fd://{{fd}} --workers 2 --log-level warning"
@@ -55,7 +55,7 @@ def running(command, environment, folder):
                 message.rename(folder / "queue" / message.name)
 
         if is_celery := command.startswith("celery"):
-            from tests.support.task_queue import task_queue
+            from tests.support.applications.task_queue import task_queue
 
             for name in "queue", "sent":
                 (folder / name).mkdir()

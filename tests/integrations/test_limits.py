@@ -18,7 +18,7 @@ import dynamo
 from dynamo.integrations.limits import DynamoStorage
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
-from tests.support.web_apps import serve
+from tests.support.applications.web_apps import serve
 
 pytestmark = pytest.mark.thorough
 

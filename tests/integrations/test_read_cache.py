@@ -17,8 +17,9 @@ from dynamo.integrations.django.cache import DynamoCache
 from dynamo.testing import FakeClient
 from tests.integrations.test_caches import flask_cache
 from tests.integrations.test_ring_down_processes import count_visits, visit
-from tests.support import ROOT, releases
-from tests.support.web_apps import flask_app
+from tests.support import ROOT
+from tests.support.applications.web_apps import flask_app
+from tests.support.builds import releases
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -8,7 +8,7 @@ import pytest
 import dynamo
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
-from tests.support.web_apps import flask_app
+from tests.support.applications.web_apps import flask_app
 
 pytestmark = pytest.mark.thorough
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import dynamo
-from tests.support.web_apps import FRAMEWORKS, UWSGI, get, serve
+from tests.support.applications.web_apps import FRAMEWORKS, UWSGI, get, serve
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 USERS = 24

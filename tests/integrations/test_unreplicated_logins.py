@@ -15,7 +15,8 @@ from dynamo.integrations.sessions import COOKIE_IDS_MAX, Cookie, ids_in
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
 from tests.integrations.test_sessions import ADA, Request
-from tests.support import ROOT, web_apps
+from tests.support import ROOT
+from tests.support.applications import web_apps
 
 pytestmark = pytest.mark.thorough
 

@@ -36,8 +36,8 @@ from dynamo.net.addresses import Address
 from dynamo.server.network import discovery
 from dynamo.server.network.peers import Peers
 from dynamo.server.network.sockets import NodeSockets
-from tests.support.client_fakes import SocketFakeRing, ring_is
-from tests.support.stalls import ignore_stalls
+from tests.support.fakes.socket_ring import SocketFakeRing, ring_is
+from tests.support.fakes.stalls import ignore_stalls
 
 pytestmark = pytest.mark.net
 

@@ -15,7 +15,7 @@ import pytest
 from dynamo.server.backups import destination as backup_destination
 from dynamo.server.backups.destination import BACKUP_DIRECTORY, check_destination
 from dynamo.server.backups.manifest import BackupError
-from tests.support.pods import DEPLOY
+from tests.support.hosts.pods import DEPLOY
 
 pytestmark = pytest.mark.thorough
 

@@ -20,8 +20,8 @@ from dynamo.server.lifecycle import Lifecycle
 from dynamo.server.network import discovery
 from dynamo.server.security.key_generation import shared_secrets
 from dynamo.storage import MemoryStore, open_store
-from tests.support.cluster_state import cluster_state
 from tests.support.commands import Out, run_json
+from tests.support.fakes.cluster_state import cluster_state
 
 pytestmark = pytest.mark.thorough
 

@@ -36,8 +36,8 @@ from dynamo.server.config import load
 from dynamo.server.loop import Server, monotonic_ms
 from dynamo.server.security.guard import require_authentication
 from dynamo.server.security.keyring import CLIENT, PEER, new_pair, port_pair, read_key, write_key
-from tests.support.ports import port_ranges
-from tests.support.stub_node import STATUS, StubNode, direct_get, from_client
+from tests.support.fakes.stub_node import STATUS, StubNode, direct_get, from_client
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = pytest.mark.net
 

@@ -31,8 +31,8 @@ from dynamo.server.security.handshake_monitor import (
     HandshakeMonitor,
 )
 from dynamo.server.security.keyring import PEER, new_pair
-from tests.support.cluster_state import cluster_state
-from tests.support.ports import port_ranges
+from tests.support.fakes.cluster_state import cluster_state
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
 

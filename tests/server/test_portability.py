@@ -18,12 +18,15 @@ import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import free_ports
-from tests.support import ROOT, releases
-from tests.support.engines import ENGINES
+from tests.support import ROOT
+from tests.support.builds import releases
+from tests.support.plugins.engines import ENGINES
 
 pytestmark = pytest.mark.thorough
 
-HIDDEN = {"PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/without_linux"), str(ROOT)])}
+HIDDEN = {
+    "PYTHONPATH": os.pathsep.join([str(ROOT / "tests/support/fakes/without_linux"), str(ROOT)])
+}
 SYSTEMS = {"Linux": {}, "hidden": HIDDEN, "hidden, no ps": HIDDEN | {"PATH": ""}}
 
 EMBEDDED = """

@@ -21,9 +21,9 @@ from dynamo.storage import disk_store, open_store, space_policy
 from dynamo.storage.prefetched_rows import SUBMITTED_MAX, UNCACHED
 from dynamo.storage.read_speed import KEPT_S, SLOW_READS, TEST_S_MAX
 from tests.nemesis.machines import NemesisProcessRing, preloaded
-from tests.support.engines import ENGINES
-from tests.support.slow_reads import FakeDisk, ManualReaders
-from tests.support.stub_node import write_settings
+from tests.support.fakes.slow_reads import FakeDisk, ManualReaders
+from tests.support.fakes.stub_node import write_settings
+from tests.support.plugins.engines import ENGINES
 
 pytestmark = pytest.mark.thorough
 

@@ -18,8 +18,8 @@ from dynamo.server.disk.prefetch import Prefetcher
 from dynamo.storage import disk_store, open_store, space_policy
 from dynamo.storage.prefetched_rows import UNCACHED
 from dynamo.storage.read_speed import SLOW_READS
-from tests.support.manual_ring import CLUSTER, ManualRing
-from tests.support.slow_reads import FakeDisk, ManualReaders
+from tests.support.fakes.slow_reads import FakeDisk, ManualReaders
+from tests.support.rings.manual.base import CLUSTER, ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -18,7 +18,7 @@ from dynamo.server.disk.reclaim import SAMPLE_MS, Reclaimer
 from dynamo.storage import open_store
 from dynamo.storage.obsolete import OBSOLETE_FILE, ObsoleteBytes
 from tests.support.commands import run_json, run_text
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
 

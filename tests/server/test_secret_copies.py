@@ -35,10 +35,10 @@ from tests.server.test_secret_rotation import (
     phases,
     refusal,
 )
+from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.commands import Out, run_json, run_text
-from tests.support.releases import RELEASES, code_of, environment
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

@@ -26,8 +26,8 @@ from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
 from dynamo.server.security.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
 from tests.support.commands import Out, run_json, run_text
-from tests.support.secure_ring import SecureProcessRing, strict_load
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing, strict_load
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
 

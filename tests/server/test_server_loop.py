@@ -36,7 +36,7 @@ from dynamo.server.network import peers as peers_module
 from dynamo.server.network.send_queues import batches
 from dynamo.server.network.sockets import CLIENT_FRAME_SPARE_BYTES, StartError
 from dynamo.server.security.keyring import make_ring_secret
-from tests.support.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
+from tests.support.fakes.stub_node import STATUS, StubNode, direct_get, from_client, write_settings
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -18,7 +18,7 @@ from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring
 from dynamo.server.config import load
 from tests.support.commands import Out, run_json, run_text
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 

@@ -25,7 +25,7 @@ from dynamo.storage import open_store
 from dynamo.storage.offline import read_space
 from tests.nemesis import twins
 from tests.support.commands import run_json, run_text
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 

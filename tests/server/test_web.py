@@ -35,7 +35,7 @@ from dynamo.server.monitoring import http_process, web
 from dynamo.server.monitoring.http_process import HttpProcess
 from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from dynamo.server.network.sockets import StartError
-from tests.support.stub_node import StubNode, write_settings
+from tests.support.fakes.stub_node import StubNode, write_settings
 
 pytestmark = pytest.mark.thorough
 

@@ -5,9 +5,9 @@ from typing import Any
 
 from tests.shared_keys.callers import Caller, Round, as_texts
 from tests.shared_keys.history import Scope
-from tests.support.gateway import NO_BODY, Api, key_path
-from tests.support.http_client import Reply
-from tests.support.redis_client import Error, RedisClient
+from tests.support.servers.gateway import NO_BODY, Api, key_path
+from tests.support.servers.http_client import Reply
+from tests.support.servers.redis_client import Error, RedisClient
 
 PRECONDITION_FAILED = 412
 

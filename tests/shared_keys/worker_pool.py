@@ -13,7 +13,7 @@ from tests.shared_keys.callers import Round
 from tests.shared_keys.history import Call
 from tests.shared_keys.workers import CALLER_CLASSES, Report
 from tests.support import ROOT
-from tests.support.serving import serving
+from tests.support.servers.serving import serving
 
 DATABASES = {"siblings": 0, "newest": 1}  # by the `conflicts` property of their buckets
 WORKERS = {

@@ -22,7 +22,7 @@ from tests.shared_keys.callers import Caller, Round
 from tests.shared_keys.controls import CallerWithControls
 from tests.shared_keys.gateway_callers import HttpCaller, RedisCaller
 from tests.shared_keys.history import Call
-from tests.support.redis_client import RedisClient
+from tests.support.servers.redis_client import RedisClient
 
 CALLERS = 4
 CALLER_CLASSES = {

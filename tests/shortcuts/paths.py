@@ -16,7 +16,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.coordinator.batches import Batches
 from dynamo.core.coordinator.read_shortcuts import ReadShortcuts
 from dynamo.core.coordinator.serving import Serving
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 CLIENT = "client"
 KEYS = [f"key{number}" for number in range(4)]

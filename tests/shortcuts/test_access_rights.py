@@ -13,7 +13,7 @@ from dynamo.server.loop import Server
 from dynamo.server.parts import make_node
 from dynamo.storage.memory import MemoryStore
 from tests.shortcuts.paths import KEYS, on_each_read_path, on_each_write_path
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
 
 pytestmark = pytest.mark.net
 

@@ -23,7 +23,7 @@ from tests.shortcuts.rings import (
     row_count,
     steady_ring,
 )
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 AFTER_EACH_LOSS = pytest.mark.parametrize("loss", ["empty disk", "power failure"])
 

@@ -13,7 +13,7 @@ from dynamo.sim.checkers.oracle import Oracle
 from dynamo.sim.cluster.world import World
 from dynamo.sim.failures.limits import LossLimits
 from dynamo.sim.hardware.network import Network, NetworkConditions
-from tests.support.sim_config import CONFIG
+from tests.support.rings.simulated.config import CONFIG
 
 pytestmark = pytest.mark.thorough
 

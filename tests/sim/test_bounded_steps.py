@@ -11,7 +11,7 @@ from dynamo.core.base.spaces import ASIDE, HINTS, OBJECTS
 from dynamo.sim import Ring
 from dynamo.sim.checkers.disks import STEP_BYTES_MAX, STEP_ROWS_MAX, why_unbounded
 from dynamo.sim.hardware.step_usage import StepUsage
-from tests.support.removed_node import BRIEF
+from tests.support.rings.manual.removed_node import BRIEF
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 

@@ -28,7 +28,7 @@ from dynamo.sim.cluster.world import WALL_ORIGIN_MS, World
 from dynamo.sim.hardware.machine import Disk, Host, SimulatedCrash
 from dynamo.sim.hardware.network import Network, NetworkConditions, across
 from dynamo.sim.runs import final_checks
-from tests.support.sim_config import CONFIG
+from tests.support.rings.simulated.config import CONFIG
 
 pytestmark = pytest.mark.thorough
 

@@ -11,8 +11,8 @@ import dynamo
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.trust import TRANSITIONS, Disk, Partition, Phase
 from dynamo.sim import Ring
-from tests.support.pages import DOCS
-from tests.support.removed_node import BRIEF
+from tests.support.docs.pages import DOCS
+from tests.support.rings.manual.removed_node import BRIEF
 
 pytestmark = pytest.mark.thorough
 

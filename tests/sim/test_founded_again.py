@@ -14,7 +14,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.lineage import FRESH
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.sim import Ring
-from tests.support.simulated_health import health_of
+from tests.support.rings.simulated.health import health_of
 
 pytestmark = pytest.mark.thorough
 

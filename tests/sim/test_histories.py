@@ -6,7 +6,7 @@ from functools import cache
 
 import pytest
 
-from tests.support.histories import CALLS, HEALTHY, OUTAGES, Result, histories, run
+from tests.support.rings.simulated.histories import CALLS, HEALTHY, OUTAGES, Result, histories, run
 
 pytestmark = pytest.mark.timeout(600)
 

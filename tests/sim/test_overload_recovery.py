@@ -1,6 +1,6 @@
 """A ring whose load fits recovers from a burst, a stall or a restart while that load continues.
 
-`tests/support/overload_trials.py` describes the trials.
+`tests/support/rings/simulated/overload_trials.py` describes the trials.
 """
 
 from __future__ import annotations
@@ -10,7 +10,13 @@ from itertools import product
 
 import pytest
 
-from tests.support.overload_trials import READS, LoadedSimulatedRing, Trial, mean_share, run
+from tests.support.rings.simulated.overload_trials import (
+    READS,
+    LoadedSimulatedRing,
+    Trial,
+    mean_share,
+    run,
+)
 
 RESOURCES = ("cpu", "disk", "link")
 TRIGGERS = ("burst", "stall", "restart")

@@ -10,8 +10,8 @@ import pytest
 
 from dynamo.core.base.spaces import ASIDE, OBJECTS
 from dynamo.sim import Ring
-from tests.support.removed_node import BRIEF
-from tests.support.simulated_health import health_of
+from tests.support.rings.manual.removed_node import BRIEF
+from tests.support.rings.simulated.health import health_of
 
 pytestmark = pytest.mark.thorough
 

@@ -12,7 +12,7 @@ from dynamo.core.cluster.lineage import FOREIGN_MS
 from dynamo.sim.campaigns.rescheduling import PodScheduler, run_two_rings
 from tests.sim.test_rescheduling import FOUNDERS, commit, has, put, settle, started
 from tests.support.repetitions import slow_after
-from tests.support.simulated_health import health_of
+from tests.support.rings.simulated.health import health_of
 
 pytestmark = pytest.mark.thorough
 

@@ -50,7 +50,7 @@ from dynamo.sim.runs.profiles import short as draw
 from dynamo.sim.runs.simulation import Draw, Report
 from tests.support import ROOT
 from tests.support.repetitions import slow_after
-from tests.support.sim_config import CONFIG
+from tests.support.rings.simulated.config import CONFIG
 
 
 def run(what: int | Draw) -> Report:

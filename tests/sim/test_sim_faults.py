@@ -42,7 +42,7 @@ from dynamo.sim.runs.simulation import Draw, Report, faults_of, run
 from dynamo.sim.runs.timeline_text import fault_in_words
 from dynamo.storage.contract import StoreFailed
 from tests.support.repetitions import slow_after
-from tests.support.sim_config import CONFIG
+from tests.support.rings.simulated.config import CONFIG
 
 pytestmark = pytest.mark.thorough
 

@@ -18,7 +18,7 @@ from dynamo.storage.disk_store import DiskStore
 from dynamo.storage.log_sync import SLOW_SYNCS, LogSyncer
 from dynamo.storage.thread_pool import THREADS_MAX
 from tests.nemesis.machines import NemesisProcessRing, preloaded
-from tests.support.engines import ENGINES
+from tests.support.plugins.engines import ENGINES
 
 
 @pytest.fixture

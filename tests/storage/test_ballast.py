@@ -14,9 +14,9 @@ from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.storage import StoreFailed, failures, open_store
 from dynamo.storage.ballast import BALLAST_FILE, Ballast
 from dynamo.storage.space_policy import default_reserve
-from tests.support.engines import on_each_engine
-from tests.support.gateway import until
-from tests.support.small_disks import fill, small_disk
+from tests.support.hosts.small_disks import fill, small_disk
+from tests.support.plugins.engines import on_each_engine
+from tests.support.servers.gateway import until
 
 pytestmark = pytest.mark.thorough
 

@@ -45,7 +45,7 @@ from dynamo.storage.offline import open_salvage_reader
 from dynamo.storage.repair import manifest
 from dynamo.storage.rocks import RocksStore
 from tests.support import corrupt_store
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

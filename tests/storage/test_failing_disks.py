@@ -29,8 +29,8 @@ from dynamo.server.exit_codes import disk_problem
 from dynamo.storage import MemoryStore, StoreFailed, disk_store, failures, open_store, runs
 from dynamo.storage.engines import has_rocksdb
 from tests.nemesis.machines import build_shim
-from tests.support.engines import on_each_engine
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.plugins.engines import on_each_engine
+from tests.support.rings.manual.base import ManualRing, value_id
 
 pytestmark = pytest.mark.thorough
 
@@ -279,7 +279,7 @@ def test_remount_is_suspected_only_if_both_mount_ids_are_known_and_differ(
 def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> ManualRing:
     """A put through a reaches b but not a's own disk. b then misses the next put."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
-    monkeypatch.setattr("tests.support.manual_ring.MemoryStore", lambda: next(stores))
+    monkeypatch.setattr("tests.support.rings.manual.base.MemoryStore", lambda: next(stores))
     hand = ManualRing(exchange_ms=1_000_000)
     a, b, _ = hand.owners()
     assert a == "n1"

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.storage import open_store
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
 

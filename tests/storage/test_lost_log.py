@@ -25,7 +25,7 @@ from dynamo.storage.offline import open_salvage_reader
 from dynamo.storage.sqlite import corruption
 from dynamo.storage.sqlite import store as sqlite_store
 from dynamo.storage.sqlite.database import COUNTER_FILE, INDEX_FILE, LOG_FILE
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.storage import Store, StoreError, open_store
-from tests.support.engines import ENGINES
+from tests.support.plugins.engines import ENGINES
 
 pytestmark = pytest.mark.thorough
 

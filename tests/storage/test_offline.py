@@ -16,7 +16,7 @@ from dynamo.core.base import spaces
 from dynamo.storage import StoreError, offline, open_store
 from dynamo.storage.disk_format import FORMAT, IDENTITY_KEY
 from dynamo.storage.engines import engine_of
-from tests.support.engines import ENGINES, raw_rows
+from tests.support.plugins.engines import ENGINES, raw_rows
 
 pytestmark = pytest.mark.thorough
 

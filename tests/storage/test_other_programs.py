@@ -17,7 +17,7 @@ from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite import database
 from dynamo.storage.sqlite import store as sqlite_store
 from tests.storage.test_sqlite import create, open_n1
-from tests.support.pages import DOCS
+from tests.support.docs.pages import DOCS
 
 pytestmark = pytest.mark.thorough
 

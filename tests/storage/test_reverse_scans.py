@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.base.spaces import HINTS, IDS, OBJECTS
 from dynamo.storage import contract, open_store
 from tests.support.corrupt_store import Rows, check_rows, open_with_losses, overwrite, tables
-from tests.support.engines import ENGINES
+from tests.support.plugins.engines import ENGINES
 
 pytestmark = pytest.mark.thorough
 

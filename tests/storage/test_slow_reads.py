@@ -18,7 +18,7 @@ from dynamo.storage.read_speed import FAST_READS, KEPT_S, SLOW_READS, TEST_S_MAX
 from dynamo.storage.sqlite.database import LOG_FILE
 from dynamo.storage.thread_pool import THREADS_MAX, ThreadPool
 from tests.support import corrupt_store
-from tests.support.slow_reads import FakeDisk
+from tests.support.fakes.slow_reads import FakeDisk
 
 pytestmark = pytest.mark.thorough
 

@@ -32,7 +32,7 @@ from dynamo.storage.engines import ENGINE_FILE, SQLITE_FILE, engine_of, record_e
 from dynamo.storage.sqlite import compaction, corruption, database
 from dynamo.storage.sqlite import offline as sqlite_offline
 from tests.storage.test_storage_crash import check_rows, kill, read_until, start
-from tests.support.engines import ENGINES, hide_rocksdict
+from tests.support.plugins.engines import ENGINES, hide_rocksdict
 
 pytestmark = pytest.mark.thorough
 

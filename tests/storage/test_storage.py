@@ -32,7 +32,7 @@ from dynamo.storage import (
     runs,
 )
 from dynamo.storage.contract import PAGE_BYTES, PAGE_ROWS
-from tests.support.engines import ENGINES, on_each_engine
+from tests.support.plugins.engines import ENGINES, on_each_engine
 
 
 class Disk:

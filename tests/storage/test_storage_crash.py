@@ -17,7 +17,7 @@ import pytest
 
 from dynamo.core.base.spaces import HINTS, OBJECTS
 from dynamo.storage import StoreLocked, open_store
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 BATCH_ROWS = 7
 

@@ -10,7 +10,7 @@ import pytest
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.storage import open_store
 from dynamo.storage.offline import read_space
-from tests.support.engines import on_each_engine
+from tests.support.plugins.engines import on_each_engine
 
 pytestmark = pytest.mark.thorough
 

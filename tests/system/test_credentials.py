@@ -18,8 +18,8 @@ from dynamo.net.key_files import read_client_key
 from dynamo.server.config import ConfigError, load
 from dynamo.server.security.keyring import read_ring_file
 from tests.support.commands import Out
-from tests.support.secure_ring import SecureProcessRing
-from tests.support.secure_ring import ring as ring
+from tests.support.rings.processes.secure import SecureProcessRing
+from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 
@@ -61,7 +61,7 @@ def described(call) -> str:
 
 def gateway_responses() -> list[str]:
     from dynamo.gateway.access import read_tokens
-    from tests.support.gateway import Api, gateway_for, running
+    from tests.support.servers.gateway import Api, gateway_for, running
 
     Path("tokens").touch(0o600)
     Path("tokens").write_text(f"{TOKEN} ring/admin.key\n")

@@ -17,8 +17,8 @@ from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.server.disk import rebuild
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite.corruption import VERIFIED_BYTES_MAX
-from tests.support.engines import hide_rocksdict
-from tests.support.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.plugins.engines import hide_rocksdict
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -18,11 +18,11 @@ import dynamo.admin
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
 from tests.support import ROOT
-from tests.support.engines import ENGINES
-from tests.support.gateway import until
-from tests.support.releases import RELEASES, code_of, environment
-from tests.support.small_disks import fill, small_disk
-from tests.support.upgrade_runbook import NOTES, inline_commands
+from tests.support.builds.releases import RELEASES, code_of, environment
+from tests.support.docs.upgrade_runbook import NOTES, inline_commands
+from tests.support.hosts.small_disks import fill, small_disk
+from tests.support.plugins.engines import ENGINES
+from tests.support.servers.gateway import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 

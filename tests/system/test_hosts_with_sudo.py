@@ -11,9 +11,9 @@ import sys
 import pytest
 
 from tests.support import ROOT
-from tests.support.debian_hosts import debian_hosts as debian_hosts
-from tests.support.pages import THREE_HOSTS
-from tests.support.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.docs.pages import THREE_HOSTS
+from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
 from tests.system.test_systemd_hosts import WORKSTATION, Operator, text_of
 from tests.system.test_systemd_hosts import operator as operator
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 import dynamo
-from tests.support.pages import THREE_HOSTS, shell_environment, three_hosts
-from tests.support.procedures import Terminal, section
-from tests.support.stand_in_hosts import STATE, on_loopback
-from tests.support.upgrade_runbook import inline_commands
+from tests.support.docs.pages import THREE_HOSTS, shell_environment, three_hosts
+from tests.support.docs.procedures import Terminal, section
+from tests.support.docs.upgrade_runbook import inline_commands
+from tests.support.hosts.stand_in_hosts import STATE, on_loopback
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -31,7 +31,7 @@ from dynamo.admin.transport import AdminTransport
 from dynamo.embedded.pidfile import until
 from dynamo.embedded.ring import Ring, local
 from dynamo.storage import disk_format, runs
-from tests.support.engines import on_each_engine, raw_rows
+from tests.support.plugins.engines import on_each_engine, raw_rows
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

@@ -17,8 +17,8 @@ import pytest
 from dynamo.embedded.pidfile import until
 from dynamo.net.key_files import read_client_key
 from dynamo.server.security.keyring import new_pair, write_key
-from tests.support.machines import NET, Machines, environment, ip
-from tests.support.machines import machines as machines
+from tests.support.hosts.machines import NET, Machines, environment, ip
+from tests.support.hosts.machines import machines as machines
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(300)]
 

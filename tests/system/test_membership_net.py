@@ -30,7 +30,7 @@ from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.demo import records
 from dynamo.embedded.ring import Ring, local
 from tests.support.optimum import least_moves, moved
-from tests.support.ringload import CLIENTS, Load, false_siblings, shown
+from tests.support.rings.processes.modify_load import CLIENTS, Load, false_siblings, shown
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
 

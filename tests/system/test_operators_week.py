@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machines import NET, Machines, client_environment
-from tests.support.machines import machines as machines
-from tests.support.releases import code_of
+from tests.support.builds.releases import code_of
+from tests.support.hosts.machines import NET, Machines, client_environment
+from tests.support.hosts.machines import machines as machines
 from tests.support.repetitions import slow_after
-from tests.support.secure_ring import strict_load
+from tests.support.rings.processes.secure import strict_load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(600), pytest.mark.heavy]
 
@@ -44,7 +44,7 @@ def test_an_operators_week(machines: Machines, tmp_path: Path, partitions: int) 
     run("health", "--wait", "60s")
     run("keys", "new", "shop", "--allow", "write,delete")
     run("put", "tea", "3", "--bucket", "prices")
-    load = machines.as_operator("-m", "tests.support.checked_load", "strict")
+    load = machines.as_operator("-m", "tests.support.applications.checked_load", "strict")
     with strict_load(load, cwd=tmp_path, env=client_environment("shop.key", (2, 1, 3))):
         run("config", "init", "--join", "ring/n1.toml", "--hosts", f"{NET}.4")
         run("keys", "admit", "ring/n4.key")

@@ -18,8 +18,8 @@ import dynamo
 import dynamo.admin
 from dynamo.server.config import load
 from dynamo.server.startup import site_seeds
-from tests.support.gateway import until
-from tests.support.ports import port_ranges
+from tests.support.plugins.ports import port_ranges
+from tests.support.servers.gateway import until
 
 pytestmark = pytest.mark.thorough
 

@@ -20,9 +20,9 @@ from dynamo.cli.main import main
 from dynamo.core.base import reports
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.sessions import WebSession
-from tests.support import releases
-from tests.support.gateway import Api, cause, gateway_for, running, until
-from tests.support.ports import port_ranges
+from tests.support.builds import releases
+from tests.support.plugins.ports import port_ranges
+from tests.support.servers.gateway import Api, cause, gateway_for, running, until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

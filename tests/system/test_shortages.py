@@ -28,10 +28,10 @@ from dynamo.server import config
 from dynamo.server.startup.memory_check import needed_bytes
 from dynamo.storage.space_policy import default_reserve
 from tests.support.commands import Out, run_text
-from tests.support.engines import ENGINES
-from tests.support.mixed_load import CALLS, DELETES, PUTS, SMALL_BYTES, MixedLoad
-from tests.support.ports import port_ranges
-from tests.support.small_hosts import SmallHost, fill_disk, free_disk, small_disk
+from tests.support.hosts.small_hosts import SmallHost, fill_disk, free_disk, small_disk
+from tests.support.plugins.engines import ENGINES
+from tests.support.plugins.ports import port_ranges
+from tests.support.rings.processes.mixed_load import CALLS, DELETES, PUTS, SMALL_BYTES, MixedLoad
 
 pytestmark = [
     pytest.mark.slow,

@@ -23,7 +23,7 @@ import dynamo
 from bench.sites.distant import FIRST, SECOND, DistantSites, distant_sites
 from dynamo.bench.target import PRODUCTION
 from dynamo.embedded.pidfile import until
-from tests.support.ringload import Load
+from tests.support.rings.processes.modify_load import Load
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(1_800), pytest.mark.heavy]
 

@@ -17,14 +17,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import ROOT, pages, upgrade_runbook
-from tests.support.debian_hosts import DebianHosts
-from tests.support.debian_hosts import debian_hosts as debian_hosts
-from tests.support.pages import DOCS, THREE_HOSTS, blocks
-from tests.support.procedures import Terminal, section
-from tests.support.recovery_steps import Reader
-from tests.support.releases import RELEASES
-from tests.support.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support import ROOT
+from tests.support.builds.releases import RELEASES
+from tests.support.docs import pages, upgrade_runbook
+from tests.support.docs.pages import DOCS, THREE_HOSTS, blocks
+from tests.support.docs.procedures import Terminal, section
+from tests.support.docs.recovery_steps import Reader
+from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
+from tests.support.hosts.debian_hosts import DebianHosts
+from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
 from tests.system.test_three_hosts import OUTPUT
 
 pytestmark = [pytest.mark.net, pytest.mark.slow, pytest.mark.timeout(3600)]

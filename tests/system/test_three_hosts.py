@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.machines import NET, Machines
-from tests.support.machines import machines as machines
-from tests.support.pages import THREE_HOSTS, blocks, script, shell_environment
+from tests.support.docs.pages import THREE_HOSTS, blocks, script, shell_environment
+from tests.support.hosts.machines import NET, Machines
+from tests.support.hosts.machines import machines as machines
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

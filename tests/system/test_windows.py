@@ -15,7 +15,9 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from tests.cli import test_windows_commands
-from tests.support import ROOT, pages, remote_rings
+from tests.support import ROOT
+from tests.support.docs import pages
+from tests.support.rings.processes import remote_rings
 
 PYTHON = os.environ.get("WINDOWS_PYTHON", "")
 pytestmark = [

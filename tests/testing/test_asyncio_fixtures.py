@@ -12,7 +12,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeAsyncClient
-from tests.support.pages import DOCS, programs
+from tests.support.docs.pages import DOCS, programs
 from tests.testing.test_testing_kit import of_a_user
 
 pytestmark = pytest.mark.thorough

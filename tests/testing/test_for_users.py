@@ -19,7 +19,7 @@ import dynamo.embedded.ring
 import dynamo.sim
 from dynamo.sim.harness import scheduler
 from dynamo.sim.runs.application_ring import PLANS
-from tests.support.pages import DOCS, ROOT, blocks
+from tests.support.docs.pages import DOCS, ROOT, blocks
 
 pytestmark = pytest.mark.thorough
 

@@ -12,7 +12,7 @@ from dynamo.web.application import application, bearer_token
 from dynamo.web.guard import ANY_HOST
 from dynamo.web.responses import HttpError, json_response
 from dynamo.web.serving import LOOPBACK, ServerError, listen, serve_in_thread
-from tests.support.http_client import fetch
+from tests.support.servers.http_client import fetch
 
 pytestmark = pytest.mark.net
 

@@ -1,4 +1,4 @@
-# Generated from blocking.py. Do not edit: run `python -m tests.support.generate_aio`.
+# Generated from blocking.py. Do not edit: run `python -m tests.tools.generate_aio`.
 """The asyncio client: the blocking client's methods as coroutines. See `asyncio_driver` for I/O."""
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def behind(hand: ManualRing, name: str) -> int:

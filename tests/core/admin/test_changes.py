@@ -44,9 +44,9 @@ from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
 from tests.support.repetitions import slow_after
-from tests.support.ring_changes import change, commit, done, stage
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.ring_changes import change, commit, done, stage
 
 pytestmark = pytest.mark.thorough
 

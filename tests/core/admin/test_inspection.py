@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ALL, CORRUPT, OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import LEFT, REMOVED, DesiredStatus, NodeRecord
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def ask(hand: ManualRing, name: str, what: str) -> dict[str, Any]:

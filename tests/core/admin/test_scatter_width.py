@@ -7,8 +7,8 @@ from dynamo.core.cluster.goals import current_owners, site_table
 from dynamo.core.cluster.releases import SCATTER_WIDTH
 from tests.core.admin.test_changes import refused
 from tests.core.cluster.test_planner import peers
-from tests.support.ring_changes import commit, done, stage
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import commit, done, stage
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -11,8 +11,8 @@ from dynamo.core.cluster import fixed_settings, ring
 from dynamo.core.cluster.goals import target_owners
 from dynamo.core.cluster.releases import SITES
 from tests.core.admin.test_changes import refused
-from tests.support.ring_changes import change, commit, done, stage
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import change, commit, done, stage
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -3,8 +3,8 @@
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.ring_changes import commit, stage
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import commit, stage
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -10,9 +10,9 @@ import pytest
 from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.items import IN
 from tests.core.admin.test_changes import down, introduce
-from tests.support.manual_ring import ManualRing
-from tests.support.ring_changes import commit, done, stage
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.ring_changes import commit, done, stage
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

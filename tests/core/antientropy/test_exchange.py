@@ -14,7 +14,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def load(hand: ManualRing, count: int, missing_at: str = "") -> list[str]:

@@ -10,9 +10,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import META, OBJECTS
 from dynamo.core.rows.coverage import RANGES_MAX, intersection, parse_coverage, union
 from dynamo.sim import Ring
-from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingManualRing
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.moving import MovingManualRing
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -18,8 +18,8 @@ from dynamo.embedded.ring import local
 from dynamo.server.config import load
 from dynamo.storage import open_store
 from tests.support.commands import run_json, run_text
-from tests.support.manual_ring import ManualRing, never
-from tests.support.moving_ring import MovingManualRing
+from tests.support.rings.manual.base import ManualRing, never
+from tests.support.rings.manual.moving import MovingManualRing
 
 ALL = (b"", None)
 

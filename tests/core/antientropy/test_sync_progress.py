@@ -10,8 +10,8 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
-from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.moving import MovingManualRing
 
 pytestmark = pytest.mark.thorough
 

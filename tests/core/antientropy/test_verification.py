@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.sites import SiteManualRing
 
 
 @pytest.fixture(scope="module")

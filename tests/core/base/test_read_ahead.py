@@ -20,8 +20,8 @@ from dynamo.core.base.node_context import NodeContext
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.node import Node
 from dynamo.storage import disk_waits, loader, open_store, read_speed
-from tests.support.engines import on_each_engine
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.plugins.engines import on_each_engine
+from tests.support.rings.manual.base import ManualRing, value_id
 
 IO_COUNTERS = Path("/proc/thread-self/io")
 KEYS, VALUE_BYTES, READ_S = 60, 3_000, 0.01

@@ -9,7 +9,7 @@ from dynamo.core.base.spaces import META
 from dynamo.core.base.sync_queue import STALL_MS
 from dynamo.sim.hardware.machine import Disk
 from dynamo.storage import StoreFailed
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 class SlowSyncManualRing(ManualRing):

@@ -16,7 +16,7 @@ from dynamo.core.cluster.items import NODE, REMOVED, AccessKeyRecord, DesiredSta
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.ring import Member, full_key
 from dynamo.storage.memory import MemoryStore
-from tests.support.cluster_state import cluster_state
+from tests.support.fakes.cluster_state import cluster_state
 
 FOUNDERS = [Member("n1", "10.0.0.1", 7001, 7101), Member("n2", "10.0.0.2", 7001, 7101)]
 A_NODE = ((NODE, "", ""),)

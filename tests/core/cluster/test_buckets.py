@@ -18,8 +18,8 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.values import dvv, last_write_wins
 from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET, CrdtState, encode
 from dynamo.testing import FakeClient
-from tests.support.cluster_state import cluster_state
-from tests.support.manual_ring import ManualRing
+from tests.support.fakes.cluster_state import cluster_state
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.speed import LONG_STEPS_KEPT_MS, LONG_STEPS_MIN
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -16,7 +16,7 @@ from dynamo.core.cluster.items import DesiredStatus, Goal, NodeRecord, Staged, T
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
-from tests.support.cluster_state import cluster_state
+from tests.support.fakes.cluster_state import cluster_state
 
 CONFIG = Config(partitions=8)
 NAMES = ["n1", "n2", "n3", "n4", "n5"]

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.ring import Member
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -19,8 +19,8 @@ from dynamo.core.cluster.failure_detector import (
     FailureDetector,
 )
 from dynamo.core.cluster.ring import DONE, OwnershipTable
-from tests.support.failure_detector import CONFIG, fast_detector
-from tests.support.manual_ring import ManualRing
+from tests.support.fakes.failure_detector import CONFIG, fast_detector
+from tests.support.rings.manual.base import ManualRing
 
 
 class Watch:

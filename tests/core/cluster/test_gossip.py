@@ -25,7 +25,7 @@ from dynamo.core.cluster.ring import Member
 from dynamo.core.node import Node
 from dynamo.sim.campaigns import gossiping
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import CLUSTER, ManualRing
+from tests.support.rings.manual.base import CLUSTER, ManualRing
 
 SPOKEN = (m.Gossip, m.Buckets, m.Items)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dynamo.core.cluster.launches import CHARS_MAX
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import fixed_settings
 from dynamo.core.cluster.lineage import FOREIGN_MS, FRESH, new_disk_id
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def test_frames_are_accepted_only_from_a_ring_that_shares_a_disk_id() -> None:

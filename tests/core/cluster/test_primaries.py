@@ -13,9 +13,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import goals, primaries, ring
 from dynamo.core.cluster.planner import Members, Owners, plan, tie_of
 from dynamo.core.cluster.primaries import assign
-from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingManualRing
-from tests.support.ring_changes import change, commit
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.moving import MovingManualRing
+from tests.support.rings.manual.ring_changes import change, commit
 
 pytestmark = pytest.mark.thorough
 

@@ -10,7 +10,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.releases import LEVEL, SINCE, Releases
 from dynamo.core.values.crdt import ADD, COUNTER, INCREMENT, SET
 from dynamo.core.version import FIRST_VERSION, VERSION
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 GOSSIP = (m.Gossip, m.Buckets, m.Items)
 HOUR_MS = 3_600_000

@@ -29,7 +29,7 @@ from dynamo.core.cluster.items import (
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.cluster.ring import Member
 from dynamo.storage.memory import MemoryStore
-from tests.support.cluster_state import cluster_state
+from tests.support.fakes.cluster_state import cluster_state
 
 PARTITIONS = 8
 OLD = [Member(f"n{at}", "10.0.0.1", 7000 + at, 7100 + at) for at in range(1, 4)]

@@ -10,8 +10,8 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.ringtime import SLACK_MS, RingTime
 from dynamo.sim import Ring
-from tests.support.failure_detector import CONFIG, fast_detector
-from tests.support.manual_ring import ManualRing
+from tests.support.fakes.failure_detector import CONFIG, fast_detector
+from tests.support.rings.manual.base import ManualRing
 
 NOW_MS = 1_800_000_000_000
 HOUR_MS = 3_600_000

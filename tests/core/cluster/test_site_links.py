@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import BASE_MS_MAX, BASE_RISE_MS, PACE_MS, Links
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

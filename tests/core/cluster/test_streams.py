@@ -9,7 +9,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import LARGE_BYTES, PREVIEW_BYTES, STALL_TIMEOUTS
 from dynamo.core.cluster import streams
 from dynamo.core.cluster.releases import CHUNKS
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -15,7 +15,7 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
-from tests.support.manual_ring import ManualRing, never
+from tests.support.rings.manual.base import ManualRing, never
 
 pytestmark = pytest.mark.thorough
 

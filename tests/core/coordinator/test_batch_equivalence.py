@@ -19,8 +19,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.core.coordinator.requests import Batch, Operations
 from dynamo.core.values import crdt
-from tests.support.manual_ring import CLUSTER, checked
-from tests.support.paired_ring import PairedManualRing
+from tests.support.rings.manual.base import CLUSTER, checked
+from tests.support.rings.manual.paired import PairedManualRing
 
 pytestmark = pytest.mark.thorough
 

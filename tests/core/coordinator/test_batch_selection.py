@@ -14,8 +14,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.coordinator import batches
 from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.core.values import crdt
-from tests.support.manual_ring import ManualRing
-from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_partition
 
 # Everything else in `m.Put` must take the general path, including what is added later.
 SAFE_FLAGS = (m.SLOPPY, m.PLAIN, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE)

@@ -17,8 +17,8 @@ from dynamo.core.coordinator.admission import Admission
 from dynamo.core.rows.trees import PartialTree
 from dynamo.core.tombstones import collection
 from dynamo.core.values import dvv
-from tests.support.manual_ring import checked
-from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
+from tests.support.rings.manual.base import checked
+from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_partition
 
 NAMES = "abc"
 

@@ -12,8 +12,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster.ring import full_key, storage_key
 from dynamo.core.values.records import encode_record
-from tests.support.manual_ring import ManualRing
-from tests.support.paired_ring import PairedManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.paired import PairedManualRing
 
 KEYS = [full_key(bucket, b"k%d" % x) for bucket in (b"default", b"latest") for x in range(6)]
 DIRECT = m.Get(0, 1_000, b"", 1, 0, 0, 0, m.SLOPPY | m.DIRECT)

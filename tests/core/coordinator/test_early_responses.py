@@ -5,7 +5,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base import spaces
 from dynamo.storage import open_store
-from tests.support.paired_ring import one_partition
+from tests.support.rings.manual.paired import one_partition
 
 
 def direct_get(req, key):

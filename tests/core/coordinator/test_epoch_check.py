@@ -19,7 +19,7 @@ from dynamo.core.cluster.ring import COPYING, DONE, STABLE, SWITCHED, Ownership
 from dynamo.core.coordinator import epoch_check
 from dynamo.core.coordinator.fanout import Fanout
 from dynamo.core.coordinator.routing import Routing
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 REQUESTS = (
     *(m.Replicate, m.ReplicateOk, m.Fetch, m.Fetched, m.AskId, m.IdIs),

@@ -9,7 +9,7 @@ import dynamo.core
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.core.coordinator.requests import Operation, Rejected
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 COORDINATOR = Path(dynamo.core.__file__).parent / "coordinator"
 SUCCESS = m.GetOk(req=7, context=b"", values=[], acked=[])

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.hint_check import FAILED
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def ring_with_a_value() -> tuple[ManualRing, str, str]:

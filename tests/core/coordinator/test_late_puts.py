@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 
 def deliver(hand, name, *, age_ms, timeout_ms=1000, mode=m.CAUSAL):

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
-from tests.support.manual_ring import ManualRing
-from tests.support.paired_ring import one_partition
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.paired import one_partition
 
 
 @pytest.mark.parametrize(("missed", "is_behind"), [(["a"], True), (["a", "b"], False)])

@@ -9,7 +9,7 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.pacing import HEAVY_BYTES, QUEUE_SHARE
 from dynamo.core.values import crdt as cv
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -8,7 +8,7 @@ import pytest
 from dynamo.core.base import frames
 from dynamo.core.base import messages as m
 from dynamo.core.base.trust import WRITES_MISSED
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def test_put_is_acknowledged_at_w_and_reaches_every_replica():

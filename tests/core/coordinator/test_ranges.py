@@ -14,7 +14,7 @@ from dynamo.core.cluster.membership_ops import Refusal, _check_newcomer
 from dynamo.core.coordinator import group_pages
 from dynamo.core.rows.trees import MerkleTrees
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 HEAD = groups.prefix(b"default", b"ada")
 WHOLE = m.Span(b"", sort_keys.END, False, 100)

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from dynamo.core.base import messages as m
 from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster.buckets import change_bucket
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 @pytest.fixture

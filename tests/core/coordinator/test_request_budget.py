@@ -12,7 +12,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.large_messages import LARGE_BYTES
 from dynamo.core.base.request_budget import SERVER, RequestBudget
 from dynamo.sim import Ring
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

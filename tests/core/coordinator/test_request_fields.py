@@ -10,8 +10,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.frames import unpack
 from dynamo.core.coordinator.forwarding import FORWARDED
 from dynamo.core.coordinator.put_options import NOT_COMPARED, options_of
-from tests.support.manual_ring import ManualRing, value_id
 from tests.support.message_fields import changed, names_of
+from tests.support.rings.manual.base import ManualRing, value_id
 
 HEADER = {"req": 1, "timeout_ms": 1000, "key": b"\x07defaultk", "ver": 1, "phase": 0}
 GET = m.Get(**HEADER, r=0, pr=0, flags=m.SLOPPY)

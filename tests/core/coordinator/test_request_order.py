@@ -4,7 +4,7 @@ import random
 
 from dynamo.core.base import messages as m
 from dynamo.core.coordinator.request_order import gets_before_puts
-from tests.support.paired_ring import PairedManualRing, one_partition
+from tests.support.rings.manual.paired import PairedManualRing, one_partition
 
 
 def new_get(hand: PairedManualRing, key: bytes) -> m.Get:

@@ -3,7 +3,7 @@
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 CONDITIONAL = m.SLOPPY | m.IF_SAME
 

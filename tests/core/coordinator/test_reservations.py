@@ -3,7 +3,7 @@
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 PLAIN = m.SLOPPY | m.PLAIN | m.RESERVE
 

@@ -4,7 +4,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import HINTS, OBJECTS
-from tests.support.paired_ring import one_partition
+from tests.support.rings.manual.paired import one_partition
 
 
 @pytest.mark.parametrize("via", ["n2", "n4"], ids=["replica", "fallback node"])

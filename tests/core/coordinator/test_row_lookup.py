@@ -11,8 +11,8 @@ from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
-from tests.support.histories import DEFAULTS, delay_repairs
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.simulated.histories import DEFAULTS, delay_repairs
 
 pytestmark = pytest.mark.thorough
 

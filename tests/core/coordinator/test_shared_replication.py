@@ -12,7 +12,7 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.paired_ring import REPLICAS, PairedManualRing, one_partition
+from tests.support.rings.manual.paired import REPLICAS, PairedManualRing, one_partition
 
 
 def with_a_value(nodes: int = 3) -> PairedManualRing:

@@ -6,8 +6,8 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
-from tests.support.ring_changes import commit
-from tests.support.site_ring import SiteManualRing
+from tests.support.rings.manual.ring_changes import commit
+from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
 

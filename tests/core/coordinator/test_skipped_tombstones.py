@@ -19,10 +19,10 @@ from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
 from dynamo.sim.hardware.slow_pages import SlowLoader
 from dynamo.storage import open_store
-from tests.support.engines import on_each_engine
-from tests.support.manual_ring import ManualRing, value_id
-from tests.support.moving_ring import MovingManualRing
-from tests.support.old_disks import run_until
+from tests.support.plugins.engines import on_each_engine
+from tests.support.rings.manual.base import ManualRing, value_id
+from tests.support.rings.manual.moving import MovingManualRing
+from tests.support.rings.manual.old_disks import run_until
 
 HEAD = groups.prefix(b"default", b"jobs")
 WHOLE = m.Span(b"", sort_keys.END, False, 256)

@@ -11,7 +11,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.rows.put_ids import EXPIRE_BATCH_MIN, EXPIRE_EVERY_MS
 from dynamo.core.values import crdt, dvv
 from dynamo.core.values.crdt import ADD, COUNTER, ENABLE, FLAG, INCREMENT, REMOVE, SET
-from tests.support.manual_ring import ManualRing, never
+from tests.support.rings.manual.base import ManualRing, never
 
 BY_ONE = [[], INCREMENT, 1]
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dynamo.core.base import messages as m
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def test_in_flight_hints_per_target_are_bounded_in_bytes():

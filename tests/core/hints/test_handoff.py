@@ -12,7 +12,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 
 def spare_of(hand: ManualRing) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.quorum.levels import quorum
 from dynamo.core.safety.paxos import ABSTAIN_MS
-from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import MovingManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.moving import MovingManualRing
 
 
 def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(monkeypatch):

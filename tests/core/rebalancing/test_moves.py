@@ -19,8 +19,8 @@ from dynamo.core.rows import tree_rebuild
 from dynamo.core.safety import paxos
 from dynamo.core.values.crdt import COUNTER, INCREMENT
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
-from tests.support.moving_ring import STAGES, MovingManualRing
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.moving import STAGES, MovingManualRing
 
 pytestmark = pytest.mark.thorough
 

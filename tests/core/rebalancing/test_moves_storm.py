@@ -18,8 +18,8 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import Goal
 from dynamo.core.cluster.planner import tie_of
 from dynamo.core.safety import paxos
-from tests.support.moving_ring import MovingManualRing
 from tests.support.repetitions import slow_after
+from tests.support.rings.manual.moving import MovingManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -17,7 +17,7 @@ from dynamo.core.rebalancing.row_handover import FRESH_MS, SCAN_MS, RowHandover
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

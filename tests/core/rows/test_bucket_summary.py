@@ -20,7 +20,7 @@ from dynamo.core.rows.tree_rebuild import BOOT_KEY, CONFLICTS_PREFIX
 from dynamo.core.values import dvv
 from dynamo.core.values.records import HintRow, encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -21,8 +21,8 @@ from dynamo.core.values import crdt, dvv, web_session
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.sim.runs import simulation
 from dynamo.sim.runs.profiles import short
-from tests.support.manual_ring import ManualRing
 from tests.support.repetitions import slow_after
+from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
 

@@ -12,7 +12,7 @@ from dynamo.core.rows import deleted_spans
 from dynamo.core.rows.deleted_spans import DeletedSpans
 from dynamo.core.values import dvv
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 # They include each short key's immediate successor.
 KEYS = sorted(bytes(key) for size in (1, 2, 3) for key in product(range(3), repeat=size))

@@ -15,7 +15,7 @@ from dynamo.core.rows import expiry_index
 from dynamo.core.rows.expiry_rebuild import INDEX_COMPLETE, SLICE_ROWS
 from dynamo.core.values import dvv
 from dynamo.core.values.records import encode_record
-from tests.support.tombstones import collecting_ring, delete, rows
+from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 pytestmark = pytest.mark.thorough
 

@@ -8,8 +8,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS
 from dynamo.core.hints.hints import SUPERSEDED_IDS_MAX
 from dynamo.core.rows.put_ids import marker_of
-from tests.support.manual_ring import ManualRing, value_id
-from tests.support.moving_ring import MovingManualRing
+from tests.support.rings.manual.base import ManualRing, value_id
+from tests.support.rings.manual.moving import MovingManualRing
 
 IDS_MAX = 24
 PUT = value_id("resent")

@@ -11,7 +11,7 @@ from dynamo.core.base.spaces import DUE
 from dynamo.core.rows.replica import Replica
 from dynamo.core.values import dvv
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def history(seed: int) -> list[Any]:

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base.trust import WRITES_MISSED
 from dynamo.core.cluster.ring import partition_range
 from dynamo.core.rows.coverage import LOST, Coverage
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 PARTITIONS = range(32)  # their flags take several bytes
 

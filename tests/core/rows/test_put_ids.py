@@ -10,7 +10,7 @@ from dynamo.core.base.storage_keys import partition_of_storage_key
 from dynamo.core.cluster import ring
 from dynamo.core.rows.put_ids import CHECKED_IDS_MAX, GROUP_IDS_MAX
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 
 def test_value_is_visible_again_after_its_successor_is_lost_everywhere():

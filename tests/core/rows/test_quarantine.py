@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base.spaces import ASIDE, CORRUPT, HINTS, OBJECTS
 from dynamo.core.rows.quarantine import clock_of, split_outdated
 from dynamo.core.values import dvv
-from tests.support.manual_ring import ManualRing, value_id
+from tests.support.rings.manual.base import ManualRing, value_id
 
 A, B = b"a" * dvv.ACTOR_BYTES, b"b" * dvv.ACTOR_BYTES
 

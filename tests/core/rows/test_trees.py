@@ -20,7 +20,7 @@ from dynamo.core.rows import tree_rebuild
 from dynamo.core.rows.trees import FANOUT, GROUP_BYTES, MerkleTree, MerkleTrees
 from dynamo.core.values.records import encode_record, tree_hash
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import CLUSTER, ManualRing
+from tests.support.rings.manual.base import CLUSTER, ManualRing
 
 PARTITIONS = 4
 KEYS = [ring.storage_key(ring.full_key(b"b", b"%d" % i), PARTITIONS) for i in range(24)]

@@ -11,7 +11,7 @@ from dynamo.core.cluster.items import EPOCH_BITS, GROWN
 from dynamo.core.node import Node
 from dynamo.core.safety.duplicates import ADDRESS_REPORT
 from tests.core.safety.test_duplicates import DuplicatesManualRing
-from tests.support.manual_ring import CLUSTER
+from tests.support.rings.manual.base import CLUSTER
 
 
 class CopiedManualRing(DuplicatesManualRing):

@@ -12,7 +12,7 @@ from dynamo.core.cluster.ring import COPYING, DONE, Member
 from dynamo.core.node import Node
 from dynamo.core.safety import duplicates as d
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import CLUSTER, ManualRing
+from tests.support.rings.manual.base import CLUSTER, ManualRing
 
 
 class DuplicatesManualRing(ManualRing):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dynamo.core.base import messages as m
 from dynamo.core.safety.rollback import BEAT_ROUNDS
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 
 def test_rollback_is_detected_while_one_of_two_peers_is_down():

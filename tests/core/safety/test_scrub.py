@@ -5,7 +5,7 @@ from __future__ import annotations
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
-from tests.support.manual_ring import ManualRing
+from tests.support.rings.manual.base import ManualRing
 
 QUIET = frozenset((m.Roots, m.Keys))
 

@@ -4,8 +4,8 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import IDS
-from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import delete, rows
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.tombstones import delete, rows
 
 RUN_MS = 400  # far below `quiet_ms`
 

@@ -14,8 +14,8 @@ from dynamo.core.base.spaces import ASIDE, DUE, OBJECTS
 from dynamo.core.rebalancing.row_handover import SCAN_MS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import collecting_ring, delete, rows
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 QUIET_MS = 310  # with the deadlines below
 

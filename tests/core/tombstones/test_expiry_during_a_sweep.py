@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from dynamo.core.base import messages as m
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.support.tombstones import collecting_ring, delete
+from tests.support.rings.manual.tombstones import collecting_ring, delete
 
 
 @pytest.mark.parametrize(("ttl_ms", "is_purged"), [(400, True), (900, False)])

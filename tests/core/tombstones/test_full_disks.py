@@ -8,9 +8,9 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, DUE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster.releases import PURGE_BESIDE_HINTS
 from tests.core.tombstones.test_release import QUIET_MS, ClockedManualRing
-from tests.support.manual_ring import ManualRing
-from tests.support.ring_changes import commit, stage
-from tests.support.tombstones import collecting_ring, delete, rows
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.ring_changes import commit, stage
+from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 
 def keys_beside(hand: ManualRing, count: int) -> list[str]:

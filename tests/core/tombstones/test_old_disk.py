@@ -8,8 +8,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.tombstones import row_gate
 from dynamo.sim import Ring
-from tests.support.manual_ring import ManualRing
-from tests.support.old_disks import (
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.old_disks import (
     ALONE_MS,
     KEYS,
     outdated_ring,
@@ -19,8 +19,8 @@ from tests.support.old_disks import (
     start_apart,
     write,
 )
-from tests.support.removed_node import BRIEF
-from tests.support.tombstones import collecting_ring, rows
+from tests.support.rings.manual.removed_node import BRIEF
+from tests.support.rings.manual.tombstones import collecting_ring, rows
 
 
 def assert_ring_holds(hand: ManualRing, **values: list[str]) -> None:

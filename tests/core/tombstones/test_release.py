@@ -11,8 +11,8 @@ from dynamo.core.cluster.releases import RELEASED_VALUES
 from dynamo.core.values import dvv
 from dynamo.sim import Ring
 from tests.integrations.test_sessions import Request
-from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import delete, rows
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.tombstones import delete, rows
 
 pytestmark = pytest.mark.thorough
 

@@ -12,9 +12,9 @@ from dynamo.core.cluster.items import FORCED, REMOVED, CollectionMark, DesiredSt
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.safety import sync_status
 from dynamo.core.tombstones import quarantined_keys
-from tests.support.manual_ring import ManualRing
-from tests.support.old_disks import purge, restore, run_until, write
-from tests.support.tombstones import collecting_ring
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.old_disks import purge, restore, run_until, write
+from tests.support.rings.manual.tombstones import collecting_ring
 
 LIVE = ("a", "b", "c")
 

@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.cluster import ring
 from dynamo.core.cluster.items import REMOVED, DesiredStatus
 from dynamo.core.cluster.ring import DONE
-from tests.support.tombstones import collecting_ring, delete, rows
+from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 
 @pytest.mark.parametrize("joined_late", [False, True])

@@ -17,7 +17,8 @@ from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.tombstones import last_contact, returning
 from dynamo.core.tombstones.marks import MARK_MAX
 from dynamo.core.values import dvv
-from tests.support.removed_node import (
+from tests.support.repetitions import slow_after
+from tests.support.rings.manual.removed_node import (
     BRIEF,
     NEW,
     OLD,
@@ -25,7 +26,6 @@ from tests.support.removed_node import (
     numbered,
     ring_with_removed,
 )
-from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough
 

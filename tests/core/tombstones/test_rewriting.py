@@ -10,8 +10,8 @@ from dynamo.core.coordinator.writes import PURGED_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.core.values.context import peek
 from dynamo.storage.memory import MemoryStore
-from tests.support.manual_ring import ManualRing
-from tests.support.tombstones import collecting_ring, delete
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.tombstones import collecting_ring, delete
 
 
 def purge(hand: ManualRing, *keys: str) -> None:

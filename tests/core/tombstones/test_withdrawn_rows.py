@@ -11,10 +11,10 @@ from dynamo.core.base.trust import DUPLICATE_LATER
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.tombstones import marks
-from tests.support.manual_ring import ManualRing
-from tests.support.old_disks import purge, restore, run_until, start_apart, write
-from tests.support.simulated_health import health_of
-from tests.support.tombstones import collecting_ring
+from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.old_disks import purge, restore, run_until, start_apart, write
+from tests.support.rings.manual.tombstones import collecting_ring
+from tests.support.rings.simulated.health import health_of
 
 DELETED = [f"deleted{n}" for n in range(6)]
 LIVE = [f"live{n}" for n in range(6)]

@@ -6,7 +6,7 @@ import pytest
 
 from dynamo.core.values import dvv
 from dynamo.core.values.last_write_wins import visible_values
-from tests.support.manual_ring import value_id
+from tests.support.rings.manual.base import value_id
 
 RESENT = (value_id("resent"), 0, 30, 0, b"resent")
 SUCCESSOR = (value_id("successor"), 0, 20, 0, b"successor")

@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.pages import DOCS, commands
-from tests.support.procedures import STEP, Step, Terminal
-from tests.support.releases import RELEASES
+from tests.support.builds.releases import RELEASES
+from tests.support.docs.pages import DOCS, commands
+from tests.support.docs.procedures import STEP, Step, Terminal
 
 HERE = Path(__file__).parent
 PAGE = DOCS / "operating/containers.md"

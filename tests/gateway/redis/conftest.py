@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from dynamo.gateway.redis.database import Database
-from tests.support.redis_client import RedisClient, redis_listener
+from tests.support.servers.redis_client import RedisClient, redis_listener
 
 
 @pytest.fixture

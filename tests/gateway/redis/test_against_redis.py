@@ -24,8 +24,9 @@ from dynamo.gateway.redis import commands, replies, scanning, session, strings
 from dynamo.gateway.redis.commands import COMMANDS, Command
 from dynamo.gateway.redis.database import NEVER, Database
 from dynamo.gateway.redis.replies import ReplyError
-from tests.support.redis_client import RedisClient, redis_listener, request
-from tests.support.redis_commands import (
+from tests.support.repetitions import slow_after
+from tests.support.servers.redis_client import RedisClient, redis_listener, request
+from tests.support.servers.redis_commands import (
     ABSOLUTE_S_MIN,
     DATABASES,
     KEYS,
@@ -34,8 +35,7 @@ from tests.support.redis_commands import (
     RandomCommands,
     inline,
 )
-from tests.support.redis_server import redis_server
-from tests.support.repetitions import slow_after
+from tests.support.servers.redis_server import redis_server
 
 pytestmark = pytest.mark.thorough
 

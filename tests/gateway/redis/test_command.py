@@ -11,9 +11,9 @@ import pytest
 
 from dynamo.cli.main import main
 from tests.gateway.test_command import TOKENS, secret, secure  # noqa: F401
-from tests.support.gateway import until
-from tests.support.redis_client import RedisClient
-from tests.support.serving import serving
+from tests.support.servers.gateway import until
+from tests.support.servers.redis_client import RedisClient
+from tests.support.servers.serving import serving
 
 pytestmark = pytest.mark.thorough
 

@@ -5,8 +5,8 @@ import pytest
 import dynamo
 from dynamo.client.calls import conditional
 from dynamo.testing import FakeAsyncClient
-from tests.support.lone_node import kill_all_but
-from tests.support.redis_client import RedisClient, redis_listener
+from tests.support.rings.processes.lone_node import kill_all_but
+from tests.support.servers.redis_client import RedisClient, redis_listener
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -14,10 +14,10 @@ from dynamo.gateway.redis.parser import (
     Parser,
 )
 from dynamo.gateway.redis.replies import ReplyError
-from tests.support.redis_client import Error, RedisClient, request
-from tests.support.redis_commands import inline
-from tests.support.redis_server import redis_server
 from tests.support.repetitions import slow_after
+from tests.support.servers.redis_client import Error, RedisClient, request
+from tests.support.servers.redis_commands import inline
+from tests.support.servers.redis_server import redis_server
 
 BYTES_MAX = 500
 TOO_LARGE = "too large"

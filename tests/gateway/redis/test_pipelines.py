@@ -12,8 +12,8 @@ from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.output import CHUNK_BYTES
 from dynamo.testing import FakeAsyncClient
-from tests.support.gateway import until
-from tests.support.redis_client import RedisClient, redis_listener, request
+from tests.support.servers.gateway import until
+from tests.support.servers.redis_client import RedisClient, redis_listener, request
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -15,7 +15,7 @@ from dynamo.gateway.redis.memory import Reservation
 from dynamo.gateway.redis.replies import ReplyError
 from dynamo.gateway.redis.transactions import Transaction
 from dynamo.sim import Ring
-from tests.support.redis_client import RedisClient, redis_listener
+from tests.support.servers.redis_client import RedisClient, redis_listener
 
 pytestmark = pytest.mark.thorough
 

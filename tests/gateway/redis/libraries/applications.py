@@ -21,9 +21,9 @@ from typing import Any
 import pytest
 
 from dynamo.web.serving import LOOPBACK
-from tests.support.gateway import until
-from tests.support.pages import DOCS, blocks
-from tests.support.ports import free_ports
+from tests.support.docs.pages import DOCS, blocks
+from tests.support.plugins.ports import free_ports
+from tests.support.servers.gateway import until
 
 PROGRAMS = Path(__file__).with_name("programs")
 SETTINGS_MARK = "SETTINGS FROM THE MANUAL"

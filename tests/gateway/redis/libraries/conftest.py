@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.gateway.redis.libraries.gateways import FailingProxy, gateway_process
-from tests.support.redis_client import RedisClient
+from tests.support.servers.redis_client import RedisClient
 
 FLAGS = ("--timeout", "10", "--redis-db", "0=libraries/0", "--redis-db", "1=libraries/1")
 

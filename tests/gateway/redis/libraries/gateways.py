@@ -10,7 +10,7 @@ from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import BinaryIO, NamedTuple
 
 from dynamo.web.serving import LOOPBACK
-from tests.support.serving import serving
+from tests.support.servers.serving import serving
 
 
 class GatewayProcess(NamedTuple):

@@ -19,9 +19,9 @@ from tests.gateway.redis.libraries.applications import (
     web_application,
 )
 from tests.gateway.redis.libraries.gateways import gateway_process
-from tests.support.gateway import until
-from tests.support.ports import free_ports
-from tests.support.redis_client import Error, RedisClient
+from tests.support.plugins.ports import free_ports
+from tests.support.servers.gateway import until
+from tests.support.servers.redis_client import Error, RedisClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.net, pytest.mark.timeout(600)]
 

@@ -12,10 +12,10 @@ import pytest
 
 import dynamo
 from tests.gateway.redis.libraries.applications import Browser, web_application
-from tests.support.pages import DOCS, blocks, shell_environment
-from tests.support.ports import free_ports
-from tests.support.redis_client import RedisClient
-from tests.support.redis_server import redis_server
+from tests.support.docs.pages import DOCS, blocks, shell_environment
+from tests.support.plugins.ports import free_ports
+from tests.support.servers.redis_client import RedisClient
+from tests.support.servers.redis_server import redis_server
 
 pytest.importorskip("redis", reason="needs the redis extra")
 pytestmark = [pytest.mark.slow, pytest.mark.net, pytest.mark.timeout(600)]

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from tests.gateway.redis.libraries.applications import run
-from tests.support.redis_client import request
+from tests.support.servers.redis_client import request
 
 pytestmark = [
     pytest.mark.slow,

@@ -1,0 +1,1 @@
+"""Programs that tests run in other processes, or pass to type checkers."""

@@ -1,0 +1,1 @@
+"""The wheel of this checkout, and the code and data of earlier releases."""

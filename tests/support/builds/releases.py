@@ -1,0 +1,56 @@
+"""Run the code of earlier releases, taken from the git history."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.plugins.shared_builds import shared_build
+
+# The commits whose programs and data every later release supports.
+RELEASES = {
+    "0.1.0": "dc8aabc",
+    "0.3.0": "4e85be1",
+    "0.4.0": "7a7088fa",
+    "0.5.0": "01453690",
+    "0.6.0": "fe3148df",
+    "0.7.0": "f462420c",
+    "0.8.0": "172e6281",
+}
+# The releases without groups, watches, marked plain puts and `touch(key, None)`.
+BEFORE_0_4 = ("0.1.0", "0.3.0")
+# The releases without sites, SQLite, `always_available` and `WrongRing`.
+BEFORE_0_5 = (*BEFORE_0_4, "0.4.0")
+# The releases whose internal module paths and names stay importable. Do not add later ones.
+WITH_STABLE_INTERNALS = (*BEFORE_0_5, "0.5.0", "0.6.0")
+
+
+def unpack(archive: tarfile.TarFile, folder: Path) -> None:
+    """Extract one of our own archives. Python has extraction filters only from 3.11.4."""
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    archive.extractall(folder)
+
+
+def code_of(revision: str) -> Path:
+    """Return a directory with the package at a git revision, or skip the test if there is none."""
+
+    def extract(folder: Path) -> None:
+        command = ["git", "-C", str(ROOT), "archive", revision, "dynamo"]
+        packed = subprocess.run(command, capture_output=True)
+        if packed.returncode:
+            pytest.skip(f"revision {revision} is not available: {packed.stderr.decode().strip()}")
+        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
+            unpack(files, folder)
+
+    return shared_build(revision, extract)  # which also shares the bytecode
+
+
+def environment(code: Path) -> dict[str, str]:
+    """The environment of a process that imports `code` instead of the checkout."""
+    return {**os.environ, "PYTHONPATH": str(code), "PYTHONSAFEPATH": "1"}

@@ -1,0 +1,1 @@
+"""Hosts for nodes: network namespaces, containers, small disks, and substitutes for SSH."""

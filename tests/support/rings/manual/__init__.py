@@ -1,0 +1,1 @@
+"""Rings of production nodes in one process, whose time and messages a test steps by hand."""

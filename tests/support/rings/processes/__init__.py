@@ -1,0 +1,1 @@
+"""Rings of real node processes on loopback, and loads for them."""

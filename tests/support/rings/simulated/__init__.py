@@ -1,0 +1,1 @@
+"""Rings in the simulator, which runs nodes and clients under virtual time."""

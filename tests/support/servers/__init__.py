@@ -1,0 +1,1 @@
+"""The gateway, nginx and Redis on loopback, and clients for them."""
