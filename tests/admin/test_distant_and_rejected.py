@@ -24,8 +24,8 @@ from dynamo.core.base import reports
 from dynamo.net.addresses import Address
 from dynamo.net.key_files import ClientKey, KeyPair
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED
-from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_text
+from tests.support.fakes.status_replies import healthy_replies, survey_of
 from tests.support.rings.processes.secure import SecureProcessRing
 from tests.support.rings.processes.secure import ring as ring
 

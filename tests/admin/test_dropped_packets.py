@@ -19,7 +19,7 @@ from dynamo.client.errors import ConnectionFailed
 from dynamo.console.monitor import Monitor
 from dynamo.core.base.messages import Malformed, Site
 from dynamo.net.tcp_probe import OPEN, REFUSED, SMALL_ONLY
-from tests.cli.test_links import healthy_replies, survey_of
+from tests.support.fakes.status_replies import healthy_replies, survey_of
 from tests.support.rings.processes.operator_ring import run
 from tests.support.rings.processes.secure import SecureProcessRing
 from tests.support.rings.processes.secure import ring as ring

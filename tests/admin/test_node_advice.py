@@ -13,8 +13,8 @@ from dynamo.cli.common import exits
 from dynamo.net.launch import CONTAINER, KUBERNETES, MANUAL, PROGRAM, SYSTEMD, Launch, decode_launch
 from dynamo.net.tcp_probe import REFUSED
 from dynamo.server.startup import launch_detection
-from tests.cli.test_links import healthy_replies, survey_of
 from tests.support.commands import run_json, run_text
+from tests.support.fakes.status_replies import healthy_replies, survey_of
 from tests.support.rings.processes.secure import SecureProcessRing
 from tests.support.rings.processes.secure import ring as ring
 

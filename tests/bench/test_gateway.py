@@ -11,7 +11,7 @@ from bench.gateway import suite
 from bench.gateway.load import Dataset
 from bench.peers.servers import binary
 from dynamo.bench.workloads.values import CorruptValue
-from tests.bench.test_partial_failures import run
+from tests.bench.results import run
 
 pytestmark = pytest.mark.thorough
 

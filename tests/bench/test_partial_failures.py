@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
-from bench import __main__ as command
 from bench.results import charts
 from bench.sites.link import GREETING_BYTES, Splitter
+from tests.bench.results import run
 
 pytestmark = pytest.mark.thorough
-
-
-def run(capsys, words):
-    code = command.main([*words, "--json"])
-    result = json.loads(capsys.readouterr().out)
-    assert code == (0 if result["good"] else 1)
-    assert command.report_of(result).tables[0].rows
-    return result
 
 
 def test_the_proxy_finds_the_messages_however_the_bytes_arrive():

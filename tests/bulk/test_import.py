@@ -12,7 +12,7 @@ import time
 from base64 import b64encode
 from datetime import UTC, datetime
 from decimal import Decimal
-from itertools import count, islice
+from itertools import islice
 from pathlib import Path
 from uuid import UUID
 
@@ -22,40 +22,13 @@ import pytest
 import dynamo
 from dynamo.bulk import importing
 from dynamo.cli.common import exits
+from tests.bulk.importing import contents
+from tests.bulk.importing import kv as kv
+from tests.bulk.importing import load as load
+from tests.bulk.importing import ring as ring
 from tests.support.commands import run_json, run_text
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
-_numbers = count()
-
-
-@pytest.fixture(scope="module")
-def ring():
-    with dynamo.local(nodes=1, durability="memory", partitions=8) as ring:
-        yield ring
-
-
-@pytest.fixture
-def kv(ring, monkeypatch, tmp_path):
-    """An empty bucket, which commands use by default."""
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("DYNAMO_URL", f"{ring.url}/b{next(_numbers)}")
-    with dynamo.connect(timeout=10) as kv:
-        yield kv
-
-
-@pytest.fixture
-def load(kv, capsys):
-    """Import text or a list of JSON lines, and return the report."""
-
-    def load(data, options="", code=exits.OK):
-        Path("f").write_text(data if isinstance(data, str) else "\n".join(map(json.dumps, data)))
-        return "".join(run_text(capsys, "import", "f", *options.split(), code=code))
-
-    return load
-
-
-def contents(kv):
-    return {entry.key: entry.value for entry in kv.scan()}
 
 
 def test_csv_cells_stay_text_and_duplicates_are_reported(kv, load):

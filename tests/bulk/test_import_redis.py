@@ -17,10 +17,10 @@ from dynamo.cli.gateway import _redis_buckets
 from dynamo.cli.main import main
 from dynamo.client.deadlines import SystemClock
 from dynamo.embedded.processes import free_ports
-from tests.gateway.test_command import secure  # noqa: F401
 from tests.support.commands import run_json, run_text
 from tests.support.docs import json_fields
 from tests.support.rings.processes.operator_ring import run, succeed
+from tests.support.servers.authentication import secure as secure
 from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener
 from tests.support.servers.redis_server import redis_server
@@ -337,7 +337,7 @@ def test_tls_verifies_the_server_with_a_private_authority(
 
 @pytest.mark.slow
 def test_the_access_key_needs_only_write_and_stops_the_import_without_it(
-    secure,  # noqa: F811
+    secure,
     redis,
     kv,
     copy,

@@ -10,9 +10,11 @@ import pytest
 
 from dynamo import number_key
 from dynamo.cli.common import exits
-from tests.bulk.test_import import contents, kv, load, ring
+from tests.bulk.importing import contents
+from tests.bulk.importing import kv as kv
+from tests.bulk.importing import load as load
+from tests.bulk.importing import ring as ring
 
-__all__ = ["kv", "load", "ring"]
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 ASCENDING = [

@@ -11,11 +11,13 @@ from uuid import UUID
 import pytest
 
 from dynamo.cli.common import exits
-from tests.bulk.test_import import contents, kv, load, ring
+from tests.bulk.importing import contents
+from tests.bulk.importing import kv as kv
+from tests.bulk.importing import load as load
+from tests.bulk.importing import ring as ring
 from tests.support import ROOT
 from tests.support.commands import run_text
 
-__all__ = ["kv", "load", "ring"]
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
 SAMPLES = ROOT / "tests" / "datafiles" / "samples"

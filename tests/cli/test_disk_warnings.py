@@ -13,7 +13,7 @@ from dynamo.admin.health.report import health_report
 from dynamo.admin.health.verdict import verdict
 from dynamo.cli.common import exits
 from dynamo.embedded.ring import local
-from tests.cli.test_doctor import Replies, check_input, healthy_replies, hint, kill_n3
+from tests.cli.doctor_replies import Replies, check_input, healthy_replies, hint, kill_n3
 from tests.support.commands import Out, run_json, run_text
 
 pytestmark = pytest.mark.thorough

@@ -9,87 +9,22 @@ from typing import Any
 
 import pytest
 
-from dynamo.admin.connection import Topology
 from dynamo.admin.health import checks
 from dynamo.admin.health.checks import CHECKS
 from dynamo.admin.health.findings import CheckInput, Finding
 from dynamo.admin.health.verdict import verdict
-from dynamo.admin.membership import Membership
-from dynamo.admin.survey import STARTUP_MS, Survey
+from dynamo.admin.survey import STARTUP_MS
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.embedded.ring import Ring as Local
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
+from tests.cli.doctor_replies import NAMES, Replies, check_input, healthy_replies, hint, kill_n3
 from tests.support.commands import Out, run_json, run_text
 
 pytestmark = pytest.mark.thorough
 
-NAMES = ("n1", "n2", "n3")
 HOUR_MS = 3_600_000
-
-
-def healthy_replies() -> dict[str, dict[str, dict[str, Any]]]:
-    """Return the responses of three healthy nodes, as query -> node -> response."""
-    figures = {
-        "dynamo_disk_free_bytes": 60 << 30,
-        "dynamo_disk_size_bytes": 100 << 30,
-        "process_max_fds": 65_536,
-        "process_open_fds": 100,
-    }
-    families = [[name, "gauge", "", [[{}, value]]] for name, value in figures.items()]
-    return {
-        "status": {
-            name: {
-                "version": "1.0",
-                "peers": {other: "up" for other in NAMES if other != name},
-                "silent_ms": {},
-                "door": "keys",
-                "ready": True,
-                "hints": {},
-                "durability": "fsync",
-                "settings": {"n": 3, "r": 2, "value_bytes_max": 4096},
-                "deleted": {"keys": 0, "since_wall_ms": 0, "kept_by": {}},
-            }
-            for name in NAMES
-        },
-        "members": {
-            name: {
-                "hash": "1",
-                "closed": "",
-                "members": [{"node": n, "zone": f"z{n}", "status": "in"} for n in NAMES],
-            }
-            for name in NAMES
-        },
-        "metrics": {name: {"metrics": [*families]} for name in NAMES},
-        "repair": {
-            name: {
-                "paused": False,
-                "pairs": [[4, other, 9_000, 0, 0] for other in NAMES if other != name],
-                "lost": [],
-            }
-            for name in NAMES
-        },
-        "hints": {name: {"hints": []} for name in NAMES},
-        "transfers": {name: {"transfers": []} for name in NAMES},
-        "groups": {name: {"groups": []} for name in NAMES},
-        "clocks": {name: {"s": 1_000.0} for name in NAMES},
-    }
-
-
-def check_input(replies: dict[str, dict[str, dict[str, Any]]], n: int = 3) -> CheckInput:
-    nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(NAMES, 1)}
-    ring = Topology("shop", 1, n, 8, 0, 0, nodes, [NAMES] * 8)
-    clocks = {name: clock["s"] for name, clock in replies["clocks"].items()}
-    return CheckInput(
-        survey=Survey(ring, replies["status"], {}, clocks, 0.1),
-        membership=Membership(replies["members"], {}, []),
-        metrics=replies["metrics"],
-        repair=replies["repair"],
-        hints=replies["hints"],
-        transfers=replies["transfers"],
-        groups=replies["groups"],
-    )
 
 
 def findings(given: CheckInput) -> dict[str, list[Finding]]:
@@ -115,24 +50,8 @@ def test_healthy_ring_has_no_findings() -> None:
     assert findings(check_input(healthy_replies())) == {}
 
 
-Replies = dict[str, dict[str, dict[str, Any]]]
-
-
-def kill_n3(replies: Replies) -> None:
-    for answers in replies.values():
-        del answers["n3"]
-    for name in ("n1", "n2"):
-        replies["status"][name]["peers"]["n3"] = "down"
-        replies["status"][name]["silent_ms"]["n3"] = 200_000
-
-
 def cut_n1_from_n3(replies: Replies) -> None:
     replies["status"]["n1"]["peers"]["n3"] = replies["status"]["n3"]["peers"]["n1"] = "down"
-
-
-def hint(hint_target: str, age_ms: float) -> dict[str, Any]:
-    since = time.time() * 1000 - age_ms
-    return {"hints": [{"home": hint_target, "count": 7, "bytes": 2048, "oldest_wall_ms": since}]}
 
 
 def old_hints_of_a_dead_node(replies: Replies) -> None:

@@ -13,23 +13,21 @@ from typing import Any
 import pytest
 
 from bench.faults.impairments import paused_repeatedly
-from dynamo.admin.connection import Topology
 from dynamo.admin.health.checks import hints
 from dynamo.admin.health.findings import CheckInput
 from dynamo.admin.health.link_checks import speed
 from dynamo.admin.health.node_checks import links, nodes
 from dynamo.admin.membership import Membership
-from dynamo.admin.survey import Survey
 from dynamo.admin.transport import AdminTransport
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
-from dynamo.net.addresses import Address
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
 from dynamo.server.monitoring.metrics import NAMED_MAX, _links
 from tests.support.fakes.admin_ring import AdminFakeRing
+from tests.support.fakes.status_replies import Replies, healthy_replies, survey_of
 from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
@@ -143,26 +141,6 @@ def test_metrics_have_a_bounded_number_of_peer_labels() -> None:
 
 
 # --- fault detection ------------------------------------------------------------------------------
-
-Replies = dict[str, dict[str, Any]]
-
-
-def healthy_replies(count: int, usual_ms: Callable[[], int] = lambda: 1) -> Replies:
-    """Return the status replies of healthy nodes."""
-    names = [f"n{at + 1}" for at in range(count)]
-    return {
-        one: {
-            "peers": {other: "up" for other in names if other != one},
-            "links": {other: [usual_ms(), 1, 30, 0, 0, 1] for other in names if other != one},
-            "late_ms": 1,
-        }
-        for one in names
-    }
-
-
-def survey_of(replies: Replies) -> Survey:
-    nodes = {name: Address("127.0.0.1", at) for at, name in enumerate(replies, 1)}
-    return Survey(Topology("shop", 1, 3, 8, 0, 0, nodes, [tuple(nodes)[:3]] * 8), replies)
 
 
 def finding_texts(replies: Replies) -> list[str]:

@@ -4,7 +4,7 @@ import pytest
 
 import dynamo
 import dynamo.sim
-from tests.client.test_always_available import ENFORCED, alone
+from tests.client.network_partition import ENFORCED, alone
 
 pytestmark = pytest.mark.thorough
 

@@ -9,7 +9,7 @@ import dynamo.sim
 from dynamo.core.coordinator.writes import Writes
 from dynamo.integrations.cache import Cache
 from dynamo.integrations.cache_errors import IgnoredErrors
-from tests.client.test_always_available import DETECTED_S, KEYS, Partitioned, append
+from tests.client.network_partition import DETECTED_S, KEYS, Partitioned, append
 
 pytestmark = pytest.mark.thorough
 

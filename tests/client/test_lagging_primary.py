@@ -15,10 +15,10 @@ from dynamo.core.cluster.ring import STABLE, partition_of, proposal
 from dynamo.core.coordinator.serving import Serving
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.hardware.network import Network
+from tests.client.lagging_primary import KEY, lag, replicas, stored
 
 pytestmark = pytest.mark.thorough
 
-KEY = "k"
 LAG_MS = 1_500
 
 
@@ -26,33 +26,6 @@ LAG_MS = 1_500
 def ring() -> Iterator[dynamo.sim.Ring]:
     with dynamo.sim.Ring(nodes=3, seed=1) as ring:
         yield ring
-
-
-def replicas(ring: dynamo.sim.Ring) -> list[str]:
-    """The key's replicas in the first site, starting with its primary."""
-    table, local = ring.world.table, next(iter(ring.sites.values()), ring.nodes)
-    owners = table.owners(partition_of(b"\x07default" + KEY.encode(), table.partitions))
-    return [name for name in owners if name in local]
-
-
-def lag(
-    patch: pytest.MonkeyPatch, ring: dynamo.sim.Ring, lag_ms: int, client_ms: int = 1
-) -> list[str]:
-    """Delay the messages that the primary receives from its peers, and return the replicas."""
-    names = replicas(ring)
-
-    def delay_ms(network: Network, source: str, target: str) -> int:
-        if source not in ring.nodes or target not in ring.nodes:
-            return client_ms
-        return lag_ms if target == names[0] else 1
-
-    patch.setattr(Network, "_delay_ms", delay_ms)
-    patch.setattr(Network, "plain_delay_ms", lambda *_: -1)
-    return names
-
-
-def stored(ring: dynamo.sim.Ring) -> list[Any]:
-    return sorted(ring.client().read(KEY, r="all", timeout=10).siblings)
 
 
 @pytest.mark.parametrize(

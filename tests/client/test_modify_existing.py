@@ -17,7 +17,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.values.context import peek
 from dynamo.sim.clients.caller import Caller
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.client.test_lagging_primary import KEY, lag, stored
+from tests.client.lagging_primary import KEY, lag, stored
 from tests.support.fakes.scripted_client import ScriptedClient, get_ok
 
 thorough = pytest.mark.thorough

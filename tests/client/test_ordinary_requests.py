@@ -18,7 +18,7 @@ from dynamo.client.protocol.ordinary_requests import OrdinaryRequests
 from dynamo.client.protocol.params import GetParams, PutParams
 from dynamo.client.protocol.queues import held_by
 from dynamo.core.base import messages as m
-from tests.client.test_client_engine import MEMBERS, EngineHarness
+from tests.client.engine_harness import MEMBERS, EngineHarness
 from tests.support.fakes.scripted_client import stored
 from tests.support.fakes.socket_ring import failed, ring_is
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from dynamo.core.base import messages as m
-from tests.client.test_client_engine import A1, A2, A3, EngineHarness, directly, part
+from tests.client.engine_harness import A1, A2, A3, EngineHarness, directly, part
 
 BACKOFF_MS_MAX = 200
 

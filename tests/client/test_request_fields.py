@@ -16,7 +16,7 @@ from dynamo.client.protocol.op import Op, OrdinaryAttempt, QueueTicket
 from dynamo.client.protocol.params import GetParams, Params, PutParams
 from dynamo.client.protocol.queues import Queues
 from dynamo.core.base import messages as m
-from tests.client.test_client_engine import EngineHarness
+from tests.client.engine_harness import EngineHarness
 from tests.support.fakes.scripted_client import ScriptedClient
 from tests.support.message_fields import changed, names_of
 

@@ -13,7 +13,7 @@ from dynamo.core.cluster.ring import full_key
 from dynamo.core.coordinator.read_shortcuts import ReadShortcuts
 from dynamo.sim import run
 from dynamo.sim.runs.profiles import PROFILES
-from tests.client.test_client_engine import MEMBERS, EngineHarness
+from tests.client.engine_harness import MEMBERS, EngineHarness
 from tests.support.fakes.socket_ring import HOLD, SocketFakeRing, failed, ring_is
 
 ADDRESSES = [f"{host}:{port}" for _, host, port in MEMBERS]

@@ -9,11 +9,11 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.embedded import processes
-from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
 from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.commands import run_json, run_text
 from tests.support.servers.gateway import Api, gateway_for, running, until
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]
 

@@ -11,9 +11,9 @@ import pytest
 import dynamo
 from dynamo.embedded import processes
 from dynamo.integrations.django.cache import DynamoCache
-from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
 from tests.support.builds.releases import BEFORE_0_5, RELEASES, code_of, environment
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 

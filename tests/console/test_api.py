@@ -9,8 +9,8 @@ import pytest
 import dynamo
 from dynamo.cli.common import exits
 from dynamo.web.serving import LOOPBACK, listen
-from tests.gateway.test_command import secure  # noqa: F401
 from tests.support.commands import run_text
+from tests.support.servers.authentication import secure as secure
 from tests.support.servers.http_client import fetch
 from tests.support.servers.serving import served
 
@@ -172,7 +172,7 @@ def test_concurrent_increments_are_not_a_conflict():
         assert (result["converged"], result["silent"]) == (True, 1)
 
 
-def test_browsing_is_limited_to_what_the_access_key_may_read(secure, tmp_path):  # noqa: F811
+def test_browsing_is_limited_to_what_the_access_key_may_read(secure, tmp_path):
     env, run = secure
     run("keys new viewer --allow metrics --allow read:chat:open")
     for group in ("open", "private"):

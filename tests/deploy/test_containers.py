@@ -9,58 +9,31 @@ from pathlib import Path
 
 import pytest
 
+from tests.deploy.pod_load import (
+    EXTRA,
+    FOUNDERS,
+    await_writes,
+    passes,
+    scale,
+    start_load,
+    verify_load,
+)
 from tests.support.docs.pages import DOCS
 from tests.support.docs.procedures import steps
 from tests.support.hosts.pods import (
-    OPERATOR,
     Pods,
     compose,
     health_check,
-    pod_spec,
     running,
     statefulset,
 )
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.heavy]
 
-FOUNDERS = ["dynamo-0", "dynamo-1", "dynamo-2"]
-EXTRA = ["dynamo-3", "dynamo-4"]
-
-
-def passes(pods: Pods, pod: str, probe: str) -> bool:
-    (container,) = pod_spec()["containers"]
-    get = container[probe]["httpGet"]
-    port = next(x["containerPort"] for x in container["ports"] if x["name"] == get["port"])
-    url = f"http://{pods.addresses[pod]}:{port}{get['path']}"
-    code = f"import urllib.request as r; r.urlopen({url!r}, timeout=5)"
-    return not pods.execute(OPERATOR, sys.executable, "-c", code).returncode
-
-
-def start_load(pods: Pods) -> None:
-    pods.spawn(OPERATOR, sys.executable, "-m", "tests.support.applications.checked_load")
-    await_writes(pods)
-
-
-def await_writes(pods: Pods) -> None:
-    before = pods.log(OPERATOR).count("delete")
-    pods.wait(lambda: pods.log(OPERATOR).count("delete") >= before + 3)
-
-
-def verify_load(pods: Pods) -> None:
-    pods.stop(OPERATOR)
-    assert "verified" in pods.log(OPERATOR)
-
 
 def recover(pods: Pods) -> None:
     pods.wait(lambda: pods.healthy() == pods.addresses)
     await_writes(pods)
-
-
-def scale(pods: Pods, verb: str) -> None:
-    for pod in EXTRA:
-        pods.wait(lambda pod=pod: passes(pods, pod, "startupProbe"))
-        pods.dynamo(f"cluster {verb} {pod} --timeout 20s")
-    pods.dynamo("cluster commit --yes --wait")
 
 
 @pytest.mark.parametrize(

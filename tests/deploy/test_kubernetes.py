@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.deploy.test_containers import EXTRA, FOUNDERS, scale, start_load, verify_load
+from tests.deploy.pod_load import EXTRA, FOUNDERS, scale, start_load, verify_load
 from tests.support.docs.pages import DOCS
 from tests.support.hosts.kubernetes import BROKEN_IMAGE, ControlPlane, Kubelet, control_plane
 from tests.support.hosts.pods import DEPLOY, kubernetes_objects, running, statefulset

@@ -15,7 +15,6 @@ import pytest
 
 import dynamo
 from dynamo.cli.common import exits
-from tests.docs.test_disaster_recovery import Deployment
 from tests.support.commands import Out, run_json, run_text
 from tests.support.docs.pages import (
     COMMANDS,
@@ -29,6 +28,7 @@ from tests.support.docs.pages import (
     type_in,
 )
 from tests.support.docs.procedures import section
+from tests.support.hosts.deployment import Deployment
 
 PAGE = DOCS / "operating/backup-and-repair.md"
 DRILL = section(PAGE, "Create a staging ring from a backup").partition("\n### ")[0]

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from tests.docs.test_disaster_recovery import (
+from tests.support.docs.recovery_steps import Reader, quoted
+from tests.support.hosts.deployment import (
     AT_SAME_ADDRESSES,
     FIRST,
     MACHINES,
@@ -16,8 +17,7 @@ from tests.docs.test_disaster_recovery import (
     in_place,
     lose_every_machine,
 )
-from tests.docs.test_disaster_recovery import ring as ring
-from tests.support.docs.recovery_steps import Reader, quoted
+from tests.support.hosts.deployment import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.slow]
 

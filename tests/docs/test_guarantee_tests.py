@@ -8,7 +8,7 @@ import tomllib
 
 import pytest
 
-from tests.support.docs.pages import DOCS, ROOT
+from tests.support.docs.pages import DOCS, ROOT, unwrapped
 from tests.support.plugins.tiers import FILE_MARKERS
 
 pytestmark = pytest.mark.thorough
@@ -18,11 +18,6 @@ def sections(page: str) -> dict[str, str]:
     """Return the text under each heading below the title."""
     _, *parts = re.split(r"^##+ (.*)$", (DOCS / page).read_text("utf-8"), flags=re.MULTILINE)
     return dict(zip(parts[::2], parts[1::2], strict=True))
-
-
-def unwrapped(markdown: str) -> str:
-    """Return the text on one line, without the targets of its links."""
-    return " ".join(re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", markdown).split())
 
 
 GUARANTEES = sections("reference/guarantees.md")

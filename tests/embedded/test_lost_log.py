@@ -7,7 +7,7 @@ import pytest
 import dynamo
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
-from tests.storage.test_lost_log import log_of
+from tests.support.corrupt_store import log_of
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

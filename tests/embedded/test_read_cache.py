@@ -27,29 +27,12 @@ from dynamo.net.addresses import Address
 from dynamo.server.cache_table import CacheTable, InvalidatingStore, TableReader
 from dynamo.storage import MemoryStore
 from dynamo.testing import FakeClient
+from tests.embedded.cache_hits import cached, hits, is_hit
 from tests.support.builds import releases
 from tests.support.commands import run_text
 from tests.support.message_fields import changed, names_of
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
-
-
-def hits(kv):
-    return kv.metrics()["cache_hits"]
-
-
-def is_hit(kv, key):
-    """Read a key twice, and return whether the second read was a hit."""
-    kv.read(key)
-    before = hits(kv)
-    kv.read(key)
-    return hits(kv) > before
-
-
-def cached(kv, key):
-    """Return a key's value from a hit."""
-    assert until(lambda: is_hit(kv, key), 30)
-    return kv.get(key)
 
 
 @contextmanager

@@ -20,8 +20,8 @@ import pytest
 
 import dynamo
 from dynamo.embedded import processes
-from tests.embedded.test_local_shared import User, node, one
-from tests.embedded.test_read_cache import cached
+from tests.embedded.cache_hits import cached
+from tests.embedded.other_process import User, node, one
 from tests.support import ROOT
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]

@@ -18,20 +18,13 @@ import pytest
 
 from dynamo.cli.gateway import _hosts
 from dynamo.cli.main import main
-from dynamo.embedded.processes import free_ports
+from tests.support.servers.authentication import TOKENS, secret
+from tests.support.servers.authentication import secure as secure
 from tests.support.servers.gateway import Api, cause, until
 from tests.support.servers.http_client import fetch
 from tests.support.servers.serving import served, serving
 
 pytestmark = pytest.mark.thorough
-
-TOKENS = [letter * 32 for letter in "abc"]
-
-
-def secret(path, text):
-    path.write_bytes(text.encode("latin-1"))
-    path.chmod(0o600)
-    return str(path)
 
 
 @pytest.mark.parametrize(
@@ -77,26 +70,6 @@ def test_without_the_extra_the_command_says_how_to_install_it(monkeypatch, capsy
     monkeypatch.setitem(sys.modules, "starlette", None)
     assert main(["gateway"]) == 1
     assert "pip install 'dynamo-ring[web]'" in capsys.readouterr().err
-
-
-@pytest.fixture
-def secure(tmp_path):
-    """A one-node ring with authentication: its URL, and a function that runs an admin command."""
-    client_port, peer_port = map(str, free_ports(2))
-    url = f"dynamo://127.0.0.1:{client_port}?timeout=10s"
-    env = os.environ | {"DYNAMO_URL": url, "DYNAMO_KEY": str(tmp_path / "ring/admin.key")}
-    program, options = [sys.executable, "-m", "dynamo"], {"cwd": tmp_path, "env": env}
-
-    def run(command):
-        subprocess.run([*program, *command.split()], check=True, **options)
-
-    run(f"config init ring --nodes 1 --secure --client-port {client_port} --peer-port {peer_port}")
-    with subprocess.Popen([*program, "node", "start", "-c", "ring/dynamo.toml"], **options) as node:
-        try:
-            run("health --wait 60s")
-            yield env, run
-        finally:
-            node.kill()
 
 
 @pytest.mark.net

@@ -12,15 +12,12 @@ import pytest
 
 from dynamo import PreconditionFailed
 from dynamo.gateway.values import BYTES, JSON, STORED
+from tests.gateway.unusual_keys import KEYS
 from tests.support.servers.gateway import Api, base64url, cause, key_path, until
 from tests.support.servers.http_client import fetch
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
-KEYS = [
-    *("a/b", "/", "//a/", "..", ".", "../../x", "a b+c", "%2F", "%", "?#&=", "ü😀", "line\nbreak"),
-    *("-", "b64:AAH/", "int:1", "groups/g/keys/k", b"\xff\x00\xfe", "k" * 1024),
-]
 DOCUMENT = {"name": "Zoë", "n": [1, 2.5, -0.0, 2**70, None, True], "b64": {"": {}}}
 
 

@@ -9,7 +9,7 @@ import pytest
 import dynamo
 from dynamo.cli.gateway import KEEP_ALIVE_S
 from dynamo.gateway import limits
-from tests.gateway.test_keys import KEYS
+from tests.gateway.unusual_keys import KEYS
 from tests.support.servers import nginx
 from tests.support.servers.gateway import Api, base64url, cause, gateway_for, running, until
 from tests.support.servers.http_client import fetch

@@ -8,7 +8,7 @@ import pytest
 from dynamo.admin.transport import ACCEPTED, MISMATCH, UNKNOWN_KEY, AdminTransport
 from dynamo.hosts.ring import Ring
 from dynamo.server.security.keyring import new_pair
-from tests.hosts.test_plans import node, placement
+from tests.hosts.placements import node, placement
 
 
 @pytest.mark.parametrize(

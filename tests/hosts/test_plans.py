@@ -11,12 +11,8 @@ from dynamo.hosts import plan_restore, plan_rolling, plan_start
 from dynamo.hosts.model import (
     DataDirectory,
     HostRefused,
-    HostState,
     Kind,
     Member,
-    NodeFiles,
-    NodeState,
-    Placement,
     RingIdentity,
     RingView,
 )
@@ -25,31 +21,11 @@ from dynamo.hosts.plan_rolling import Goal
 from dynamo.hosts.plan_start import KeyVerdicts
 from dynamo.hosts.releases import release_order
 from dynamo.hosts.wheels import trial_failure
+from tests.hosts.placements import PRODUCTION, STAGING, host, node, placement
 
-PRODUCTION, STAGING = RingIdentity("prod", b"p"), RingIdentity("staging", b"s")
 NAMES = ("n1", "n2", "n3")
 RING = RingView(PRODUCTION, {x: Member(f"host-{x}", "1.0") for x in NAMES}, {"partitions": 8})
 UPGRADE = Goal("upgrade", release="1.0", checksum="new")
-
-
-def node(name="n1", **changes):
-    data = DataDirectory(f"/var/lib/dynamo/{name}")
-    return replace(NodeState(name, data, "active", has_config=True, ring=PRODUCTION), **changes)
-
-
-def host(state=None, **changes):
-    state = state or node()
-    running = (state.name,) if state.is_running else ()
-    return replace(HostState(f"host-{state.name}", (state,), running), **changes)
-
-
-def placement(state, **changes):
-    name, data_dir = state.name, state.data.path
-    files = NodeFiles(
-        *(f"prod/{name}.toml", name, f"host-{name}", data_dir, b"config"),
-        *(f"{name}.key", b"own key", "cluster.secret", b"own secret", PRODUCTION),
-    )
-    return Placement(replace(files, **changes), host(state))
 
 
 def test_releases_are_ordered_as_pip_orders_them():

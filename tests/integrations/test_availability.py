@@ -15,9 +15,9 @@ from dynamo.integrations.cache import pickled_integer
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.integrations.sessions import SessionEnded
 from dynamo.sim import Ring
-from tests.integrations.test_caches import flask_cache
-from tests.integrations.test_sessions import ADA, Request
+from tests.integrations.flask_caches import flask_cache
 from tests.support.rings.manual.base import ManualRing
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = pytest.mark.thorough
 

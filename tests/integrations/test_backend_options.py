@@ -20,8 +20,8 @@ from dynamo.integrations.django.cache import DynamoCache
 from dynamo.integrations.flask import DynamoSessionInterface
 from dynamo.sim import Ring
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.integrations.test_caches import flask_cache
-from tests.integrations.test_ring_down import failure
+from tests.integrations.failures import failure
+from tests.integrations.flask_caches import flask_cache
 from tests.support.applications.web_apps import flask_app
 
 pytestmark = pytest.mark.thorough

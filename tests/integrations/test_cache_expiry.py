@@ -6,7 +6,7 @@ from dynamo.core.values import dvv
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, fakestore
-from tests.integrations.test_caches import flask_cache
+from tests.integrations.flask_caches import flask_cache
 
 pytestmark = pytest.mark.thorough
 

@@ -5,8 +5,6 @@ from fractions import Fraction
 from itertools import count
 from typing import Any
 
-import flask
-import flask_caching
 import pytest
 from cachelib.serializers import JSONSerializer
 
@@ -15,14 +13,7 @@ from dynamo.client.calls import conditional
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
-
-
-def flask_cache(kv: Any, **config: Any) -> flask_caching.Cache:
-    config |= {
-        "CACHE_TYPE": "dynamo.integrations.flask_caching.DynamoCache",
-        "CACHE_DYNAMO_URL": kv,
-    }
-    return flask_caching.Cache(flask.Flask(__name__), config=config)
+from tests.integrations.flask_caches import flask_cache
 
 
 def test_django_timeouts() -> None:

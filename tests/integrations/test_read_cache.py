@@ -15,8 +15,8 @@ from dynamo.integrations import connections
 from dynamo.integrations.asgi import SessionMiddleware
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.testing import FakeClient
-from tests.integrations.test_caches import flask_cache
-from tests.integrations.test_ring_down_processes import count_visits, visit
+from tests.integrations.flask_caches import flask_cache
+from tests.integrations.visit_counter import count_visits, visit
 from tests.support import ROOT
 from tests.support.applications.web_apps import flask_app
 from tests.support.builds import releases

@@ -1,24 +1,14 @@
 """The web backends fail fast while the whole ring is down, in simulated time."""
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
 import dynamo
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.sim import Ring
+from tests.integrations.failures import failure
 from tests.support.applications.web_apps import flask_app
 
 pytestmark = pytest.mark.thorough
-
-
-def failure(ring: Ring, call: Callable[..., Any], *args: Any) -> tuple[Any, float]:
-    """Return the error that a call raises, and its duration."""
-    began = ring.now
-    with pytest.raises(dynamo.DynamoError) as raised:
-        call(*args)
-    return raised.value, ring.now - began
 
 
 @pytest.mark.parametrize("is_known", [True, False])

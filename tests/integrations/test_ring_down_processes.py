@@ -15,6 +15,7 @@ from dynamo.admin.progress import wait_until
 from dynamo.integrations import connections
 from dynamo.integrations.asgi import SessionMiddleware
 from dynamo.integrations.django.cache import DynamoCache
+from tests.integrations.visit_counter import count_visits, visit
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 NOT_SENT = "the call was not sent"
@@ -60,22 +61,6 @@ def test_a_forked_child_does_not_inherit_an_outage() -> None:
         if (pid := os.fork()) == 0:
             os._exit(NOT_SENT in str(error_of(cache)))
         assert os.waitpid(pid, 0)[1] == 0
-
-
-async def count_visits(scope: Any, receive: Any, send: Any) -> None:
-    scope["session"]["visits"] = scope["session"].get("visits", 0) + 1
-    await send({"type": "http.response.start", "headers": []})
-
-
-async def visit(app: SessionMiddleware, cookie: bytes = b"") -> tuple[int, bytes]:
-    headers: dict[bytes, bytes] = {}
-
-    async def send(message: Any) -> None:
-        headers.update(message["headers"])
-
-    scope: Any = {"type": "http", "headers": [(b"cookie", cookie)]}
-    await app(scope, None, send)
-    return scope["session"]["visits"], headers[b"set-cookie"].partition(b";")[0]
 
 
 @pytest.mark.parametrize("kind", ["url", "blocking", "asyncio"])

@@ -1,6 +1,5 @@
 """The shared session implementation, on simulated rings."""
 
-import json
 import marshal
 from collections.abc import Iterator
 from decimal import Decimal
@@ -14,34 +13,12 @@ from dynamo.core.values.web_session import GRACE_MS, WRAPPER, Field, Record, mer
 from dynamo.examples import websessions
 from dynamo.integrations import sessions
 from dynamo.integrations.session_records import LARGE_BYTES, read
-from dynamo.integrations.sessions import UNVERIFIED_MAX, Cookie, SessionDict, WebSession
+from dynamo.integrations.sessions import UNVERIFIED_MAX, Cookie, WebSession
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient, check_merge
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = pytest.mark.thorough
-
-ADA = {"user": "ada"}
-
-
-class Request(SessionDict):
-    """A request that has loaded its session."""
-
-    def __init__(self, kv: Any, key: str | None = None, lifetime: float = 100) -> None:
-        self.stored = WebSession(kv.bucket("sessions"), key, json, lambda _: lifetime)
-        super().__init__(self.stored.run(self.stored.load()))
-
-    def save(self, **fields: Any) -> str:
-        self.update(fields)
-        self.cookie = self.stored.run(self.stored.commit(self))
-        return self.stored.key
-
-    def logout(self) -> None:
-        self.clear()
-        self.save()
-
-    def rotate(self) -> str:
-        self.regenerate()
-        return self.save()
 
 
 @pytest.fixture(params=["siblings", "newest"])

@@ -8,7 +8,7 @@ import dynamo
 from dynamo.integrations.django.cache import DynamoCache
 from dynamo.integrations.sessions import SessionEnded
 from dynamo.sim import Ring
-from tests.integrations.test_sessions import ADA, Request
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = pytest.mark.thorough
 

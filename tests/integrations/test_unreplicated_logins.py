@@ -14,9 +14,9 @@ import pytest
 from dynamo.integrations.sessions import COOKIE_IDS_MAX, Cookie, ids_in
 from dynamo.sim import Ring
 from dynamo.testing import FakeClient
-from tests.integrations.test_sessions import ADA, Request
 from tests.support import ROOT
 from tests.support.applications import web_apps
+from tests.support.web_sessions import ADA, Request
 
 pytestmark = pytest.mark.thorough
 

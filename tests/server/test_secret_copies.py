@@ -27,14 +27,7 @@ from dynamo.server.security.keyring import (
     write_key,
 )
 from dynamo.server.security.secret_rotation import SecretRotation, can_restart_with
-from tests.server.test_secret_rotation import (
-    NAMES,
-    SECRET,
-    diagnosis,
-    on_processes,
-    phases,
-    refusal,
-)
+from tests.server.secret_commands import NAMES, SECRET, diagnosis, on_processes, phases, refusal
 from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.commands import Out, run_json, run_text
 from tests.support.rings.processes.secure import SecureProcessRing

@@ -18,42 +18,25 @@ from dynamo.admin.connection import AdminConnection
 from dynamo.admin.errors import Unfinished
 from dynamo.admin.progress import wait_until
 from dynamo.cli.common import exits
-from dynamo.cli.main import main
 from dynamo.cli.nodes import secret as commands
 from dynamo.core.cluster.cluster_identity import ClusterIdentity
 from dynamo.net.key_files import SecretFileError, read_client_key
 from dynamo.server.config import identity_of
 from dynamo.server.security.keyring import RingSecret, new_pair, read_ring_file, replace_ring_secret
 from dynamo.server.security.secret_rotation import CHECK_MS, REPLY_MS, SecretRotation
+from tests.server.secret_commands import (
+    NAMES,
+    SECRET,
+    diagnosis,
+    on_processes,
+    phases,
+    refusal,
+)
 from tests.support.commands import Out, run_json, run_text
 from tests.support.rings.processes.secure import SecureProcessRing, strict_load
 from tests.support.rings.processes.secure import ring as ring
 
 pytestmark = pytest.mark.thorough
-
-SECRET, NAMES = "ring/cluster.secret", ("n1", "n2", "n3")
-ON_PROCESSES = pytest.mark.net, pytest.mark.timeout(180)
-
-
-def on_processes(test):
-    for mark in ON_PROCESSES:
-        test = mark(test)
-    return test
-
-
-def phases(capsys: Out, verb: str, *more: str) -> list[str]:
-    yes = ["--yes"] if verb == "use" else []
-    return list(run_json(capsys, "secret", verb, SECRET, *more, *yes)["nodes"].values())
-
-
-def diagnosis(capsys: Out) -> str:
-    main(["doctor"])
-    return " ".join(capsys.readouterr().out.split())
-
-
-def refusal(capsys: Out, verb: str, *more: str, file: str = SECRET) -> str:
-    _, err = run_text(capsys, "secret", verb, file, *more, code=exits.REFUSED)
-    return " ".join(err.split())
 
 
 def test_only_the_addressed_node_can_read_a_sealed_secret() -> None:

@@ -4,16 +4,16 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.values import dvv
-from tests.core.cluster.test_wrong_clock import (
+from tests.shortcuts.paths import on_each_read_path, on_each_read_path_of_a_node, on_each_write_path
+from tests.shortcuts.rings import connect, first_reader, replicas, steady_ring
+from tests.support.rings.manual.clocked import ClockedManualRing
+from tests.support.wrong_clocks import (
     HOUR_MS,
     SLOW_OR_FAST,
     TTL_S,
     assert_safe_times,
     stored_values,
 )
-from tests.core.tombstones.test_release import ClockedManualRing
-from tests.shortcuts.paths import on_each_read_path, on_each_read_path_of_a_node, on_each_write_path
-from tests.shortcuts.rings import connect, first_reader, replicas, steady_ring
 
 
 def shift_clock(ring, name, error_ms):

@@ -7,7 +7,6 @@ from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.base.trust import Disk
 from dynamo.core.coordinator.failback import FAILBACK_MS
 from dynamo.core.values.records import CHECKSUM_BYTES
-from tests.core.tombstones.test_full_disks import ring_with_outdated_rows_on_a_paused_node
 from tests.shortcuts.paths import (
     IN_CLIENT,
     KEYS,
@@ -24,6 +23,7 @@ from tests.shortcuts.rings import (
     steady_ring,
 )
 from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.old_disks import ring_with_outdated_rows_on_a_paused_node
 
 AFTER_EACH_LOSS = pytest.mark.parametrize("loss", ["empty disk", "power failure"])
 

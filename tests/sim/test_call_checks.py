@@ -19,7 +19,7 @@ from dynamo.sim.clients import actions, scripts
 from dynamo.sim.clients.calls import ObservedCall
 from dynamo.sim.clients.client_profiles import ClientProfile
 from dynamo.sim.clients.workload import KnownState, PutResult, SimClient
-from tests.sim.test_checkers import KEY, Asker, Bench
+from tests.sim.checker_bench import KEY, Asker, Bench
 
 pytestmark = pytest.mark.thorough
 

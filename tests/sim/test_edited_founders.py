@@ -9,7 +9,7 @@ from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.items import IN
 from dynamo.core.cluster.ring import OwnershipTable
 from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
-from tests.sim.test_rescheduling import FOUNDERS, commit, put, reason, settle, started
+from tests.sim.founders import FOUNDERS, commit, put, reason, settle, started
 
 pytestmark = pytest.mark.thorough
 

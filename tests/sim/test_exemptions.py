@@ -9,8 +9,7 @@ from dynamo.sim.campaigns.jobs import Outcome
 from dynamo.sim.campaigns.totals import CampaignTotals
 from dynamo.sim.checkers.exemptions import Exemption
 from dynamo.sim.runs.drill import Drill
-from tests.docs.test_guarantee_tests import unwrapped
-from tests.support.docs.pages import DOCS, ROOT
+from tests.support.docs.pages import DOCS, ROOT, unwrapped
 
 pytestmark = pytest.mark.thorough
 

@@ -27,7 +27,7 @@ from dynamo.sim.clients import undegraded
 from dynamo.sim.clients.caller import Caller
 from dynamo.sim.runs import final_checks
 from dynamo.sim.runs.drill import CALL_MS, Drill
-from tests.sim.test_checkers import KEY, SKEY, A, Bench, put_id, value
+from tests.sim.checker_bench import KEY, SKEY, A, Bench, put_id, value
 from tests.support.rings.simulated.config import CONFIG
 
 pytestmark = pytest.mark.thorough

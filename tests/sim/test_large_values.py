@@ -7,8 +7,8 @@ import random
 import pytest
 
 from dynamo.sim.runs.simulation import draw, run
-from tests.sim.test_partial_failures import server_ring, total
 from tests.support.repetitions import slow_after
+from tests.support.rings.simulated.server_timers import server_ring, total
 
 pytestmark = pytest.mark.thorough
 

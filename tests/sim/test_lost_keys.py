@@ -7,7 +7,7 @@ import pytest
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.core.cluster import ring
 from dynamo.core.safety.rollback import BEAT_ROUNDS
-from tests.sim.test_sim_faults import FaultSimulatedRing
+from tests.support.rings.simulated.faults import FaultSimulatedRing
 
 pytestmark = pytest.mark.thorough
 

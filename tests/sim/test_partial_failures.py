@@ -17,31 +17,13 @@ from dynamo.core.hints.hint_delivery import BUSY_DIVISOR, STEP_BYTES, HintDelive
 from dynamo.core.hints.hint_index import QUEUE_MAX
 from dynamo.sim.runs.partial import BAD_NODES
 from dynamo.sim.runs.simulation import draw, run
+from tests.support.rings.simulated.server_timers import server_ring, total
 
 pytestmark = pytest.mark.thorough
-
-SERVER = {
-    "probe_ms": 1_000,
-    "probe_timeout_ms": 300,
-    "suspicion_ms": 8_000,
-    "exchange_ms": 10_000,
-    "background_timeout_ms": 10_000,
-    "partitions": 8,
-}
-
-
-def server_ring(*args, **options):
-    ring = dynamo.sim.Ring(*args, **SERVER | options)
-    ring.world.logging = ring.world.tracing = False
-    return ring
 
 
 def node(ring, name):
     return ring.world.hosts[name].node
-
-
-def total(ring, what):
-    return sum(host.node.stats[what] for host in ring.world.hosts.values() if host.node)
 
 
 def coordinator(kv, key="k"):

@@ -8,56 +8,16 @@ from typing import Any
 
 import pytest
 
-from dynamo.core.base import messages as m
 from dynamo.core.cluster.bootstrap import Bootstrap
 from dynamo.core.cluster.items import IN, LEFT
-from dynamo.core.cluster.ring import full_key
-from dynamo.sim.campaigns.rescheduling import CONFIG, SETTLE_LIMIT_MS, PodScheduler, run
+from dynamo.sim.campaigns.rescheduling import CONFIG, PodScheduler, run
+from tests.sim.founders import FOUNDERS, commit, has, put, reason, settle, started
 
 pytestmark = pytest.mark.thorough
-
-FOUNDERS = ["a", "b", "c"]
-
-
-def started(*extra: str, seed: int = 1) -> PodScheduler:
-    world = PodScheduler(seed, FOUNDERS)
-    for pod in (*FOUNDERS, *extra):
-        world.start(pod)
-    settle(world)
-    for pod in extra:
-        commit(world, "join", pod)
-    return world
-
-
-def settle(world: PodScheduler) -> None:
-    assert world.run(SETTLE_LIMIT_MS, world.is_settled), {
-        pod: node.cluster.closed for pod, node in world.nodes.items()
-    }
 
 
 def change(world: PodScheduler, what: str, **body: Any) -> dict[str, Any]:
     return world.change("a", what, **body)
-
-
-def commit(world: PodScheduler, verb: str, node: str, **flags: bool) -> None:
-    assert world.commit("a", verb, node, **flags)
-
-
-def put(world: PodScheduler, pod: str, key: str, w: int = 0) -> bool:
-    full, put_id = full_key(b"b", key.encode()), world.rng.randbytes(16)
-    request = m.Put(1, 3_000, full, 0, 0, m.BLIND, b"", put_id, 0, w, 0, m.SLOPPY, 0, b"\0v")
-    return isinstance(world.request(pod, request), m.PutOk)
-
-
-def has(world: PodScheduler, pod: str, key: str) -> bool:
-    response = world.request(pod, m.Get(1, 3_000, full_key(b"b", key.encode()), 0, 0, 3, 0, 0))
-    assert isinstance(response, m.GetOk), response
-    return bool(response.values)
-
-
-def reason(world: PodScheduler, pod: str) -> str:
-    closed = world.nodes[pod].cluster.closed
-    return closed[1] if closed else ""
 
 
 # --- bootstrap ------------------------------------------------------------------------------------

@@ -13,7 +13,7 @@ from dynamo.core.values.records import encode_record
 from dynamo.sim.checkers import crdts
 from dynamo.sim.checkers.oracle import OK
 from dynamo.sim.runs import restoring
-from tests.sim.test_checkers import KEY, SKEY, A, B, Bench, put_id, value
+from tests.sim.checker_bench import KEY, SKEY, A, B, Bench, put_id, value
 
 pytestmark = pytest.mark.thorough
 

@@ -10,7 +10,7 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster import lineage
 from dynamo.core.cluster.lineage import FOREIGN_MS
 from dynamo.sim.campaigns.rescheduling import PodScheduler, run_two_rings
-from tests.sim.test_rescheduling import FOUNDERS, commit, has, put, settle, started
+from tests.sim.founders import FOUNDERS, commit, has, put, settle, started
 from tests.support.repetitions import slow_after
 from tests.support.rings.simulated.health import health_of
 

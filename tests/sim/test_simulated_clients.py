@@ -16,7 +16,7 @@ from dynamo.sim.runs import liveness
 from dynamo.sim.runs.features import exercised
 from dynamo.sim.runs.profiles import short
 from dynamo.sim.runs.swarm import generate
-from tests.sim.test_sim_faults import FaultSimulatedRing
+from tests.support.rings.simulated.faults import FaultSimulatedRing
 
 
 def test_a_clone_responds_from_the_address_that_the_client_used() -> None:

@@ -18,13 +18,14 @@ from dynamo.storage import (
     open_store,
     runs,
 )
-from dynamo.storage.engines import SQLITE, SQLITE_FILE, engine_of
+from dynamo.storage.engines import SQLITE, SQLITE_FILE
 from dynamo.storage.locking import LOCK_FILE
 from dynamo.storage.log_position import POSITION_FILE
 from dynamo.storage.offline import open_salvage_reader
 from dynamo.storage.sqlite import corruption
 from dynamo.storage.sqlite import store as sqlite_store
-from dynamo.storage.sqlite.database import COUNTER_FILE, INDEX_FILE, LOG_FILE
+from dynamo.storage.sqlite.database import COUNTER_FILE, INDEX_FILE
+from tests.support.corrupt_store import log_of
 from tests.support.plugins.engines import on_each_engine
 
 
@@ -53,10 +54,6 @@ def write(store, *keys, size=100):
 
 def keys_of(store):
     return {key for key, _ in store.scan(OBJECTS)}
-
-
-def log_of(path):
-    return path / LOG_FILE if engine_of(path) == SQLITE else max(path.glob("0*.log"))
 
 
 def crash(store, path):

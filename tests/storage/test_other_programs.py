@@ -16,7 +16,7 @@ from dynamo.storage import StoreDisplaced, StoreFailed, disk_store
 from dynamo.storage.engines import SQLITE_FILE
 from dynamo.storage.sqlite import database
 from dynamo.storage.sqlite import store as sqlite_store
-from tests.storage.test_sqlite import create, open_n1
+from tests.storage.sqlite_stores import create, open_n1
 from tests.support.docs.pages import DOCS
 
 pytestmark = pytest.mark.thorough

@@ -18,7 +18,7 @@ from rocksdict import Options, Rdict
 from dynamo.core.base.spaces import OBJECTS
 from dynamo.storage import StoreMismatch, open_store
 from dynamo.storage.database import MEMTABLE_BYTES
-from tests.storage.test_storage import fill, keys, rows
+from tests.storage.rows import fill, keys, rows
 
 
 @pytest.mark.parametrize("raw", [True, False])

@@ -26,34 +26,17 @@ from dynamo.storage import (
     StoreMismatch,
     StoreUnusable,
     offline,
-    open_store,
 )
 from dynamo.storage.engines import ENGINE_FILE, SQLITE_FILE, engine_of, record_engine
 from dynamo.storage.sqlite import compaction, corruption, database
 from dynamo.storage.sqlite import offline as sqlite_offline
-from tests.storage.test_storage_crash import check_rows, kill, read_until, start
+from tests.storage.sqlite_stores import create, open_n1
+from tests.storage.writer_process import check_rows, kill, read_until, start
 from tests.support.plugins.engines import ENGINES, hide_rocksdict
 
 pytestmark = pytest.mark.thorough
 
 PAGE = database.PAGE_BYTES
-
-
-def open_n1(path, engine="sqlite"):
-    return open_store(path, "fsync", "ring", "n1", engine=engine)
-
-
-def create(path, count=600, engine="sqlite"):
-    """Write rows in random order, some of them larger than a page, and return them."""
-    rng = random.Random(1)
-    rows = {
-        b"key%05d" % number: rng.randbytes(9_000 if number % 100 == 0 else 60)
-        for number in rng.sample(range(count), count)
-    }
-    with closing(open_n1(path, engine)) as store:
-        for key, value in rows.items():
-            store.put(OBJECTS, key, value)
-    return rows
 
 
 def overwrite(file, at, content):

@@ -32,6 +32,7 @@ from dynamo.storage import (
     runs,
 )
 from dynamo.storage.contract import PAGE_BYTES, PAGE_ROWS
+from tests.storage.rows import fill, keys, rows
 from tests.support.plugins.engines import ENGINES, on_each_engine
 
 
@@ -100,19 +101,6 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     disk = Disk(request.param, tmp_path / "n1")
     yield disk
     disk.store.close(clean=False)
-
-
-def rows(store: Store, space: int = OBJECTS, **bounds: Any) -> list[tuple[bytes, bytes]]:
-    return [row for row in store.scan(space, **bounds) if not row[0].startswith(b"store.")]
-
-
-def keys(store: Store, space: int = OBJECTS, **bounds: Any) -> list[bytes]:
-    return [key for key, _ in rows(store, space, **bounds)]
-
-
-def fill(store: Store, *names: bytes, space: int = OBJECTS) -> None:
-    for name in names:
-        store.put(space, name, b"=" + name)
 
 
 # --- Reads, writes, batches ----------------------------------------------------------------------

@@ -9,6 +9,8 @@ from typing import Any
 
 from dynamo.core.base.spaces import OBJECTS, RING
 from dynamo.storage import disk_store, open_store
+from dynamo.storage.engines import SQLITE, engine_of
+from dynamo.storage.sqlite.database import LOG_FILE
 
 KEYS = 3_000
 Loss = tuple[int, bytes, bytes | None]
@@ -105,3 +107,7 @@ def use(store: Any) -> None:
     store._db.compact_range(None, None)
     store.put(OBJECTS, b"newer", b"2")
     store.commit()
+
+
+def log_of(path):
+    return path / LOG_FILE if engine_of(path) == SQLITE else max(path.glob("0*.log"))

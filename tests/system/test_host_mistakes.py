@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.docs.test_disaster_recovery import FIRST, Deployment
-from tests.docs.test_disaster_recovery import ring as ring
+from tests.support.hosts.deployment import FIRST, Deployment
+from tests.support.hosts.deployment import ring as ring
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(900)]
 

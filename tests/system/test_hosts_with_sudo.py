@@ -14,8 +14,8 @@ from tests.support import ROOT
 from tests.support.docs.pages import THREE_HOSTS
 from tests.support.docs.upgrade_runbook import CURRENT, PREVIOUS
 from tests.support.hosts.debian_hosts import debian_hosts as debian_hosts
-from tests.system.test_systemd_hosts import WORKSTATION, Operator, text_of
-from tests.system.test_systemd_hosts import operator as operator
+from tests.system.workstation import WORKSTATION, Operator, text_of
+from tests.system.workstation import operator as operator
 
 pytestmark = [pytest.mark.net, pytest.mark.heavy, pytest.mark.timeout(3600)]
 

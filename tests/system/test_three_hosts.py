@@ -14,17 +14,9 @@ import pytest
 from tests.support.docs.pages import THREE_HOSTS, blocks, script, shell_environment
 from tests.support.hosts.machines import NET, Machines
 from tests.support.hosts.machines import machines as machines
+from tests.system.deploy_output import OUTPUT
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
-
-OUTPUT = (
-    "Wrote prod/n1.toml, prod/n2.toml and prod/n3.toml.",
-    "prod/admin.key grants full access to the ring: keep it private.",
-    "HEALTHY: all 3 nodes are up, with no pending hints.",
-    "tea",
-    "dynamo_keys 1.0",
-    "The backup is intact, and has 1 key.",
-)
 
 
 def test_the_walkthrough_and_its_checklist_succeed(machines: Machines, tmp_path: Path) -> None:

@@ -14,10 +14,10 @@ import pytest
 
 import dynamo
 from dynamo.cli.common import exits
-from tests.cli import test_windows_commands
 from tests.support import ROOT
 from tests.support.docs import pages
 from tests.support.rings.processes import remote_rings
+from tests.support.windows_commands import WindowsCommandTests
 
 PYTHON = os.environ.get("WINDOWS_PYTHON", "")
 pytestmark = [
@@ -149,7 +149,7 @@ def test_a_part_of_the_test_suite(windows, suite):
     print(output.splitlines()[-1])
 
 
-class TestCommandsAndNames(test_windows_commands.TestOnWindows):
+class TestCommandsAndNames(WindowsCommandTests):
     """The same tests as in the imitation of Windows."""
 
 

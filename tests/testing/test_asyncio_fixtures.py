@@ -13,7 +13,7 @@ import dynamo
 import dynamo.sim
 from dynamo.testing import FakeAsyncClient
 from tests.support.docs.pages import DOCS, programs
-from tests.testing.test_testing_kit import of_a_user
+from tests.testing.user_project import of_a_user
 
 pytestmark = pytest.mark.thorough
 

@@ -7,9 +7,6 @@ The parity tests run the same scenarios against a fake, a simulated ring and rea
 from __future__ import annotations
 
 import asyncio
-import os
-import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -23,7 +20,7 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.testing import FakeAsyncClient, FakeClient
-from tests.support import ROOT
+from tests.testing.user_project import of_a_user
 
 pytestmark = pytest.mark.thorough
 
@@ -547,35 +544,6 @@ def test_own_bucket(dynamo_kv, dynamo_ring, number):
     dynamo_ring.kill("n2")  # the next test finds the ring whole again
     dynamo_ring.partition({"n1"}, {"n3"})
 """
-
-
-def of_a_user(tmp_path: Path, text: str, *options: str, plugins: tuple[str, ...] = ()) -> str:
-    """Run a user's test file and return the output. `-p` replaces the plugin's entry point."""
-    (tmp_path / "test_of_a_user.py").write_text(text)
-    (tmp_path / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
-    environment = {name: text for name, text in os.environ.items() if name != "DYNAMO_SEED"}
-    done = subprocess.run(
-        [
-            sys.executable,
-            "-m",
-            "pytest",
-            "-q",
-            "--strict-markers",
-            "-p",
-            "no:cacheprovider",
-            *plugins,
-            "-p",
-            "dynamo.testing.plugin",
-            *options,
-        ],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=100,
-        check=False,
-        env=environment | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-    )
-    return done.stdout + done.stderr
 
 
 def test_plugin_imports_lazily_and_reports_the_seed_of_a_failure(tmp_path: Path) -> None:

@@ -33,7 +33,6 @@ from dynamo.core.cluster.items import (
     REMOVED,
     DesiredStatus,
     Goal,
-    NodeRecord,
 )
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.core.cluster.planner import Quota, tie_of
@@ -44,38 +43,16 @@ from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import local
 from dynamo.net.addresses import Address
 from dynamo.storage.memory import MemoryStore
+from tests.core.admin.change_requests import JOINER, down, introduce, refused
 from tests.support.repetitions import slow_after
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.ring_changes import change, commit, done, stage
 
 pytestmark = pytest.mark.thorough
 
-JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
-
-
-def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:
-    before = hand.nodes[via].cluster.hash
-    ok, reply = change(hand, via, what, **body)
-    assert ok == 0, reply
-    assert sorted(reply) == ["code", "error", "try"]
-    assert hand.nodes[via].cluster.hash == before, "a refused request must change nothing"
-    return reply["error"], reply["try"]
-
 
 def stage_refused(hand: ManualRing, via: str, verb: str, node: str, **more: Any) -> tuple[str, str]:
     return refused(hand, via, "stage", verb=verb, node=node, **more)
-
-
-def introduce(hand: ManualRing, *names: str, zone: str = "") -> None:
-    """Tell every node about nodes that want to join."""
-    for node in hand.nodes.values():
-        for name in names:
-            node.cluster.merge(f"n/{name}", JOINER._replace(zone=zone))
-
-
-def down(hand: ManualRing, name: str) -> None:
-    hand.kill(name)
-    hand.run(600)
 
 
 # --- staging --------------------------------------------------------------------------------------

@@ -5,8 +5,8 @@ import pytest
 from dynamo.core.base.spaces import META
 from dynamo.core.cluster.goals import current_owners, site_table
 from dynamo.core.cluster.releases import SCATTER_WIDTH
-from tests.core.admin.test_changes import refused
-from tests.core.cluster.test_planner import peers
+from tests.core.admin.change_requests import refused
+from tests.support.plans import peers
 from tests.support.rings.manual.ring_changes import commit, done, stage
 from tests.support.rings.manual.sites import SiteManualRing
 

@@ -10,7 +10,7 @@ from dynamo.core.base.spaces import META, RING
 from dynamo.core.cluster import fixed_settings, ring
 from dynamo.core.cluster.goals import target_owners
 from dynamo.core.cluster.releases import SITES
-from tests.core.admin.test_changes import refused
+from tests.core.admin.change_requests import refused
 from tests.support.rings.manual.ring_changes import change, commit, done, stage
 from tests.support.rings.manual.sites import SiteManualRing
 

@@ -3,12 +3,11 @@
 import pytest
 
 from dynamo.core.base import messages as m
+from tests.core.admin.lagging_sites import ROW_MESSAGES, is_current, put, small_sites, stop_rows
 from tests.support.rings.manual.ring_changes import commit, stage
 from tests.support.rings.manual.sites import SiteManualRing
 
 pytestmark = pytest.mark.thorough
-
-ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
 
 
 def two_sites(founders=3, **config):
@@ -17,24 +16,6 @@ def two_sites(founders=3, **config):
     hand.add_site("us")
     hand.until(lambda: is_current(hand))
     return hand
-
-
-def small_sites():
-    hand = SiteManualRing(2, partitions=1)
-    hand.put("n1", "old", "other")
-    hand.add_site("us", nodes=1, replicas=1)
-    hand.until(lambda: is_current(hand))
-    return hand
-
-
-def is_current(hand):
-    lag = hand.lag()
-    return lag is not None and lag < 20
-
-
-def stop_rows(hand):
-    """Let everything but rows pass between the sites."""
-    hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, ROW_MESSAGES)
 
 
 def assert_covers_until_healed(hand, written_ms):
@@ -46,11 +27,6 @@ def assert_covers_until_healed(hand, written_ms):
     hand.heal()
     hand.until(lambda: is_current(hand))
     assert [name for name in hand.holders("v") if name[0] == "u"] == ["u1", "u2", "u3"]
-
-
-def put(hand, via="n1", **options):
-    assert isinstance(hand.put(via, ms=3, **options), m.PutOk)
-    return hand.now
 
 
 def test_a_read_between_steps_ages_the_bound():

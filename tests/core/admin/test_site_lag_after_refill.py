@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.core.admin.test_site_lag import ROW_MESSAGES, put, small_sites, stop_rows
+from tests.core.admin.lagging_sites import ROW_MESSAGES, put, small_sites, stop_rows
 
 pytestmark = pytest.mark.thorough
 

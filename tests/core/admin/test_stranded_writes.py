@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.core.cluster.goals import current_owners
 from dynamo.core.cluster.items import IN
-from tests.core.admin.test_changes import down, introduce
+from tests.core.admin.change_requests import down, introduce
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.ring_changes import commit, done, stage
 from tests.support.rings.manual.sites import SiteManualRing

@@ -9,7 +9,7 @@ import pytest
 
 from dynamo.core.cluster import copysets, planner, primaries
 from dynamo.core.cluster.planner import Members, Owners
-from tests.core.cluster.test_planner import change, check, empty, flat, histories, moved, peers
+from tests.support.plans import change, check, empty, flat, histories, moved, peers
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.thorough

@@ -7,7 +7,7 @@ from dynamo.core.cluster import ring
 from dynamo.core.cluster.gossip import GONE_ROUNDS
 from dynamo.core.cluster.items import IN, REMOVED, DesiredStatus
 from dynamo.core.cluster.ringtime import SET_MS
-from tests.core.cluster.test_gossip import GossipManualRing, items_message, removed, status_item
+from tests.support.rings.manual.gossip import GossipManualRing, items_message, removed, status_item
 
 GOSSIP_MS = 20
 ROUND_MS = 2 * GONE_ROUNDS * GOSSIP_MS  # enough for a gossip round of a removed node

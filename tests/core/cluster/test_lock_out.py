@@ -2,7 +2,7 @@
 
 from dynamo.core.base import groups
 from dynamo.core.base import messages as m
-from tests.core.cluster.test_releases import MixedReleaseManualRing
+from tests.support.rings.manual.mixed_releases import MixedReleaseManualRing
 
 
 def downgraded() -> tuple[MixedReleaseManualRing, str]:

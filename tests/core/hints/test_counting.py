@@ -10,8 +10,8 @@ from dynamo.core.base.spaces import CORRUPT, HINTS
 from dynamo.core.hints import hints as hints_module
 from dynamo.core.hints.hints import Hints
 from dynamo.core.values import dvv
-from tests.core.hints.test_handoff import away, balanced
 from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.hints import away, balanced
 
 KEYS = 40
 OBJECT = dvv.encode([(bytes(dvv.ACTOR_BYTES), 1, [(b"%16d" % 1, 0, 0, 0, b"v")])])

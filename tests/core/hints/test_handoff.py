@@ -13,19 +13,7 @@ from dynamo.core.cluster.items import FORCED, REMOVED, DesiredStatus
 from dynamo.core.hints.hint_delivery import OF_HINTS, REROUTE_ROWS, HintDelivery
 from dynamo.core.values import dvv
 from tests.support.rings.manual.base import ManualRing, value_id
-
-
-def spare_of(hand: ManualRing) -> str:
-    return next(name for name in hand.names if name not in hand.owners())
-
-
-def away(nodes: int = 4, **config) -> tuple[ManualRing, str, str]:
-    """Return a ring with the last replica of "k" marked down, that replica and its fallback."""
-    hand = ManualRing(nodes=nodes, exchange_ms=1_000_000, **config)
-    hint_target = hand.owners()[2]
-    hand.kill(hint_target)
-    hand.run(500)
-    return hand, hint_target, spare_of(hand)
+from tests.support.rings.manual.hints import away, balanced, spare_of
 
 
 def test_hint_is_delivered_when_its_target_returns():
@@ -431,14 +419,6 @@ def remove(hand: ManualRing, name: str) -> None:
     for node in hand.nodes.values():
         ver = node.cluster.desired_statuses[name].ver + 1
         node.cluster.change("w/" + name, DesiredStatus(ver, REMOVED, 1, FORCED))
-
-
-def balanced(hand: ManualRing, name: str) -> bool:
-    """Return whether every hint created has been delivered or rerouted, or is still pending."""
-    node = hand.nodes[name]
-    stats, pending = node.stats, sum(node.hints.counts().values())
-    done = stats["hints_delivered"] + stats["hints_rerouted"]
-    return stats["hints_created"] == done + pending
 
 
 @pytest.fixture

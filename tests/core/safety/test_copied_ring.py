@@ -10,8 +10,8 @@ from dynamo.core.base import messages as m
 from dynamo.core.cluster.items import EPOCH_BITS, GROWN
 from dynamo.core.node import Node
 from dynamo.core.safety.duplicates import ADDRESS_REPORT
-from tests.core.safety.test_duplicates import DuplicatesManualRing
 from tests.support.rings.manual.base import CLUSTER
+from tests.support.rings.manual.duplicates import DuplicatesManualRing
 
 
 class CopiedManualRing(DuplicatesManualRing):

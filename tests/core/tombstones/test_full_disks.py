@@ -7,8 +7,9 @@ import pytest
 from dynamo.core.base import messages as m
 from dynamo.core.base.spaces import ASIDE, DUE, HINTS, IDS, OBJECTS
 from dynamo.core.cluster.releases import PURGE_BESIDE_HINTS
-from tests.core.tombstones.test_release import QUIET_MS, ClockedManualRing
 from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.clocked import QUIET_MS, ClockedManualRing
+from tests.support.rings.manual.old_disks import ring_with_outdated_rows_on_a_paused_node
 from tests.support.rings.manual.ring_changes import commit, stage
 from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
@@ -329,23 +330,6 @@ def test_replica_without_space_stays_unsynced_while_it_lacks_a_row_or_put_id(spa
     store.disk_exhausted = False
     hand.run(1_500)
     assert hand.nodes[paused].ready
-
-
-def ring_with_outdated_rows_on_a_paused_node() -> ManualRing:
-    """The last replica of "k" runs on a backup from before that key was deleted and purged."""
-    hand = collecting_ring()
-    first, _, restored = hand.owners()
-    hand.put(first, "deleted")
-    store, backup = hand.stores[restored], hand.stores[restored].snapshot()
-    delete(hand)
-    hand.run(10 * QUIET_MS)
-    assert not any(rows(hand).values())
-    hand.kill(restored)
-    store.restore(backup)
-    store.disk_exhausted = True
-    hand.start(restored)
-    hand.run(3 * QUIET_MS)
-    return hand
 
 
 def test_outdated_rows_are_not_served_while_there_is_no_space_to_quarantine_them():

@@ -10,7 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from dynamo.cli.main import main
-from tests.gateway.test_command import TOKENS, secret, secure  # noqa: F401
+from tests.support.servers.authentication import TOKENS, secret
+from tests.support.servers.authentication import secure as secure
 from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient
 from tests.support.servers.serving import serving
@@ -58,7 +59,7 @@ def test_a_port_in_use_names_its_option(capsys):
 
 
 @pytest.mark.net
-def test_a_password_has_the_rights_of_its_access_key(secure, tmp_path):  # noqa: F811
+def test_a_password_has_the_rights_of_its_access_key(secure, tmp_path):
     env, run = secure
     run("keys new admin-app --allow write:carts --allow delete:carts")
     run("keys new reader --allow read:carts")

@@ -11,22 +11,12 @@ import dynamo
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.output import CHUNK_BYTES
-from dynamo.testing import FakeAsyncClient
+from tests.gateway.redis.fake_listener import fake as fake
+from tests.gateway.redis.fake_listener import listening as listening
 from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener, request
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
-
-
-@pytest.fixture
-def fake():
-    return FakeAsyncClient(bucket="redis0")
-
-
-@pytest.fixture
-def listening(fake):
-    with redis_listener(fake, allows_nx=False) as started:
-        yield started
 
 
 def run(redis, *commands):

@@ -7,8 +7,8 @@ import pytest
 import dynamo
 from dynamo.gateway import limits
 from dynamo.gateway.redis.database import Database
-from tests.gateway.redis.test_pipelines import fake as fake
-from tests.gateway.redis.test_pipelines import listening as listening
+from tests.gateway.redis.fake_listener import fake as fake
+from tests.gateway.redis.fake_listener import listening as listening
 from tests.support.servers.redis_client import RedisClient, redis_listener
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]

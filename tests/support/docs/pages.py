@@ -219,3 +219,8 @@ def _check_free(*ports: int) -> None:
                 probe.bind(("127.0.0.1", port))
             except OSError:
                 pytest.fail(f"the commands need port {port}, which is already in use")
+
+
+def unwrapped(markdown: str) -> str:
+    """Return the text on one line, without the targets of its links."""
+    return " ".join(re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", markdown).split())

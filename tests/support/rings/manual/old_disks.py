@@ -8,7 +8,8 @@ import pytest
 
 from dynamo.core.base import messages as m
 from tests.support.rings.manual.base import ManualRing
-from tests.support.rings.manual.tombstones import collecting_ring, delete
+from tests.support.rings.manual.clocked import QUIET_MS
+from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 ALONE_MS = 700  # longer than a node waits for its peers
 KEYS = ("k", "other")
@@ -58,3 +59,20 @@ def start_apart(hand: ManualRing, *names: str) -> None:
 
 def write(hand: ManualRing, via: str, value: str, key: str) -> None:
     assert isinstance(hand.put(via, value, key=key, mode=m.BLIND, w=1), m.PutOk)
+
+
+def ring_with_outdated_rows_on_a_paused_node() -> ManualRing:
+    """The last replica of "k" runs on a backup from before that key was deleted and purged."""
+    hand = collecting_ring()
+    first, _, restored = hand.owners()
+    hand.put(first, "deleted")
+    store, backup = hand.stores[restored], hand.stores[restored].snapshot()
+    delete(hand)
+    hand.run(10 * QUIET_MS)
+    assert not any(rows(hand).values())
+    hand.kill(restored)
+    store.restore(backup)
+    store.disk_exhausted = True
+    hand.start(restored)
+    hand.run(3 * QUIET_MS)
+    return hand
