@@ -140,19 +140,19 @@ def test_purge_on_a_syncing_member_needs_force(
 def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    hand = AddressedManualRing(nodes=3, partitions=1)
-    use_transport(monkeypatch, ManualTransport(hand))
+    manual_ring = AddressedManualRing(nodes=3, partitions=1)
+    use_transport(monkeypatch, ManualTransport(manual_ring))
     for key in ("kept", "deleted"):
-        hand.write(key, VALUE)
-    hand.run(50)
-    backup = hand.stores["n2"].snapshot()
-    hand.end("deleted")
-    hand.collect()
-    hand.kill("n2")
-    hand.stores["n2"].restore(backup)
-    hand.start("n2")
-    hand.run(100)
-    hand.settle(6_000)
+        manual_ring.write(key, VALUE)
+    manual_ring.run(50)
+    backup = manual_ring.stores["n2"].snapshot()
+    manual_ring.end("deleted")
+    manual_ring.collect()
+    manual_ring.kill("n2")
+    manual_ring.stores["n2"].restore(backup)
+    manual_ring.start("n2")
+    manual_ring.run(100)
+    manual_ring.settle(6_000)
     report = " ".join(run_cli(capsys, "health", code=exits.UNHEALTHY).split())
     assert " >> kept-n2.jsonl" in report, "an earlier export may be the only copy of purged keys"
 
@@ -167,8 +167,8 @@ def test_restore_runbook_ends_healthy_and_a_purged_key_stays_deleted(
     assert " ".join(reason.split()[:-1]) in " ".join(exported.split())
     assert "n2: 1 key purged." in run_cli(capsys, *purge)
     assert "HEALTHY" in run_cli(capsys, *health)
-    hand.run(500)
-    assert [hand.read("n2", key, r=3) for key in ("kept", "deleted")] == [[VALUE], []]
+    manual_ring.run(500)
+    assert [manual_ring.read("n2", key, r=3) for key in ("kept", "deleted")] == [[VALUE], []]
 
 
 # --- nodes that were not examined -----------------------------------------------------------------
@@ -211,15 +211,15 @@ def test_removed_node_is_named_without_the_admin_role(
 def test_removed_node_is_named_only_while_it_is_stopped_and_does_not_affect_health(
     monkeypatch: pytest.MonkeyPatch, capsys: Out
 ) -> None:
-    hand = AddressedManualRing("n4", nodes=4, partitions=1)
-    use_transport(monkeypatch, ManualTransport(hand))
-    hand.kill("n4")
-    hand.run(600)
-    hand.remove()
+    manual_ring = AddressedManualRing("n4", nodes=4, partitions=1)
+    use_transport(monkeypatch, ManualTransport(manual_ring))
+    manual_ring.kill("n4")
+    manual_ring.run(600)
+    manual_ring.remove()
     assert unexamined(capsys) == {"n4": "removed"}
     assert "n4" not in run_cli(capsys, "health")
-    hand.start("n4")
-    hand.run(2_500)
+    manual_ring.start("n4")
+    manual_ring.run(2_500)
     assert unexamined(capsys) == {}
 
 

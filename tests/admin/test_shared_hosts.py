@@ -37,58 +37,60 @@ class SharedHostsManualRing(SiteManualRing):
         return [{*owners} for owners in current_owners(self.nodes["n2"].cluster)]
 
 
-def doctor(monkeypatch, hand):
+def doctor(monkeypatch, manual_ring):
     """Return the findings about replication."""
-    use_transport(monkeypatch, ManualTransport(hand))
+    use_transport(monkeypatch, ManualTransport(manual_ring))
     return [*replication(collect_basic(AdminConnection("dynamo://127.0.0.1:7001", None)))]
 
 
 def test_the_reported_steps_separate_the_replicas(capsys, monkeypatch):
-    hand = SharedHostsManualRing([A, A, B, B, C, C], 6)
+    manual_ring = SharedHostsManualRing([A, A, B, B, C, C], 6)
     keys = [f"k{number}" for number in range(8)]
     for key in keys:
-        hand.put("n1", key, key, ms=5)
-    (finding,) = doctor(monkeypatch, hand)
+        manual_ring.put("n1", key, key, ms=5)
+    (finding,) = doctor(monkeypatch, manual_ring)
     assert finding.what.startswith(SHARED)
     assert f'zone = "{A}" for n1' in finding.fix
     assert f'[[members]] with seeds = ["{A}:8001", "{B}:8003", "{C}:8005"]' in finding.fix
     (warning,) = run_json(capsys, "cluster", "plan")["warnings"]
     assert finding.fix in warning
 
-    before, hand.members = hand.replica_sets(), []
-    for name in hand.names:
-        hand.zones[name] = hand.member(name).host
-        hand.kill(name)
-        hand.start(name)
-        hand.run(100)
-    assert hand.replica_sets() == before
-    (finding,) = doctor(monkeypatch, hand)
+    before, manual_ring.members = manual_ring.replica_sets(), []
+    for name in manual_ring.names:
+        manual_ring.zones[name] = manual_ring.member(name).host
+        manual_ring.kill(name)
+        manual_ring.start(name)
+        manual_ring.run(100)
+    assert manual_ring.replica_sets() == before
+    (finding,) = doctor(monkeypatch, manual_ring)
     assert finding.fix.startswith("run dynamo cluster plan")
-    assert done(hand, "n1", "plan")["warnings"] == []
-    hand.apply()
-    assert all(len({hand.zones[x] for x in owners}) == 3 for owners in hand.replica_sets())
-    assert doctor(monkeypatch, hand) == []
-    assert [hand.read("n2", key) for key in keys] == [[key] for key in keys]
+    assert done(manual_ring, "n1", "plan")["warnings"] == []
+    manual_ring.apply()
+    assert all(
+        len({manual_ring.zones[x] for x in owners}) == 3 for owners in manual_ring.replica_sets()
+    )
+    assert doctor(monkeypatch, manual_ring) == []
+    assert [manual_ring.read("n2", key) for key in keys] == [[key] for key in keys]
 
 
 def test_a_plan_reports_the_site_in_which_replicas_will_share_a_host():
-    hand = SharedHostsManualRing([A, A, A, B, B, C], 3)
-    hand.launch("n4", "n5", "n6")
+    manual_ring = SharedHostsManualRing([A, A, A, B, B, C], 3)
+    manual_ring.launch("n4", "n5", "n6")
     for name in ("n4", "n5", "n6"):
-        stage(hand, "n1", "join", name, site="us")
-    hand.stage_replicas(3, "us")
-    (warning,) = done(hand, "n1", "plan")["warnings"]
+        stage(manual_ring, "n1", "join", name, site="us")
+    manual_ring.stage_replicas(3, "us")
+    (warning,) = done(manual_ring, "n1", "plan")["warnings"]
     assert warning.startswith(f"in us, {SHARED} in 8 of 8 partitions")
     assert "add nodes on 1 more host;" in warning
 
 
 @pytest.mark.parametrize("zone", ["", "own"])
 def test_a_plan_warns_of_a_node_that_its_zone_overloads(zone):
-    hand = SharedHostsManualRing([A] * 7, 6, partitions=32)
-    hand.zones["n7"] = zone
-    hand.launch("n7")
-    stage(hand, "n1", "join", "n7")
-    warnings = [x for x in done(hand, "n1", "plan")["warnings"] if "will store" in x]
+    manual_ring = SharedHostsManualRing([A] * 7, 6, partitions=32)
+    manual_ring.zones["n7"] = zone
+    manual_ring.launch("n7")
+    stage(manual_ring, "n1", "join", "n7")
+    warnings = [x for x in done(manual_ring, "n1", "plan")["warnings"] if "will store" in x]
     expected = ["n7 will store 32 partitions instead of 13"] if zone else []
     assert [text.partition(",")[0] for text in warnings] == expected
 

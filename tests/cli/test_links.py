@@ -107,18 +107,20 @@ def test_event_loop_lag_is_the_75th_percentile() -> None:
 
 
 def test_real_nodes_measure_each_other() -> None:
-    hand = ManualRing(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
-    hand.hold = lambda src, dst, message: dst == "n3" and isinstance(message, (m.Ping, m.Pong))
+    manual_ring = ManualRing(probe_ms=600, probe_timeout_ms=200, suspicion_ms=2_000)
+    manual_ring.hold = lambda src, dst, message: (
+        dst == "n3" and isinstance(message, (m.Ping, m.Pong))
+    )
     for _ in range(400):  # probe traffic to n3 is delayed by up to 31 ms
-        hand.run(31)
-        hand.flying, hand.held = hand.flying + hand.held, []
-    by_peer = hand.nodes["n1"].components.inspection.status()["links"]
+        manual_ring.run(31)
+        manual_ring.flying, manual_ring.held = manual_ring.flying + manual_ring.held, []
+    by_peer = manual_ring.nodes["n1"].components.inspection.status()["links"]
     assert by_peer["n2"][:2] == [2, 2]
     assert 8 <= by_peer["n3"][0] <= 33
     assert all(each[2] > 15 and each[3] == 0 for each in by_peer.values())
-    hand.kill("n3")
-    hand.run(3_000)
-    assert hand.nodes["n1"].components.inspection.status()["links"]["n3"][4] >= 3
+    manual_ring.kill("n3")
+    manual_ring.run(3_000)
+    assert manual_ring.nodes["n1"].components.inspection.status()["links"]["n3"][4] >= 3
 
 
 def test_metrics_have_a_bounded_number_of_peer_labels() -> None:

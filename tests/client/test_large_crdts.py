@@ -65,18 +65,18 @@ def test_discarding_many_elements_is_linear_and_uses_python_equality(kv):
 
 
 def test_a_set_merged_beyond_the_limit_replicates_and_can_shrink():
-    hand = ManualRing(3, value_bytes_max=1000)
-    a, b, c = hand.owners()
-    hand.isolate(a)
+    manual_ring = ManualRing(3, value_bytes_max=1000)
+    a, b, c = manual_ring.owners()
+    manual_ring.isolate(a)
     for node in (a, b):
         adds = [[[], cv.ADD, node.encode() * size] for size in (1, 400)]
-        hand.update(node, cv.SET, *adds, put_id=node, w=1)
-    hand.settle()
-    assert len(hand.merged(c)) == 4
-    assert hand.update(c, cv.SET, [[], cv.ADD, b"x"], put_id="add").code == m.TOO_LARGE
+        manual_ring.update(node, cv.SET, *adds, put_id=node, w=1)
+    manual_ring.settle()
+    assert len(manual_ring.merged(c)) == 4
+    assert manual_ring.update(c, cv.SET, [[], cv.ADD, b"x"], put_id="add").code == m.TOO_LARGE
     remove = [[], cv.REMOVE, a.encode(), []]
-    hand.update(c, cv.SET, remove, put_id="remove", context=hand.get(c).context)
-    assert len(hand.merged(a)) == 3
+    manual_ring.update(c, cv.SET, remove, put_id="remove", context=manual_ring.get(c).context)
+    assert len(manual_ring.merged(a)) == 3
 
 
 def test_merged_siblings_keep_their_expiry():

@@ -85,10 +85,10 @@ def test_a_modify_that_loses_a_race_continues_with_the_whole_value(ring, receive
 def test_a_client_of_an_earlier_release_receives_every_payload_that_it_may_use(
     flags, siblings, size
 ):
-    hand = ManualRing(3)
+    manual_ring = ManualRing(3)
     for value in [FIRST, SECOND][:siblings]:
-        hand.put("n1", value, put_id=value[0], mode=m.BLIND)
-    conflict = hand.put("n1", "new", flags=flags, again=False)
+        manual_ring.put("n1", value, put_id=value[0], mode=m.BLIND)
+    conflict = manual_ring.put("n1", "new", flags=flags, again=False)
     assert [len(value[m.VALUE_PAYLOAD]) for value in conflict.values] == [size] * siblings
 
 
@@ -102,9 +102,9 @@ def test_equal_siblings_are_sent_once_and_listed_for_each_put(ring, received):
 
 
 def test_a_client_of_an_earlier_release_receives_equal_siblings_whole():
-    hand = ManualRing(3)
-    hand.put("n1", FIRST, put_id="first")
-    response = hand.put("n1", FIRST, put_id="second", mode=m.BLIND)
+    manual_ring = ManualRing(3)
+    manual_ring.put("n1", FIRST, put_id="first")
+    response = manual_ring.put("n1", FIRST, put_id="second", mode=m.BLIND)
     assert (value_bytes(response), response.sources) == (2 * len(FIRST), None)
 
 

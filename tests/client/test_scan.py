@@ -33,19 +33,21 @@ pytestmark = pytest.mark.thorough
 
 
 def ask(
-    hand: ManualRing, via: str, partition: int, *, match: bytes = b"", start: bytes = b"",
+    manual_ring: ManualRing, via: str, partition: int, *, match: bytes = b"", start: bytes = b"",
     limit: int = 100, ver: int = 1, timeout_ms: int = 1_000, ms: int = 2,
 ) -> m.Message | None:  # fmt: skip
-    hand._req += 1
-    message = m.Scan(hand._req, timeout_ms, partition, ver, 0, match, start, limit)
-    return hand._ask(via, message, ms)
+    manual_ring._req += 1
+    message = m.Scan(manual_ring._req, timeout_ms, partition, ver, 0, match, start, limit)
+    return manual_ring._ask(via, message, ms)
 
 
-def page(hand: ManualRing, via: str, partition: int, **options) -> tuple[list[str], bytes, int]:
+def page(
+    manual_ring: ManualRing, via: str, partition: int, **options
+) -> tuple[list[str], bytes, int]:
     """Return a page's keys without their bucket, its continuation, and whether it counts for a
     quorum.
     """
-    answer = ask(hand, via, partition, **options)
+    answer = ask(manual_ring, via, partition, **options)
     assert answer is not None
     assert isinstance(answer, m.ScanIs), answer
     keys, upto, stamp = answer.keys, answer.upto, answer.stamp
@@ -53,141 +55,153 @@ def page(hand: ManualRing, via: str, partition: int, **options) -> tuple[list[st
 
 
 def filled(count: int = 40, **config) -> ManualRing:
-    hand = ManualRing(**config)
+    manual_ring = ManualRing(**config)
     for i in range(count):
-        hand.put("n1", f"v{i}", key=f"k{i}", ms=3)
-    hand.run(10)
-    return hand
+        manual_ring.put("n1", f"v{i}", key=f"k{i}", ms=3)
+    manual_ring.run(10)
+    return manual_ring
 
 
-def keys_of(hand: ManualRing, partition: int, count: int = 40) -> list[str]:
+def keys_of(manual_ring: ManualRing, partition: int, count: int = 40) -> list[str]:
     """Return the keys of a partition in storage order."""
-    keys = [f"k{i}" for i in range(count) if hand.partition(f"k{i}") == partition]
-    return sorted(keys, key=hand.storage_key)
+    keys = [f"k{i}" for i in range(count) if manual_ring.partition(f"k{i}") == partition]
+    return sorted(keys, key=manual_ring.storage_key)
 
 
 def test_page_lists_the_keys_of_its_partition_in_storage_order():
-    hand = filled()
+    manual_ring = filled()
     for partition in range(8):
-        assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
+        assert page(manual_ring, "n2", partition) == (keys_of(manual_ring, partition), b"", 1)
 
 
 def test_pages_follow_each_other_without_gap_or_repetition():
-    hand = filled()
+    manual_ring = filled()
     for partition in range(8):
         scanned, start = [], b""
         for _ in range(100):
-            keys, start, _ = page(hand, "n1", partition, start=start, limit=2)
+            keys, start, _ = page(manual_ring, "n1", partition, start=start, limit=2)
             assert len(keys) <= 2
             scanned += keys
             if not start:
                 break
-        assert scanned == keys_of(hand, partition)
+        assert scanned == keys_of(manual_ring, partition)
 
 
 def test_page_lists_only_keys_with_the_prefix():
-    hand = filled()
-    match = hand.full("k1")
-    scanned = [key for partition in range(8) for key in page(hand, "n1", partition, match=match)[0]]
+    manual_ring = filled()
+    match = manual_ring.full("k1")
+    scanned = [
+        key for partition in range(8) for key in page(manual_ring, "n1", partition, match=match)[0]
+    ]
     assert sorted(scanned) == sorted(f"k{i}" for i in range(40) if f"k{i}".startswith("k1"))
-    assert all(page(hand, "n1", partition, match=b"\x05other")[0] == [] for partition in range(8))
+    assert all(
+        page(manual_ring, "n1", partition, match=b"\x05other")[0] == [] for partition in range(8)
+    )
 
 
 def test_filtered_rows_count_toward_the_page_limit():
-    hand = filled()
-    partition = hand.partition()
-    keys, upto, _ = page(hand, "n1", partition, match=b"\x07defaultother", limit=1)
+    manual_ring = filled()
+    partition = manual_ring.partition()
+    keys, upto, _ = page(manual_ring, "n1", partition, match=b"\x07defaultother", limit=1)
     assert keys == []
-    assert upto == hand.storage_key(keys_of(hand, partition)[0])
+    assert upto == manual_ring.storage_key(keys_of(manual_ring, partition)[0])
 
 
 def test_tombstones_and_expired_values_are_left_out():
-    hand = ManualRing()
-    hand.put("n1", "v1")
-    assert page(hand, "n1", hand.partition())[0] == ["k"]
-    hand.delete("n1", "gone")
-    assert page(hand, "n1", hand.partition()) == ([], b"", 1)
-    hand.put("n1", "v2", key="short", ttl_ms=50)
-    assert page(hand, "n1", hand.partition("short"))[0] == ["short"]
-    hand.run(60)
-    assert page(hand, "n1", hand.partition("short"))[0] == []
+    manual_ring = ManualRing()
+    manual_ring.put("n1", "v1")
+    assert page(manual_ring, "n1", manual_ring.partition())[0] == ["k"]
+    manual_ring.delete("n1", "gone")
+    assert page(manual_ring, "n1", manual_ring.partition()) == ([], b"", 1)
+    manual_ring.put("n1", "v2", key="short", ttl_ms=50)
+    assert page(manual_ring, "n1", manual_ring.partition("short"))[0] == ["short"]
+    manual_ring.run(60)
+    assert page(manual_ring, "n1", manual_ring.partition("short"))[0] == []
 
 
 def test_value_concurrent_with_a_tombstone_is_listed():
-    hand = ManualRing()
-    context = hand.context("n1")
-    hand.put("n1", "v1", mode=m.BLIND)
-    hand.delete("n1", "gone", mode=m.CAUSAL, context=context)
-    assert page(hand, "n1", hand.partition())[0] == ["k"]
+    manual_ring = ManualRing()
+    context = manual_ring.context("n1")
+    manual_ring.put("n1", "v1", mode=m.BLIND)
+    manual_ring.delete("n1", "gone", mode=m.CAUSAL, context=context)
+    assert page(manual_ring, "n1", manual_ring.partition())[0] == ["k"]
 
 
 def test_fallback_node_lists_hinted_keys_but_does_not_count_toward_quorum():
     """R4: a fallback node's page is no evidence that other keys are absent."""
-    hand = ManualRing(nodes=4, exchange_ms=1_000_000)
-    hint_target = hand.owners()[2]
-    spare = next(name for name in hand.names if name not in hand.owners())
-    hand.kill(hint_target)
-    hand.run(500)
-    hand.put(hand.owners()[0], "v1")
-    assert hand.hints(spare) == 1
-    assert page(hand, spare, hand.partition()) == (["k"], b"", 0)
+    manual_ring = ManualRing(nodes=4, exchange_ms=1_000_000)
+    hint_target = manual_ring.owners()[2]
+    spare = next(name for name in manual_ring.names if name not in manual_ring.owners())
+    manual_ring.kill(hint_target)
+    manual_ring.run(500)
+    manual_ring.put(manual_ring.owners()[0], "v1")
+    assert manual_ring.hints(spare) == 1
+    assert page(manual_ring, spare, manual_ring.partition()) == (["k"], b"", 0)
 
 
 def test_replica_that_also_holds_a_hint_lists_the_key_once():
-    hand = ManualRing(exchange_ms=1_000_000)
-    hint_target = hand.owners()[2]
-    hand.kill(hint_target)
-    hand.run(500)
-    coordinator = hand.owners()[0]
-    hand.put(coordinator, "v1")
-    assert hand.hints(coordinator) == 1
-    assert page(hand, coordinator, hand.partition()) == (["k"], b"", 1)
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    hint_target = manual_ring.owners()[2]
+    manual_ring.kill(hint_target)
+    manual_ring.run(500)
+    coordinator = manual_ring.owners()[0]
+    manual_ring.put(coordinator, "v1")
+    assert manual_ring.hints(coordinator) == 1
+    assert page(manual_ring, coordinator, manual_ring.partition()) == (["k"], b"", 1)
 
 
 def test_a_page_never_ends_between_the_two_rows_of_one_key():
     """The object row is a tombstone and the hint row has a value. A split between them lost the
     key.
     """
-    hand = ManualRing(nodes=4)
-    owner = hand.owners()[0]
-    hand.put(owner, "v1")
-    hand.delete(owner, "gone")
-    node = hand.nodes[owner]
+    manual_ring = ManualRing(nodes=4)
+    owner = manual_ring.owners()[0]
+    manual_ring.put(owner, "v1")
+    manual_ring.delete(owner, "gone")
+    node = manual_ring.nodes[owner]
     value = (value_id("v2"), 0, 1, 0, b"v2")
     node.hints.add(
-        hand.storage_key(), hand.owners()[1], dvv.encode([(b"a" * 12, 1, [value])]), True, 1
+        manual_ring.storage_key(),
+        manual_ring.owners()[1],
+        dvv.encode([(b"a" * 12, 1, [value])]),
+        True,
+        1,
     )
-    hand.lose = lambda src, dst, message: True  # prevents hinted handoff
-    assert page(hand, owner, hand.partition(), limit=1, ms=1)[0] == ["k"]
+    manual_ring.lose = lambda src, dst, message: True  # prevents hinted handoff
+    assert page(manual_ring, owner, manual_ring.partition(), limit=1, ms=1)[0] == ["k"]
 
 
 def test_unsynced_replica_marks_its_page():
-    hand = filled(exchange_ms=1_000_000)
-    hand.kill("n3")
-    hand.wipe("n3")
-    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
-    hand.start("n3")
-    hand.run(20)
-    assert page(hand, "n3", hand.partition()) == ([], b"", 0)
-    hand.settle()
-    assert page(hand, "n3", hand.partition()) == (keys_of(hand, hand.partition()), b"", 1)
+    manual_ring = filled(exchange_ms=1_000_000)
+    manual_ring.kill("n3")
+    manual_ring.wipe("n3")
+    manual_ring.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    manual_ring.start("n3")
+    manual_ring.run(20)
+    assert page(manual_ring, "n3", manual_ring.partition()) == ([], b"", 0)
+    manual_ring.settle()
+    assert page(manual_ring, "n3", manual_ring.partition()) == (
+        keys_of(manual_ring, manual_ring.partition()),
+        b"",
+        1,
+    )
 
 
 def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
-    hand = filled(exchange_ms=1_000_000)
-    partition = hand.partition("k7")
-    store, storage_key = hand.stores["n2"], hand.storage_key("k7")
+    manual_ring = filled(exchange_ms=1_000_000)
+    partition = manual_ring.partition("k7")
+    store, storage_key = manual_ring.stores["n2"], manual_ring.storage_key("k7")
     record = store.get(OBJECTS, storage_key)
     # Corrupt the record but keep its checksum, so that the Merkle root does not change.
     store.put(OBJECTS, storage_key, record[:-1] + bytes([record[-1] ^ 1]))
     store.commit()
-    hand.lose = lambda src, dst, message: True
-    keys, _, synced = page(hand, "n2", partition, ms=1)
-    assert keys == [key for key in keys_of(hand, partition) if key != "k7"]
+    manual_ring.lose = lambda src, dst, message: True
+    keys, _, synced = page(manual_ring, "n2", partition, ms=1)
+    assert keys == [key for key in keys_of(manual_ring, partition) if key != "k7"]
     assert synced == 0, "its silence about k7 is no evidence"
     assert store.get(CORRUPT, storage_key) is not None
-    hand.settle()
-    assert page(hand, "n2", partition) == (keys_of(hand, partition), b"", 1)
+    manual_ring.settle()
+    assert page(manual_ring, "n2", partition) == (keys_of(manual_ring, partition), b"", 1)
 
 
 @pytest.mark.parametrize(
@@ -204,47 +218,47 @@ def test_corrupt_record_is_quarantined_and_marks_the_page_unsynced():
     ],
 )
 def test_invalid_page_request_is_rejected_and_the_node_keeps_serving(partition, start, limit, text):
-    hand = filled(4)
-    answer = ask(hand, "n1", partition, start=start, limit=limit)
+    manual_ring = filled(4)
+    answer = ask(manual_ring, "n1", partition, start=start, limit=limit)
     assert answer is not None
-    assert (type(answer), answer.req, answer.code) == (m.Failed, hand._req, m.INVALID)
+    assert (type(answer), answer.req, answer.code) == (m.Failed, manual_ring._req, m.INVALID)
     assert text in answer.text
-    assert hand.read("n1", key="k1") == ["v1"]
+    assert manual_ring.read("n1", key="k1") == ["v1"]
 
 
 def test_unmatched_start_or_prefix_returns_an_empty_page():
-    hand = filled(8)
-    assert page(hand, "n1", 3, start=b"\x00\x03\xff\xff\xff")[0] == []
-    assert page(hand, "n1", 3, match=b"\xff" * 3000)[0] == []
+    manual_ring = filled(8)
+    assert page(manual_ring, "n1", 3, start=b"\x00\x03\xff\xff\xff")[0] == []
+    assert page(manual_ring, "n1", 3, match=b"\xff" * 3000)[0] == []
 
 
 def test_page_is_served_for_any_ownership_version():
-    hand = filled()
-    partition = hand.partition()
+    manual_ring = filled()
+    partition = manual_ring.partition()
     for ver in (0, 1, 99):
-        assert page(hand, "n1", partition, ver=ver)[0] == keys_of(hand, partition)
+        assert page(manual_ring, "n1", partition, ver=ver)[0] == keys_of(manual_ring, partition)
 
 
 def test_page_is_stamped_with_the_ownership_version():
-    hand = filled(nodes=4)
-    a, b, c = hand.owners()
-    (d,) = [name for name in hand.names if name not in (a, b, c)]
-    partition, table = hand.partition(), hand.nodes[b].table
-    assert ask(hand, b, partition).stamp == (1 << 2) << 8 | 3
-    assert ask(hand, d, partition).stamp == 0, "no owner"
+    manual_ring = filled(nodes=4)
+    a, b, c = manual_ring.owners()
+    (d,) = [name for name in manual_ring.names if name not in (a, b, c)]
+    partition, table = manual_ring.partition(), manual_ring.nodes[b].table
+    assert ask(manual_ring, b, partition).stamp == (1 << 2) << 8 | 3
+    assert ask(manual_ring, d, partition).stamp == 0, "no owner"
     moved = ring.proposal(1, ring.DONE, (d, b, c), ())
-    hand.isolate(a, b)
-    hand.nodes[b].cluster.adopt(partition, moved)
-    assert ask(hand, b, partition).stamp == (moved.ver << 2 | ring.DONE) << 8 | 3
+    manual_ring.isolate(a, b)
+    manual_ring.nodes[b].cluster.adopt(partition, moved)
+    assert ask(manual_ring, b, partition).stamp == (moved.ver << 2 | ring.DONE) << 8 | 3
     assert table.owners(partition) == (d, b, c)
-    hand.nodes[a].cluster.adopt(partition, moved)
-    assert ask(hand, a, partition).stamp == 0, "an owner no more"
+    manual_ring.nodes[a].cluster.adopt(partition, moved)
+    assert ask(manual_ring, a, partition).stamp == 0, "an owner no more"
 
 
 def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple[ManualRing, int]:
     """Return one node with an average of `rows` rows in each of two partitions."""
-    hand = ManualRing(nodes=1, partitions=2)
-    store, node = hand.stores["n1"], hand.nodes["n1"]
+    manual_ring = ManualRing(nodes=1, partitions=2)
+    store, node = manual_ring.stores["n1"], manual_ring.nodes["n1"]
     for i in range(2 * rows):
         full = ring.full_key(b"default", b"%0*d" % (key_bytes, i))
         storage_key = ring.storage_key(full, 2)
@@ -253,69 +267,73 @@ def full_partition(rows: int, key_bytes: int = 8, value_bytes: int = 4) -> tuple
         store.put(OBJECTS, storage_key, record)
         node.replica.trees.change(storage_key, tree_hash(record), 1)
     store.commit()
-    return hand, 0
+    return manual_ring, 0
 
 
 def test_page_row_count_is_capped():
-    hand, partition = full_partition(1_200)
-    keys, upto, _ = page(hand, "n1", partition, limit=1 << 60)
+    manual_ring, partition = full_partition(1_200)
+    keys, upto, _ = page(manual_ring, "n1", partition, limit=1 << 60)
     assert len(keys) == ROWS_MAX
-    assert upto == hand.storage_key(keys[-1])
+    assert upto == manual_ring.storage_key(keys[-1])
 
 
 def test_a_page_is_bounded_in_bytes_of_rows_and_of_keys():
-    hand, partition = full_partition(60, value_bytes=100_000)
-    keys, upto, _ = page(hand, "n1", partition, limit=1_000)
+    manual_ring, partition = full_partition(60, value_bytes=100_000)
+    keys, upto, _ = page(manual_ring, "n1", partition, limit=1_000)
     assert 10 <= len(keys) <= 12
     assert upto
-    hand, partition = full_partition(500, key_bytes=1_000)
-    keys, upto, _ = page(hand, "n1", partition, limit=1_000)
+    manual_ring, partition = full_partition(500, key_bytes=1_000)
+    keys, upto, _ = page(manual_ring, "n1", partition, limit=1_000)
     assert sum(map(len, keys)) <= RESPONSE_BYTES + 1_010
     assert upto
 
 
 def test_scans_take_a_bounded_share_of_a_step_and_puts_come_first():
-    hand, partition = full_partition(600)
+    manual_ring, partition = full_partition(600)
     for _ in range(20):
-        hand._req += 1
-        scan = m.Scan(hand._req, 1_000, partition, 1, 0, b"", b"", 200)
-        hand.flying.append(("client", "n1", scan))
-    first = hand._req - 19
-    hand._req += 1
-    hand.flying.append(("client", "n1", m.Get(hand._req, 1_000, hand.full("x"), 1, 0, 0, 0, 0)))
-    hand.run(1)
-    assert hand.answer() is not None, "the get did not wait for the scans"
-    answered = sum(hand.answer(req) is not None for req in range(first, first + 20))
+        manual_ring._req += 1
+        scan = m.Scan(manual_ring._req, 1_000, partition, 1, 0, b"", b"", 200)
+        manual_ring.flying.append(("client", "n1", scan))
+    first = manual_ring._req - 19
+    manual_ring._req += 1
+    manual_ring.flying.append(
+        ("client", "n1", m.Get(manual_ring._req, 1_000, manual_ring.full("x"), 1, 0, 0, 0, 0))
+    )
+    manual_ring.run(1)
+    assert manual_ring.answer() is not None, "the get did not wait for the scans"
+    answered = sum(manual_ring.answer(req) is not None for req in range(first, first + 20))
     assert answered == 2, "256 rows a step, in whole pages"
-    assert hand.nodes["n1"].next_due_ms() <= hand.now
-    hand.run(10)
-    assert all(hand.answer(req) is not None for req in range(first, first + 20))
+    assert manual_ring.nodes["n1"].next_due_ms() <= manual_ring.now
+    manual_ring.run(10)
+    assert all(manual_ring.answer(req) is not None for req in range(first, first + 20))
 
 
 def test_page_requests_beyond_the_queue_limit_are_rejected():
-    hand, partition = full_partition(300)
+    manual_ring, partition = full_partition(300)
     reqs = []
     for _ in range(QUEUE_MAX + 5):
-        hand._req += 1
-        reqs.append(hand._req)
-        scan = m.Scan(hand._req, 10_000, partition, 1, 0, b"", b"", 1_000)
-        hand.flying.append(("client", "n1", scan))
-    hand.run(1)
+        manual_ring._req += 1
+        reqs.append(manual_ring._req)
+        scan = m.Scan(manual_ring._req, 10_000, partition, 1, 0, b"", b"", 1_000)
+        manual_ring.flying.append(("client", "n1", scan))
+    manual_ring.run(1)
     refused = [
-        answer for req in reqs if (answer := hand.answer(req)) and isinstance(answer, m.Failed)
+        answer
+        for req in reqs
+        if (answer := manual_ring.answer(req)) and isinstance(answer, m.Failed)
     ]
     assert [answer.code for answer in refused] == [m.OVERLOADED] * 5
     assert all(answer.retry_after_ms > 0 for answer in refused), "it says when to come again"
 
 
 def test_expired_page_requests_are_dropped():
-    hand, partition = full_partition(1_000)
+    manual_ring, partition = full_partition(1_000)
     for _ in range(10):
-        hand._req += 1
-        scan = m.Scan(hand._req, 3, partition, 1, 0, b"", b"", 1_000)
-        hand.flying.append(("client", "n1", scan))
-    hand.run(20)
-    stats = hand.nodes["n1"].stats
+        manual_ring._req += 1
+        scan = m.Scan(manual_ring._req, 3, partition, 1, 0, b"", b"", 1_000)
+        manual_ring.flying.append(("client", "n1", scan))
+    manual_ring.run(20)
+    stats = manual_ring.nodes["n1"].stats
     assert stats["scan_pages"] + stats["expired"] == 10
     assert stats["expired"] >= 6
 
@@ -328,20 +346,20 @@ class Walker:
 
     def __init__(
         self,
-        hand: ManualRing,
+        manual_ring: ManualRing,
         level: int = 0,
         after=None,
         match: bytes = b"",
         partial=False,
         **options,
     ):
-        self.hand = hand
+        self.manual_ring = manual_ring
         self.asked: list[tuple[str, Op]] = []
         self.walk = ScanWalk(
             match, after, level, Pacing(Options(**options), SystemClock()),
-            until=lambda timeout: hand.now + 1_000,
+            until=lambda timeout: manual_ring.now + 1_000,
             get=lambda full, count: Op(
-                m.Get, full, hand.now + 1_000, GetParams(count or level, 0, m.SLOPPY)
+                m.Get, full, manual_ring.now + 1_000, GetParams(count or level, 0, m.SLOPPY)
             ),
             clock=lambda: 0, partial=partial,
         )  # fmt: skip
@@ -350,21 +368,21 @@ class Walker:
         if op.kind is m.Wait:  # a timer, which expires at once
             op.done = True
             return
-        hand = self.hand
-        hand._req += 1
-        head = (hand._req, 1_000)
-        live = list(hand.nodes)
+        manual_ring = self.manual_ring
+        manual_ring._req += 1
+        head = (manual_ring._req, 1_000)
+        live = list(manual_ring.nodes)
         via = op.pin or next(iter(live), "")
         if op.kind == m.Get:
-            via = next((name for name in hand.owners_of(op.key) if name in live), "")
+            via = next((name for name in manual_ring.owners_of(op.key) if name in live), "")
             head = (*head, op.key, 1, 0)
         self.asked.append((via, op))
         answer = None
         if via in live:
-            hand.flying.append(("client", via, op.kind(*head, *astuple(op.params))))
+            manual_ring.flying.append(("client", via, op.kind(*head, *astuple(op.params))))
             for _ in range(200):
-                hand.run(1)
-                answer = hand.answer()
+                manual_ring.run(1)
+                answer = manual_ring.answer()
                 if answer is not None:
                     break
         op.done = True
@@ -402,7 +420,7 @@ class Walker:
 
 
 @pytest.fixture
-def hand(monkeypatch) -> ManualRing:
+def manual_ring(monkeypatch) -> ManualRing:
     monkeypatch.setattr(
         ManualRing,
         "owners_of",
@@ -418,9 +436,9 @@ def everything(count: int = 40) -> list[str]:
     return sorted(f"k{i}" for i in range(count))
 
 
-def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(hand):
-    scanned = Walker(hand).all()
-    assert scanned == sorted(scanned, key=hand.storage_key)
+def test_a_walk_yields_every_key_once_in_the_order_of_the_ring(manual_ring):
+    scanned = Walker(manual_ring).all()
+    assert scanned == sorted(scanned, key=manual_ring.storage_key)
     assert sorted(scanned) == everything()
 
 
@@ -431,39 +449,39 @@ def test_walk_of_an_empty_ring_completes():
     assert walker.walk.share == 1.0
 
 
-def test_deleted_keys_are_not_yielded(hand):
-    hand.delete("n1", "gone", key="k3")
-    assert sorted(Walker(hand).all()) == sorted({*everything()} - {"k3"})
+def test_deleted_keys_are_not_yielded(manual_ring):
+    manual_ring.delete("n1", "gone", key="k3")
+    assert sorted(Walker(manual_ring).all()) == sorted({*everything()} - {"k3"})
 
 
 @pytest.mark.parametrize("behind", ["n1", "n2", "n3"])
-def test_key_missing_from_one_replica_is_yielded(hand, behind):
+def test_key_missing_from_one_replica_is_yielded(manual_ring, behind):
     for key in everything():
-        hand.forget_row(behind, key)
-    assert sorted(Walker(hand).all()) == everything()
+        manual_ring.forget_row(behind, key)
+    assert sorted(Walker(manual_ring).all()) == everything()
 
 
-def test_deleted_key_on_a_stale_replica_is_not_yielded(hand):
-    hand.isolate("n3")
-    hand.delete("n1", "gone", key="k5")
-    assert "k5" in page(hand, "n3", hand.partition("k5"))[0]
-    hand.heal()
-    assert "k5" not in Walker(hand).all()
+def test_deleted_key_on_a_stale_replica_is_not_yielded(manual_ring):
+    manual_ring.isolate("n3")
+    manual_ring.delete("n1", "gone", key="k5")
+    assert "k5" in page(manual_ring, "n3", manual_ring.partition("k5"))[0]
+    manual_ring.heal()
+    assert "k5" not in Walker(manual_ring).all()
 
 
-def test_scan_tolerates_one_of_three_replicas_down(hand):
-    hand.kill("n2")
-    walker = Walker(hand)
+def test_scan_tolerates_one_of_three_replicas_down(manual_ring):
+    manual_ring.kill("n2")
+    walker = Walker(manual_ring)
     assert sorted(walker.all()) == everything()
     to_the_dead = sum(via == "n2" for via, _ in walker.asked)
     assert to_the_dead < 8, "an owner that is silent is not waited for at every arc"
 
 
-def test_scan_fails_with_two_of_three_replicas_down(hand):
-    hand.kill("n2")
-    hand.kill("n3")
+def test_scan_fails_with_two_of_three_replicas_down(manual_ring):
+    manual_ring.kill("n2")
+    manual_ring.kill("n3")
     with pytest.raises(ScanUnavailable, match=r"2 replicas .* 1 did \(.*n2 no response") as info:
-        Walker(hand).all()
+        Walker(manual_ring).all()
     error = info.value
     assert (error.required, error.received, error.asked) == (2, 1, 3)
     assert error.arc == 0
@@ -471,13 +489,13 @@ def test_scan_fails_with_two_of_three_replicas_down(hand):
     assert not error.maybe_applied
 
 
-def test_partial_scan_reads_from_the_last_replica(hand):
-    hand.isolate("n1")
-    hand.put("n1", "alone", key="only n1")
-    hand.heal()
-    hand.kill("n1")
-    hand.kill("n3")
-    walker = Walker(hand, 1, partial=True)
+def test_partial_scan_reads_from_the_last_replica(manual_ring):
+    manual_ring.isolate("n1")
+    manual_ring.put("n1", "alone", key="only n1")
+    manual_ring.heal()
+    manual_ring.kill("n1")
+    manual_ring.kill("n3")
+    walker = Walker(manual_ring, 1, partial=True)
     assert sorted(walker.all()) == everything()
     assert walker.walk.missing == {"n1", "n3"}
     assert walker.walk.lost == 0
@@ -485,45 +503,45 @@ def test_partial_scan_reads_from_the_last_replica(hand):
     assert len(pages) < 20, "who is away is not waited for at every arc"
 
 
-def test_partial_scan_misses_nothing_when_a_quorum_is_up(hand):
+def test_partial_scan_misses_nothing_when_a_quorum_is_up(manual_ring):
     for key in everything():
-        hand.forget_row("n1", key)
-    hand.kill("n3")
-    walker = Walker(hand, 1, partial=True)
+        manual_ring.forget_row("n1", key)
+    manual_ring.kill("n3")
+    walker = Walker(manual_ring, 1, partial=True)
     assert sorted(walker.all()) == everything()
     assert walker.walk.missing == set()
     assert {op.params.r for _, op in walker.asked if op.kind == m.Get} == {2}
 
 
 def test_partial_scan_counts_partitions_with_no_live_replica(monkeypatch):
-    hand = filled(nodes=5, exchange_ms=1_000_000, suspicion_ms=200)
-    table = hand.nodes["n1"].table
+    manual_ring = filled(nodes=5, exchange_ms=1_000_000, suspicion_ms=200)
+    table = manual_ring.nodes["n1"].table
     gone = table.owners(0)
-    left = [name for name in hand.names if name not in gone]
+    left = [name for name in manual_ring.names if name not in gone]
     monkeypatch.setattr(ManualRing, "owners_of", lambda self, full: left, raising=False)
     held = [
         partition for partition in range(table.partitions) if {*table.owners(partition)} - {*gone}
     ]
     for name in gone:
-        hand.kill(name)
-    walker = Walker(hand, 1, partial=True)
+        manual_ring.kill(name)
+    walker = Walker(manual_ring, 1, partial=True)
     scanned = walker.all()
-    assert sorted(scanned) == [key for key in everything() if hand.partition(key) in held]
+    assert sorted(scanned) == [key for key in everything() if manual_ring.partition(key) in held]
     assert 0 < walker.walk.lost == table.partitions - len(held)
 
 
-def test_partial_scan_fails_when_all_nodes_are_down(hand):
+def test_partial_scan_fails_when_all_nodes_are_down(manual_ring):
     for name in ("n1", "n2", "n3"):
-        hand.kill(name)
+        manual_ring.kill(name)
     with pytest.raises(QuorumTimeout):
-        Walker(hand, 1, partial=True).all()
+        Walker(manual_ring, 1, partial=True).all()
 
 
-def test_failed_walk_resumes_from_its_cursor(hand):
-    walker = Walker(hand)
+def test_failed_walk_resumes_from_its_cursor(manual_ring):
+    walker = Walker(manual_ring)
     scanned = walker.fetch()
-    hand.kill("n2")
-    hand.kill("n3")
+    manual_ring.kill("n2")
+    manual_ring.kill("n3")
     with pytest.raises(ScanUnavailable) as info:
         walker.collect(scanned)
     error = info.value
@@ -531,32 +549,32 @@ def test_failed_walk_resumes_from_its_cursor(hand):
     assert error.cursor == walker.walk.cursor
     assert not walker.walk.complete
     for name in ("n2", "n3"):
-        hand.start(name)
-    hand.settle()
-    again = Walker(hand, after=error.cursor).all()
+        manual_ring.start(name)
+    manual_ring.settle()
+    again = Walker(manual_ring, after=error.cursor).all()
     assert sorted(scanned + again) == everything(), "and nothing twice"
     scanned += walker.all()
     assert sorted(scanned) == everything(), "the walk itself goes on, too"
 
 
-def test_wiped_replica_does_not_count_until_it_has_synced(hand):
-    hand.kill("n3")
-    hand.kill("n2")
-    hand.wipe("n2")
-    hand.start("n2")
-    hand.run(20)
+def test_wiped_replica_does_not_count_until_it_has_synced(manual_ring):
+    manual_ring.kill("n3")
+    manual_ring.kill("n2")
+    manual_ring.wipe("n2")
+    manual_ring.start("n2")
+    manual_ring.run(20)
     with pytest.raises(ScanUnavailable, match="n2 not synced"):
-        Walker(hand).all()
-    hand.start("n3")
-    hand.settle()
-    assert sorted(Walker(hand).all()) == everything()
+        Walker(manual_ring).all()
+    manual_ring.start("n3")
+    manual_ring.settle()
+    assert sorted(Walker(manual_ring).all()) == everything()
 
 
-def test_pages_form_a_quorum_only_with_the_same_ownership_version(hand):
+def test_pages_form_a_quorum_only_with_the_same_ownership_version(manual_ring):
     """X2. Otherwise, replicas from before and after a move could form a quorum that misses writes
     acknowledged by the other replicas.
     """
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     walker.fetch()
     old, new, few = lists(4, 3), lists(9, 3), lists(4, 1)
     enough = walker.walk._enough
@@ -575,20 +593,20 @@ def gets_of(walker: Walker) -> list[str]:
     return [ring.split_key(op.key)[1].decode() for _, op in walker.asked if op.kind is m.Get]
 
 
-def test_only_large_or_differing_values_need_a_get(hand):
-    hand.put("n1", "x" * (VALUE_BYTES + 1), key="large", put_id="large")
-    hand.delete("n1", "deleted", key="k2")
-    hand.lose = lambda src, dst, message: dst == "n3"
-    hand.put("n1", "newer", key="k1")
-    hand.heal()
-    walker = Walker(hand)
+def test_only_large_or_differing_values_need_a_get(manual_ring):
+    manual_ring.put("n1", "x" * (VALUE_BYTES + 1), key="large", put_id="large")
+    manual_ring.delete("n1", "deleted", key="k2")
+    manual_ring.lose = lambda src, dst, message: dst == "n3"
+    manual_ring.put("n1", "newer", key="k1")
+    manual_ring.heal()
+    walker = Walker(manual_ring)
     assert sorted(walker.all()) == sorted({*everything(), "large"} - {"k2"})
     assert sorted(gets_of(walker)) == ["k1", "large"]
 
 
-def test_scan_needs_no_get_while_a_replica_stays_down(hand):
-    hand.kill("n2")
-    walker = Walker(hand)
+def test_scan_needs_no_get_while_a_replica_stays_down(manual_ring):
+    manual_ring.kill("n2")
+    walker = Walker(manual_ring)
     assert sorted(walker.all()) == everything()
     assert len(gets_of(walker)) < len(everything()) / 2
 
@@ -612,12 +630,14 @@ def test_scan_returns_the_same_entries_as_reads():
 
 @pytest.mark.parametrize("match", [b"\x07default000012", b"\x07default0000", b"\x05other"])
 def test_search_by_key_finds_the_same_keys_in_fewer_pages(match):
-    hand, partition = full_partition(5_000)
-    hand.nodes["n1"].replica.trees.tree(partition).buckets = None
-    stored = [key[4:] for key, _ in hand.stores["n1"].scan(OBJECTS, *ring.partition_range(0))]
+    manual_ring, partition = full_partition(5_000)
+    manual_ring.nodes["n1"].replica.trees.tree(partition).buckets = None
+    stored = [
+        key[4:] for key, _ in manual_ring.stores["n1"].scan(OBJECTS, *ring.partition_range(0))
+    ]
     listed, start, pages = [], b"", 0
     while start or not pages:
-        response = ask(hand, "n1", partition, match=match, start=start, limit=256)
+        response = ask(manual_ring, "n1", partition, match=match, start=start, limit=256)
         assert len(response.keys) <= 256
         listed, start, pages = listed + response.keys, response.upto, pages + 1
     assert listed == [key for key in stored if key.startswith(match)]
@@ -626,40 +646,40 @@ def test_search_by_key_finds_the_same_keys_in_fewer_pages(match):
 
 def test_large_rows_are_not_skipped_by_key():
     """RocksDB reads the values of the keys that it skips."""
-    hand, partition = full_partition(200, value_bytes=20_000)
-    hand.nodes["n1"].replica.trees.tree(partition).buckets = None
-    assert page(hand, "n1", partition, match=b"\x05other", limit=256)[1]
+    manual_ring, partition = full_partition(200, value_bytes=20_000)
+    manual_ring.nodes["n1"].replica.trees.tree(partition).buckets = None
+    assert page(manual_ring, "n1", partition, match=b"\x05other", limit=256)[1]
 
 
-def test_r_all_requires_every_replica(hand):
-    assert sorted(Walker(hand, m.ALL).all()) == everything()
-    hand.kill("n2")
+def test_r_all_requires_every_replica(manual_ring):
+    assert sorted(Walker(manual_ring, m.ALL).all()) == everything()
+    manual_ring.kill("n2")
     with pytest.raises(ScanUnavailable, match="3 replicas"):
-        Walker(hand, m.ALL).all()
+        Walker(manual_ring, m.ALL).all()
 
 
-def test_r_above_the_replication_factor_is_rejected(hand):
+def test_r_above_the_replication_factor_is_rejected(manual_ring):
     with pytest.raises(ConfigurationError, match="r=4, but the ring keeps 3"):
-        Walker(hand, 4).fetch()
+        Walker(manual_ring, 4).fetch()
 
 
-def test_a_scan_through_one_node_lists_the_keys_of_all_replicas(hand):
+def test_a_scan_through_one_node_lists_the_keys_of_all_replicas(manual_ring):
     for key in everything():
-        hand.forget_row("n1", key)
-    walker = Walker(hand, via="n1")
+        manual_ring.forget_row("n1", key)
+    walker = Walker(manual_ring, via="n1")
     assert sorted(walker.all()) == everything()
     assert {via for via, op in walker.asked if op.kind is m.Scan} == {"n1"}
 
 
-def test_a_scan_through_one_node_needs_a_quorum(hand):
-    hand.kill("n2")
-    assert sorted(Walker(hand, via="n1").all()) == everything()
-    hand.kill("n3")
+def test_a_scan_through_one_node_needs_a_quorum(manual_ring):
+    manual_ring.kill("n2")
+    assert sorted(Walker(manual_ring, via="n1").all()) == everything()
+    manual_ring.kill("n3")
     with pytest.raises(ScanUnavailable):
-        Walker(hand, via="n1").all()
+        Walker(manual_ring, via="n1").all()
 
 
-def test_a_scan_through_a_node_that_cannot_relay_is_refused(hand):
+def test_a_scan_through_a_node_that_cannot_relay_is_refused(manual_ring):
     class Old(Walker):
         def run(self, op):
             if op.kind is m.Scan:  # older releases ignore the replica's name
@@ -667,7 +687,7 @@ def test_a_scan_through_a_node_that_cannot_relay_is_refused(hand):
             super().run(op)
 
     with pytest.raises(ConfigurationError, match="via="):
-        Old(hand, via="n1").all()
+        Old(manual_ring, via="n1").all()
 
 
 def test_a_scan_through_one_node_of_a_simulated_ring_survives_a_crash():
@@ -678,23 +698,23 @@ def test_a_scan_through_one_node_of_a_simulated_ring_survives_a_crash():
         assert sorted(entry.key for entry in kv.scan()) == everything()
 
 
-def test_the_cursor_after_any_key_yields_exactly_the_rest(hand):
-    order = Walker(hand).all()
-    walker = Walker(hand)
+def test_the_cursor_after_any_key_yields_exactly_the_rest(manual_ring):
+    order = Walker(manual_ring).all()
+    walker = Walker(manual_ring)
     for taken in range(len(order)):
         while (scanned := walker.walk.take()) is None:
             walker.bring_in()
         assert ring.split_key(scanned.full)[1].decode() == order[taken]
         if taken % 7 == 0:
-            assert Walker(hand, after=walker.walk.cursor).all() == order[taken + 1 :]
-    assert Walker(hand, after=walker.walk.cursor).all() == []
+            assert Walker(manual_ring, after=walker.walk.cursor).all() == order[taken + 1 :]
+    assert Walker(manual_ring, after=walker.walk.cursor).all() == []
 
 
-def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
+def test_walk_interrupted_during_a_fetch_loses_nothing(manual_ring):
     """After Ctrl-C or cancellation, keys that were listed but not yet read must be
     yielded later.
     """
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     scanned: list[str] = []
     for stop_after in range(60):
         flow = walker.walk.fetch()
@@ -713,7 +733,7 @@ def test_walk_interrupted_during_a_fetch_loses_nothing(hand):
     assert sorted(scanned) == everything()
 
 
-def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
+def test_pages_of_different_length_are_merged_up_to_the_shortest(manual_ring):
     """One replica returns short pages. The keys beyond them are listed again, but yielded once."""
     real = Walker.run
 
@@ -722,13 +742,13 @@ def test_pages_of_different_length_are_merged_up_to_the_shortest(hand):
             op.params = replace(op.params, limit=1, node="", groups=0)
         real(self, op)
 
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     walker.run = short.__get__(walker)
     assert sorted(walker.all()) == everything()
 
 
 @pytest.mark.parametrize("bad", [[b""], [5], [b"\x07default"], ["text"], [b"\x07defaultzzz"]])
-def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
+def test_replica_that_returns_malformed_keys_is_ignored(manual_ring, bad):
     real = Walker.run
 
     def lying(self, op: Op) -> None:
@@ -737,19 +757,19 @@ def test_replica_that_returns_malformed_keys_is_ignored(hand, bad):
             keys = [
                 key
                 for key in bad
-                if type(key) is not bytes or hand_partition(key) != op.params.partition
+                if type(key) is not bytes or partition_of_key(key) != op.params.partition
             ]
             op.response = replace(op.response, keys=keys or [b""])
 
-    def hand_partition(key: bytes) -> int:
+    def partition_of_key(key: bytes) -> int:
         return ring.partition_of(key, 8) if key else -1
 
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     walker.run = lying.__get__(walker)
     assert sorted(walker.all()) == everything()
 
 
-def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(hand):
+def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(manual_ring):
     real = Walker.run
 
     def turning(self, op: Op) -> None:
@@ -757,24 +777,24 @@ def test_replica_whose_cursor_does_not_advance_does_not_stall_the_walk(hand):
         if op.kind == m.Scan and op.pin == "n3" and op.response is not None and op.params.start:
             op.response = replace(op.response, upto=op.params.start, stamp=1)
 
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     walker.run = turning.__get__(walker)
     assert sorted(walker.all()) == everything()
 
 
-def test_a_read_that_fails_stops_the_walk_before_its_key(hand):
-    order = Walker(hand).all()
+def test_a_read_that_fails_stops_the_walk_before_its_key(manual_ring):
+    order = Walker(manual_ring).all()
     real = Walker.run
     bad = order[10]
-    hand.forget_row("n1", bad)  # the replicas must differ for a get to be sent
+    manual_ring.forget_row("n1", bad)  # the replicas must differ for a get to be sent
 
     def failing(self, op: Op) -> None:
-        if op.kind == m.Get and op.key == hand.full(bad):
+        if op.kind == m.Get and op.key == manual_ring.full(bad):
             op.done, op.error = True, QuorumTimeout("too few answers", required=2, received=1)
         else:
             real(self, op)
 
-    walker = Walker(hand)
+    walker = Walker(manual_ring)
     walker.run = failing.__get__(walker)
     scanned: list[str] = []
     with pytest.raises(ScanUnavailable, match="too few answers") as info:
@@ -782,7 +802,7 @@ def test_a_read_that_fails_stops_the_walk_before_its_key(hand):
     assert scanned == order[:10]
     assert info.value.key == bad
     assert isinstance(info.value.__cause__, QuorumTimeout)
-    assert Walker(hand, after=info.value.cursor).all() == order[10:]
+    assert Walker(manual_ring, after=info.value.cursor).all() == order[10:]
 
 
 def test_cursors_are_checked():
@@ -795,19 +815,19 @@ def test_cursors_are_checked():
         from_cursor(cursor, b"\x01b")
 
 
-def test_cursor_for_a_different_partition_count_is_rejected(hand):
+def test_cursor_for_a_different_partition_count_is_rejected(manual_ring):
     with pytest.raises(ConfigurationError, match=r"64 partitions, but .* has 8"):
-        Walker(hand, after=to_cursor(64, (3, b""), b"")).fetch()
+        Walker(manual_ring, after=to_cursor(64, (3, b""), b"")).fetch()
 
 
 def test_read_ahead_is_bounded_by_bytes():
-    hand = ManualRing()
+    manual_ring = ManualRing()
     ManualRing.owners_of = lambda self, full: self.names  # type: ignore[attr-defined]
     try:
         for i in range(60):
-            hand.put("n1", "x" * 1_000_000, key=f"k{i}", put_id=f"p{i}", ms=3)
-        hand.run(50)
-        walker = Walker(hand)
+            manual_ring.put("n1", "x" * 1_000_000, key=f"k{i}", put_id=f"p{i}", ms=3)
+        manual_ring.run(50)
+        walker = Walker(manual_ring)
         sizes = []
         while not walker.walk.complete:
             sizes.append(len(walker.fetch()))

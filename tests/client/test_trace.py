@@ -72,19 +72,19 @@ def test_auto_put_over_unread_values_takes_two_round_trips() -> None:
 def test_trace_names_stale_replicas_and_shows_synchronous_read_repair(
     first: bool,
 ) -> None:
-    hand = ManualRing(exchange_ms=1_000_000)
-    a, b, c = hand.owners()
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
-    hand.put(a, "v1")
-    hand.heal()
-    assert hand.get(a, r=1).acked == [a], "nobody asked for an account"
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    a, b, c = manual_ring.owners()
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == b
+    manual_ring.put(a, "v1")
+    manual_ring.heal()
+    assert manual_ring.get(a, r=1).acked == [a], "nobody asked for an account"
     flags = m.SLOPPY | m.EXPLAIN | (m.REPAIR_FIRST if first else 0)
-    *answered, (me, owners, behind, events) = hand.get(a, r=3, flags=flags).acked
+    *answered, (me, owners, behind, events) = manual_ring.get(a, r=3, flags=flags).acked
     assert (me, {*answered}, owners, behind) == (a, {a, b, c}, [a, b, c], [b])
     turns = [event[1:] for event in events]
     assert sorted(turns[:4]) == sorted([[b, ""], [b], [c, ""], [c]])
     assert turns[4:] == ([[b, ""], [b]] if first else [])
-    assert hand.values(b) == ["v1"]
+    assert manual_ring.values(b) == ["v1"]
 
 
 def test_trace_shows_forwarding_by_a_non_replica() -> None:

@@ -311,32 +311,32 @@ def test_concurrent_modify_calls_all_apply(simulated: Any, conflicts: str) -> No
 # --- delayed frames -------------------------------------------------------------------------------
 
 
-def values(hand: ManualRing, node: str) -> list[bytes]:
-    return [value[1] for value in hand.get(node).values]
+def values(manual_ring: ManualRing, node: str) -> list[bytes]:
+    return [value[1] for value in manual_ring.get(node).values]
 
 
 def test_delayed_put_round_does_not_overwrite_later_writes() -> None:
     """One node rejects a put because x exists, and a slow node stores it. A client reads both
     values and writes w. Then the put's next round arrives, with the context of x.
     """
-    hand = ManualRing()
-    slow, quick, _ = hand.owners()
-    hand.put(quick, "x")
-    refused = hand.put(quick, "v", again=False)
+    manual_ring = ManualRing()
+    slow, quick, _ = manual_ring.owners()
+    manual_ring.put(quick, "x")
+    refused = manual_ring.put(quick, "v", again=False)
     assert isinstance(refused, m.Conflict)
-    hand.put(slow, "v", mode=m.BLIND)
-    hand.put(quick, "w", mode=m.CAUSAL, context=hand.get(quick).context)
-    late = hand.put(quick, "v", context=refused.context, attempt=1, again=False)
+    manual_ring.put(slow, "v", mode=m.BLIND)
+    manual_ring.put(quick, "w", mode=m.CAUSAL, context=manual_ring.get(quick).context)
+    late = manual_ring.put(quick, "v", context=refused.context, attempt=1, again=False)
     assert isinstance(late, m.PutOk)
-    assert values(hand, quick) == [b"w"]
+    assert values(manual_ring, quick) == [b"w"]
 
 
 def test_delayed_first_put_frame_stores_nothing() -> None:
-    hand = ManualRing()
-    a, b, _ = hand.owners()
-    hand.put(a, "1")
+    manual_ring = ManualRing()
+    a, b, _ = manual_ring.owners()
+    manual_ring.put(a, "1")
     for value in ("2", "3"):
-        hand.put(a, value)
+        manual_ring.put(a, value)
     for node in (a, b):
-        hand.put(node, "1", again=False)
-        assert values(hand, node) == [b"3"]
+        manual_ring.put(node, "1", again=False)
+        assert values(manual_ring, node) == [b"3"]

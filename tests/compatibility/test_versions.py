@@ -107,7 +107,7 @@ def test_frame_encoding_is_unchanged():
 
 def test_frames_of_the_first_release_decode_without_loss():
     """The defaults of fields added since then preserve the meaning of these frames."""
-    hand, kinds = ManualRing(4), frozenset(m.KINDS.values())
+    manual_ring, kinds = ManualRing(4), frozenset(m.KINDS.values())
     recorded = {name: bytes.fromhex(text) for name, text in json.loads(FRAMES.read_text()).items()}
     assert len(recorded) > 35
     for name, frame in recorded.items():
@@ -118,21 +118,23 @@ def test_frames_of_the_first_release_decode_without_loss():
         assert now == [*then, *ADDED.get(name, ())]
         assert frames.encode_frame(b"cluster1", sender, boot, sent_ms, [then]) == frame
         if type(message) in m.FROM_PEER:
-            hand.nodes["n1"].step(hand.now, [(sender, message, hand.now)], hand.now)
-    assert hand.nodes["n1"].stats["malformed"] == 0
+            manual_ring.nodes["n1"].step(
+                manual_ring.now, [(sender, message, manual_ring.now)], manual_ring.now
+            )
+    assert manual_ring.nodes["n1"].stats["malformed"] == 0
 
 
 def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
-    hand = ManualRing(4)
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(4)
+    cluster = manual_ring.nodes["n1"].cluster
     record = cluster.records["n4"]._replace(incarnation=7, host="elsewhere")
     assert cluster.merge_all([("n/n4", (*record, "more")), ("z/n4", (1, "new"))]) == (1, 1)
     assert cluster.records["n4"] == record
     assert not cluster.merge("n/n4", (*record, "more")), "told again, it is no news"
-    hand.run(100)
-    assert {node.cluster.records["n4"].host for node in hand.nodes.values()} == {"127.0.0.1"}, (
-        "n4 has refuted it: everybody understands everybody"
-    )
+    manual_ring.run(100)
+    assert {node.cluster.records["n4"].host for node in manual_ring.nodes.values()} == {
+        "127.0.0.1"
+    }, "n4 has refuted it: everybody understands everybody"
 
 
 # --- on disk --------------------------------------------------------------------------------------
@@ -140,20 +142,20 @@ def test_unknown_gossip_fields_are_dropped_and_unknown_items_ignored():
 
 def first_stores() -> dict[str, MemoryStore]:
     """Return stores with siblings, counters, sets, expiring values, tombstones and hints."""
-    hand = ManualRing(4)
-    a, b, hint_target = hand.owners()
+    manual_ring = ManualRing(4)
+    a, b, hint_target = manual_ring.owners()
     for key in ("k", "plain", "ends", "gone"):
-        hand.put(a, f"first of {key}", key=key, ttl_ms=10_000_000 if key == "ends" else 0)
-    hand.delete(a, "delete", key="gone")
-    hand.update(a, COUNTER, [[], INCREMENT, 41], put_id="p1", key="hits")
-    hand.update(b, SET, [[], ADD, b"tea"], put_id="p2", key="tags")
-    hand.kill(hint_target)
-    hand.run(400)
-    hand.put(a, "one", mode=m.BLIND)
-    hand.put(b, "two", mode=m.BLIND)
-    hand.update(b, COUNTER, [[], INCREMENT, 1], put_id="p3", key="hits")
-    assert sum(hand.hints(name) for name in hand.nodes) > 0
-    return hand.stores
+        manual_ring.put(a, f"first of {key}", key=key, ttl_ms=10_000_000 if key == "ends" else 0)
+    manual_ring.delete(a, "delete", key="gone")
+    manual_ring.update(a, COUNTER, [[], INCREMENT, 41], put_id="p1", key="hits")
+    manual_ring.update(b, SET, [[], ADD, b"tea"], put_id="p2", key="tags")
+    manual_ring.kill(hint_target)
+    manual_ring.run(400)
+    manual_ring.put(a, "one", mode=m.BLIND)
+    manual_ring.put(b, "two", mode=m.BLIND)
+    manual_ring.update(b, COUNTER, [[], INCREMENT, 1], put_id="p3", key="hits")
+    assert sum(manual_ring.hints(name) for name in manual_ring.nodes) > 0
+    return manual_ring.stores
 
 
 def packed(store: MemoryStore) -> dict[str, dict[str, str]]:
@@ -173,21 +175,26 @@ def unpacked(rows: dict[str, dict[str, str]]) -> MemoryStore:
 
 
 def test_stores_of_version_1_are_readable_and_their_hints_delivered():
-    hand = ManualRing(4)
+    manual_ring = ManualRing(4)
     rows = json.loads(STORES.read_text())
-    for name in hand.names:
-        hand.kill(name)
-        hand.stores[name] = unpacked(rows[name])
-    for name in hand.names:
-        hand.start(name)
-    hand.settle(3_000)
-    for via in hand.names:
-        assert hand.read(via) == ["first of k", "one", "two"]
-        assert hand.read(via, key="plain") == ["first of plain"]
-        assert hand.read(via, key="ends") == ["first of ends"]
-        assert hand.read(via, key="gone") == []
-        assert (hand.merged(via, key="hits"), hand.merged(via, key="tags")) == (42, {"tea"})
-    assert [hand.hints(name) for name in hand.names] == [0, 0, 0, 0], "they were delivered"
+    for name in manual_ring.names:
+        manual_ring.kill(name)
+        manual_ring.stores[name] = unpacked(rows[name])
+    for name in manual_ring.names:
+        manual_ring.start(name)
+    manual_ring.settle(3_000)
+    for via in manual_ring.names:
+        assert manual_ring.read(via) == ["first of k", "one", "two"]
+        assert manual_ring.read(via, key="plain") == ["first of plain"]
+        assert manual_ring.read(via, key="ends") == ["first of ends"]
+        assert manual_ring.read(via, key="gone") == []
+        assert (manual_ring.merged(via, key="hits"), manual_ring.merged(via, key="tags")) == (
+            42,
+            {"tea"},
+        )
+    assert [manual_ring.hints(name) for name in manual_ring.names] == [0, 0, 0, 0], (
+        "they were delivered"
+    )
 
 
 if __name__ == "__main__":

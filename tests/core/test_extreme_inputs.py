@@ -15,26 +15,26 @@ from tests.support.rings.manual.base import ManualRing
 
 
 def test_huge_ttl_does_not_crash_a_node():
-    hand = ManualRing()
-    a, *_ = hand.owners()
+    manual_ring = ManualRing()
+    a, *_ = manual_ring.owners()
     for ttl_ms in (1 << 62, 1 << 63, (1 << 64) - 1):
-        answer = hand.put(a, "v", key=str(ttl_ms), ttl_ms=ttl_ms)
+        answer = manual_ring.put(a, "v", key=str(ttl_ms), ttl_ms=ttl_ms)
         assert answer is not None
         assert isinstance(answer, (m.PutOk, m.Failed))
-    hand.run(100)
+    manual_ring.run(100)
 
 
 def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
-    hand = ManualRing()
-    a, *_ = hand.owners()
+    manual_ring = ManualRing()
+    a, *_ = manual_ring.owners()
     state = crdt.CrdtState(crdt.REGISTER)
     state = crdt.apply(state, [[[], crdt.WRITE, b"x"]], b"A" * 12, 1, (1 << 64) - 1, {})
     payload = crdt.encode(state)
-    hand._req += 1
+    manual_ring._req += 1
     message = m.Put(
-        hand._req,
+        manual_ring._req,
         1000,
-        hand.full(),
+        manual_ring.full(),
         1,
         0,
         m.BLIND,
@@ -47,8 +47,8 @@ def test_register_with_the_maximum_timestamp_does_not_crash_a_node():
         0,
         payload,
     )
-    hand._ask(a, message, 12)
-    answer = hand.update(a, crdt.REGISTER, [[], crdt.WRITE, b"y"], put_id="u")
+    manual_ring._ask(a, message, 12)
+    answer = manual_ring.update(a, crdt.REGISTER, [[], crdt.WRITE, b"y"], put_id="u")
     assert answer is not None
     assert isinstance(answer, (m.PutOk, m.Failed))
 
@@ -61,19 +61,19 @@ def deep(levels: int) -> list:
 
 
 def test_deeply_nested_operation_does_not_crash_a_node():
-    hand = ManualRing()
-    a, *_ = hand.owners()
+    manual_ring = ManualRing()
+    a, *_ = manual_ring.owners()
     for levels in (*range(5, 1_200, 60), *range(900, 1_010)):
-        hand._req += 1
+        manual_ring._req += 1
         payload = (
             msgspec.msgpack.encode([1, [[[], deep(levels)]]])
             if levels < 900
             else (b"\x92\x01\x91\x92\x90" + b"\x91" * levels + b"\x90")
         )
         put = m.Put(
-            hand._req,
+            manual_ring._req,
             1000,
-            hand.full(),
+            manual_ring.full(),
             1,
             0,
             m.CAUSAL,
@@ -86,15 +86,15 @@ def test_deeply_nested_operation_does_not_crash_a_node():
             0,
             payload,
         )
-        hand._ask(a, put, 2)
-    assert isinstance(hand.put(a, "v"), m.PutOk)
+        manual_ring._ask(a, put, 2)
+    assert isinstance(manual_ring.put(a, "v"), m.PutOk)
 
 
 def test_huge_attempt_number_is_rejected_before_forwarding():
-    hand = ManualRing(nodes=4)
-    other = next(name for name in hand.names if name not in hand.owners())
-    hand.lose = lambda src, dst, message: isinstance(message, m.Forward)
-    answer = hand.put(other, "v", attempt=(1 << 64) - 1, ms=600)
+    manual_ring = ManualRing(nodes=4)
+    other = next(name for name in manual_ring.names if name not in manual_ring.owners())
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Forward)
+    answer = manual_ring.put(other, "v", attempt=(1 << 64) - 1, ms=600)
     assert answer is not None
     assert answer.code == m.INVALID
 
@@ -102,8 +102,8 @@ def test_huge_attempt_number_is_rejected_before_forwarding():
 def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
     monkeypatch.setattr("dynamo.core.cluster.access.NODES_MAX", 2)
     monkeypatch.setattr("dynamo.core.cluster.cluster_state.NODES_MAX", 2)
-    hand = ManualRing()
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing()
+    cluster = manual_ring.nodes["n1"].cluster
     for name in ("one", "two"):
         cluster.merge(f"k/{name}", AccessKeyRecord(1, (name.ljust(40, "x"),), (("admin", "", ""),)))
     body = {"name": "three", "do": "new", "public": "3" * 40, "allow": [["read", "", ""]]}
@@ -112,8 +112,8 @@ def test_access_key_beyond_the_limit_is_rejected(monkeypatch):
 
 
 def test_a_node_keeps_only_its_latest_events():
-    hand = ManualRing()
-    events = hand.nodes["n1"].events
+    manual_ring = ManualRing()
+    events = manual_ring.nodes["n1"].events
     events += [("event", number) for number in range(EVENTS_MAX + 1)]
-    hand.run(1)
+    manual_ring.run(1)
     assert (len(events), events[-1]) == (EVENTS_MAX, ("event", EVENTS_MAX))

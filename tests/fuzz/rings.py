@@ -79,8 +79,8 @@ def take_item(entry: Any) -> bool:
 def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
     """Send sequences of valid, mutated and out-of-order messages to the nodes of one ring."""
     rng = random.Random(seed)
-    hand = traffic.busy_ring()
-    assert isinstance(hand.put(hand.names[0], "stays", key=HONEST), m.PutOk)
+    manual_ring = traffic.busy_ring()
+    assert isinstance(manual_ring.put(manual_ring.names[0], "stays", key=HONEST), m.PutOk)
     sent = [each for each in traffic.recorded() if (each[0] == "client") != hostile_peers]
     allowed = m.FROM_PEER if hostile_peers else m.FROM_CLIENT
     for _ in range(sequences):
@@ -88,24 +88,24 @@ def play(seed: bytes, sequences: int, hostile_peers: bool) -> bool:
             src, dst, message = rng.choice(sent)
             delivered = message if rng.random() < ALIKE else altered(rng, message, allowed)
             if delivered is not None:
-                hand.flying.append(
-                    (src, rng.choice(hand.names) if src == "client" else dst, delivered)
+                manual_ring.flying.append(
+                    (src, rng.choice(manual_ring.names) if src == "client" else dst, delivered)
                 )
             if rng.random() < 0.5:
-                hand.run(1)
+                manual_ring.run(1)
             if hostile_peers:
-                hand.flying = [_in_flight(rng, *each) for each in hand.flying]
-        hand.run(2)
-        hand.sent.clear()
-        hand.replies.clear()
-    for node in hand.nodes.values():
+                manual_ring.flying = [_in_flight(rng, *each) for each in manual_ring.flying]
+        manual_ring.run(2)
+        manual_ring.sent.clear()
+        manual_ring.replies.clear()
+    for node in manual_ring.nodes.values():
         assert len(node.events) <= EVENTS_MAX
-    hand.run(1_200)  # past every deadline
-    for node in hand.nodes.values():
+    manual_ring.run(1_200)  # past every deadline
+    for node in manual_ring.nodes.values():
         assert len(node.operations.pending) <= PENDING_MAX, "expired requests are still pending"
     if not hostile_peers:
-        hand.settle()
-        assert hand.read(hand.names[1], key=HONEST) == ["stays"]
+        manual_ring.settle()
+        assert manual_ring.read(manual_ring.names[1], key=HONEST) == ["stays"]
     return True
 
 

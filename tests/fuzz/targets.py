@@ -160,8 +160,8 @@ def item(data: bytes) -> bool:
 
 
 def _contexts() -> list[Any]:
-    hand = traffic.busy_ring()
-    return [unpack(hand.context(hand.names[0], key)[11:]) for key in traffic.KEYS]
+    manual_ring = traffic.busy_ring()
+    return [unpack(manual_ring.context(manual_ring.names[0], key)[11:]) for key in traffic.KEYS]
 
 
 @target(

@@ -31,18 +31,20 @@ CHANGES = (
 
 def busy_ring() -> ManualRing:
     """Return a ring with rows, tombstones, siblings and CRDTs."""
-    hand = ManualRing(**CONFIG)
-    first, second, _ = hand.names
+    manual_ring = ManualRing(**CONFIG)
+    first, second, _ = manual_ring.names
     for i in range(6):
-        hand.put(first, f"v{i}", key=f"k{i % 4}", ms=3)
-    hand.put(second, "beside", key="k1", mode=m.BLIND, ms=3)
-    hand.put(second, "soon over", key="k3", mode=m.BLIND, ttl_ms=20, ms=3)
-    hand.delete(second, "gone", key="k2", mode=m.CAUSAL, context=hand.context(second, "k2"))
-    hand.update(first, cv.COUNTER, [[], cv.INCREMENT, 3], put_id="c", key="hits")
-    hand.update(first, cv.SET, [[], cv.ADD, b"\x01\xa3tea"], put_id="s", key="tags")
+        manual_ring.put(first, f"v{i}", key=f"k{i % 4}", ms=3)
+    manual_ring.put(second, "beside", key="k1", mode=m.BLIND, ms=3)
+    manual_ring.put(second, "soon over", key="k3", mode=m.BLIND, ttl_ms=20, ms=3)
+    manual_ring.delete(
+        second, "gone", key="k2", mode=m.CAUSAL, context=manual_ring.context(second, "k2")
+    )
+    manual_ring.update(first, cv.COUNTER, [[], cv.INCREMENT, 3], put_id="c", key="hits")
+    manual_ring.update(first, cv.SET, [[], cv.ADD, b"\x01\xa3tea"], put_id="s", key="tags")
     field = [[cv.MAP, "inner"], [cv.REGISTER, "name"]]
-    hand.update(first, cv.MAP, [field, cv.WRITE, b"\x01\xa1x"], put_id="m", key="maps")
-    return hand
+    manual_ring.update(first, cv.MAP, [field, cv.WRITE, b"\x01\xa1x"], put_id="m", key="maps")
+    return manual_ring
 
 
 def plain(message: Message) -> list[Any]:
@@ -53,19 +55,34 @@ def plain(message: Message) -> list[Any]:
 
 def objects() -> list[bytes]:
     """Return the stored object of each key."""
-    hand = busy_ring()
-    return [hand.record(hand.names[0], key)[CHECKSUM_BYTES:] for key in KEYS]
+    manual_ring = busy_ring()
+    return [manual_ring.record(manual_ring.names[0], key)[CHECKSUM_BYTES:] for key in KEYS]
 
 
-def requests(hand: ManualRing) -> list[Sent]:
+def requests(manual_ring: ManualRing) -> list[Sent]:
     """Return a sample of client requests."""
-    via, full = hand.names[0], hand.full("k1")
-    context, put_id = hand.context(via, "k1"), bytes(range(16))
+    via, full = manual_ring.names[0], manual_ring.full("k1")
+    context, put_id = manual_ring.context(via, "k1"), bytes(range(16))
     update = msgspec.msgpack.encode([cv.SET, [[[], cv.ADD, b"\x01\xa3jam"]]])
     messages: list[Message] = [
         m.Put(1, 900, full, 1, 0, m.CAUSAL, context, put_id, 0, 0, 0, m.SLOPPY, 0, b"\x01\xa1x"),
         m.Put(2, 900, full, 1, 0, m.AUTO, b"", put_id, 1, 2, 2, m.DURABLE, 50, b"\x01\xa1y"),
-        m.Put(3, 900, hand.full("tags"), 1, 0, m.CAUSAL, b"", put_id, 0, 0, 0, m.UPDATE, 0, update),
+        m.Put(
+            3,
+            900,
+            manual_ring.full("tags"),
+            1,
+            0,
+            m.CAUSAL,
+            b"",
+            put_id,
+            0,
+            0,
+            0,
+            m.UPDATE,
+            0,
+            update,
+        ),
         m.Get(4, 900, full, 1, 0, 0, 0, m.SLOPPY | m.EXPLAIN),
         m.Ring(5, 900, 0),
         m.Scan(6, 900, 1, 1, 0, b"", b"", 10),
@@ -81,15 +98,15 @@ def requests(hand: ManualRing) -> list[Sent]:
 @cache
 def recorded() -> tuple[Sent, ...]:
     """Return a few messages of each type, from a ring in which one node is briefly isolated."""
-    hand = busy_ring()
-    first, _, third = hand.names
-    hand.isolate(third)
+    manual_ring = busy_ring()
+    first, _, third = manual_ring.names
+    manual_ring.isolate(third)
     for i in range(4):
-        hand.put(first, f"w{i}", key=f"k{i}", mode=m.BLIND, ms=200)
-    hand.settle(1_500)
+        manual_ring.put(first, f"w{i}", key=f"k{i}", mode=m.BLIND, ms=200)
+    manual_ring.settle(1_500)
     kept: dict[type[Message], list[Sent]] = {}
-    for sent in hand.sent:
+    for sent in manual_ring.sent:
         alike = kept.setdefault(type(sent[2]), [])
         if len(alike) < ALIKE_MAX:
             alike.append(sent)
-    return (*requests(hand), *(sent for alike in kept.values() for sent in alike))
+    return (*requests(manual_ring), *(sent for alike in kept.values() for sent in alike))

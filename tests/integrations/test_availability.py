@@ -184,13 +184,15 @@ def test_a_malformed_edit_is_rejected(payload):
 
 
 def test_an_increment_cannot_change_the_bytes_of_a_crdt():
-    hand = ManualRing(3)
+    manual_ring = ManualRing(3)
     state = web_session.encode(web_session.Record())
-    hand.put_payload("n1", state, 0)
+    manual_ring.put_payload("n1", state, 0)
     edit = msgspec.msgpack.encode(edits.Increment(state[:1], state[9:], 1))
     flags = m.UPDATE | m.EDIT
-    put = m.Put(9, 1000, hand.full(), 1, 0, m.CAUSAL, b"", b"i" * 16, 0, 0, 0, flags, 0, edit)
-    assert hand._ask("n1", put, 12).code == m.WRONG_TYPE
+    put = m.Put(
+        9, 1000, manual_ring.full(), 1, 0, m.CAUSAL, b"", b"i" * 16, 0, 0, 0, flags, 0, edit
+    )
+    assert manual_ring._ask("n1", put, 12).code == m.WRONG_TYPE
 
 
 # --- session saves --------------------------------------------------------------------------------

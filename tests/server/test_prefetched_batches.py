@@ -99,33 +99,35 @@ class PrefetchManualRing(ManualRing):
 
 
 @pytest.fixture(params=[0, 1], ids=["coordinator", "replica"])
-def hand(request, engine, tmp_path, monkeypatch) -> Iterator[PrefetchManualRing]:
-    hand = PrefetchManualRing(request.param, tmp_path / "data", monkeypatch)
-    yield hand
-    hand.store.close(clean=False)
+def manual_ring(request, engine, tmp_path, monkeypatch) -> Iterator[PrefetchManualRing]:
+    manual_ring = PrefetchManualRing(request.param, tmp_path / "data", monkeypatch)
+    yield manual_ring
+    manual_ring.store.close(clean=False)
 
 
-def test_a_disk_that_turns_slow_during_a_batch_blocks_only_a_few_reads(hand):
-    reads = hand.slow_down_after(2)
+def test_a_disk_that_turns_slow_during_a_batch_blocks_only_a_few_reads(manual_ring):
+    reads = manual_ring.slow_down_after(2)
     # The repeated key begins a second batch.
-    puts = hand.send_puts([CACHED, *range(ROWS), CACHED, *range(ROWS - 1, ROWS + 2)])
+    puts = manual_ring.send_puts([CACHED, *range(ROWS), CACHED, *range(ROWS - 1, ROWS + 2)])
     assert len(reads) == 2 + 1 + SLOW_READS  # the first slow read is not timed
-    assert hand.answer(puts[0].req) is not None
-    assert hand.answer(puts[-1].req) is None
-    hand.finish_reads()
-    assert [type(hand.answer(put.req)) for put in puts] == [m.PutOk] * len(puts)
+    assert manual_ring.answer(puts[0].req) is not None
+    assert manual_ring.answer(puts[-1].req) is None
+    manual_ring.finish_reads()
+    assert [type(manual_ring.answer(put.req)) for put in puts] == [m.PutOk] * len(puts)
     for put in puts:
-        assert sorted(hand.payloads(put)) == sorted(x.value for x in puts if x.key == put.key)
-    acks = [x for _, _, each in hand.sent for x in expand(each) if type(x) is m.ReplicateOk]
+        assert sorted(manual_ring.payloads(put)) == sorted(
+            x.value for x in puts if x.key == put.key
+        )
+    acks = [x for _, _, each in manual_ring.sent for x in expand(each) if type(x) is m.ReplicateOk]
     assert not any(ack.obj for ack in acks), "the puts of one key arrived in order"
 
 
-def test_a_batch_on_a_slow_disk_blocks_no_read(hand):
-    hand.disk.slow_down(hand.store)
-    reads = hand.slow_down_after(0)
-    puts = hand.send_puts([*range(ROWS)])
-    assert (reads, len(hand.store.readers.queued)) == ([], ROWS)
-    hand.finish_reads()
+def test_a_batch_on_a_slow_disk_blocks_no_read(manual_ring):
+    manual_ring.disk.slow_down(manual_ring.store)
+    reads = manual_ring.slow_down_after(0)
+    puts = manual_ring.send_puts([*range(ROWS)])
+    assert (reads, len(manual_ring.store.readers.queued)) == ([], ROWS)
+    manual_ring.finish_reads()
     assert reads == []
-    assert [type(hand.answer(put.req)) for put in puts] == [m.PutOk] * ROWS
-    assert hand.nodes[hand.primary].stats["puts_batched"] == ROWS
+    assert [type(manual_ring.answer(put.req)) for put in puts] == [m.PutOk] * ROWS
+    assert manual_ring.nodes[manual_ring.primary].stats["puts_batched"] == ROWS

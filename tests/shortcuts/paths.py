@@ -79,17 +79,26 @@ class RequestPath:
         outcomes = results.found | {key: type(error) for key, error in results.failed.items()}
         return {outcomes.get(key) for key in KEYS}
 
-    def get_from_node(self, hand: ManualRing, name: str) -> list[m.Message]:
+    def get_from_node(self, manual_ring: ManualRing, name: str) -> list[m.Message]:
         """Give a node two direct reads of "k", as its server would. Return the immediate responses.
 
         This reaches a node in states that are too short for a client's call, or that clients avoid.
         """
-        node, wall_ms = hand.nodes[name], hand.epoch_ms + hand.now + hand.ahead_ms.get(name, 0)
-        gets = [m.Get(req, 1_000, hand.full(), 1, 0, 0, 0, m.SLOPPY | m.DIRECT) for req in (1, 2)]
-        responses = [node.read_between_steps(hand.now, get, hand.now, wall_ms) for get in gets]
+        node, wall_ms = (
+            manual_ring.nodes[name],
+            manual_ring.epoch_ms + manual_ring.now + manual_ring.ahead_ms.get(name, 0),
+        )
+        gets = [
+            m.Get(req, 1_000, manual_ring.full(), 1, 0, 0, 0, m.SLOPPY | m.DIRECT) for req in (1, 2)
+        ]
+        responses = [
+            node.read_between_steps(manual_ring.now, get, manual_ring.now, wall_ms) for get in gets
+        ]
         if None not in responses:
             return responses
-        outbox = node.step(hand.now, [(b"client", get, hand.now) for get in gets], wall_ms)
+        outbox = node.step(
+            manual_ring.now, [(b"client", get, manual_ring.now) for get in gets], wall_ms
+        )
         return [response for receiver, response in outbox if receiver == b"client"]
 
     # --- expectations -----------------------------------------------------------------------------

@@ -81,17 +81,17 @@ def test_read_follows_the_earlier_of_two_clocks(path):
 
 @on_each_read_path_of_a_node
 def test_reads_after_a_restart_wait_for_a_clock_reading(path):
-    hand = ClockedManualRing(3)
-    hand.put("n1", "v", ttl_ms=TTL_S * 1000)
-    hand.kill("n1")
-    hand.ahead_ms["n1"] = HOUR_MS
-    hand.lose = lambda src, dst, message: isinstance(message, m.Ping)
-    hand.start("n1")
-    hand.run(30)
-    assert hand.nodes["n1"].trust.counts_toward_r(hand.partition())
-    assert path.get_from_node(hand, "n1") == []
+    manual_ring = ClockedManualRing(3)
+    manual_ring.put("n1", "v", ttl_ms=TTL_S * 1000)
+    manual_ring.kill("n1")
+    manual_ring.ahead_ms["n1"] = HOUR_MS
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Ping)
+    manual_ring.start("n1")
+    manual_ring.run(30)
+    assert manual_ring.nodes["n1"].trust.counts_toward_r(manual_ring.partition())
+    assert path.get_from_node(manual_ring, "n1") == []
     assert not path.handled.total()
-    hand.heal()
-    hand.run(300)
+    manual_ring.heal()
+    manual_ring.run(300)
     with path.taken("n1"):
-        assert [len(x.values) for x in path.get_from_node(hand, "n1")] == [1, 1]
+        assert [len(x.values) for x in path.get_from_node(manual_ring, "n1")] == [1, 1]

@@ -128,11 +128,11 @@ def test_purged_values_are_not_served_by_restored_disks_without_space_for_a_quar
 
 @on_each_read_path_of_a_node
 def test_outdated_rows_are_not_served_while_their_partition_still_counts_as_synced(path):
-    hand = ring_with_outdated_rows_on_a_paused_node()
-    restored = hand.owners()[-1]
-    assert hand.nodes[restored].trust.synced(hand.partition())
+    manual_ring = ring_with_outdated_rows_on_a_paused_node()
+    restored = manual_ring.owners()[-1]
+    assert manual_ring.nodes[restored].trust.synced(manual_ring.partition())
     with path.declined(restored):
-        responses = path.get_from_node(hand, restored)
+        responses = path.get_from_node(manual_ring, restored)
     assert [response.code for response in responses] == [m.NOT_READY] * 2
 
 
@@ -155,11 +155,11 @@ def test_replica_that_has_silently_missed_a_write_does_not_decide_a_read(path):
 
 @on_each_read_path_of_a_node
 def test_duplicate_node_serves_no_reads(path):
-    hand = ManualRing()
-    hand.put("n1", "v")
-    hand.run(200)
+    manual_ring = ManualRing()
+    manual_ring.put("n1", "v")
+    manual_ring.run(200)
     with path.taken("n1"):
-        assert [len(x.values) for x in path.get_from_node(hand, "n1")] == [1, 1]
-    hand.nodes["n1"].cluster.block_requests("duplicate", "n1 runs twice")
+        assert [len(x.values) for x in path.get_from_node(manual_ring, "n1")] == [1, 1]
+    manual_ring.nodes["n1"].cluster.block_requests("duplicate", "n1 runs twice")
     with path.declined("n1"):
-        assert [type(x) for x in path.get_from_node(hand, "n1")] == [m.Failed] * 2
+        assert [type(x) for x in path.get_from_node(manual_ring, "n1")] == [m.Failed] * 2

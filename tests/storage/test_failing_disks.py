@@ -280,45 +280,47 @@ def put_ahead_of_a_disk_that_fails(disk: Disk, monkeypatch: pytest.MonkeyPatch) 
     """A put through a reaches b but not a's own disk. b then misses the next put."""
     stores = iter([reopen(disk.data), MemoryStore(), MemoryStore()])
     monkeypatch.setattr("tests.support.rings.manual.base.MemoryStore", lambda: next(stores))
-    hand = ManualRing(exchange_ms=1_000_000)
-    a, b, _ = hand.owners()
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    a, b, _ = manual_ring.owners()
     assert a == "n1"
-    hand.put(a, "v1")
-    put = m.Put(99, 900, hand.full(), 1, 0, m.BLIND, b"", value_id("v2"), 0, 0, 0, 1, 0, b"v2")
-    hand.now += 1
-    ahead = hand.nodes[a].prepare(hand.now, [(b"client", put, hand.now)])
+    manual_ring.put(a, "v1")
+    put = m.Put(
+        99, 900, manual_ring.full(), 1, 0, m.BLIND, b"", value_id("v2"), 0, 0, 0, 1, 0, b"v2"
+    )
+    manual_ring.now += 1
+    ahead = manual_ring.nodes[a].prepare(manual_ring.now, [(b"client", put, manual_ring.now)])
     disk.shut_down()
     with pytest.raises(StoreFailed):
-        hand.nodes.pop(a).commit()
-    hand.stores[a].close()
+        manual_ring.nodes.pop(a).commit()
+    manual_ring.stores[a].close()
     assert disk.unmount()
     assert disk.mount()
-    hand.stores[a] = reopen(disk.data)
-    hand.flying += [(a, dst, message) for dst, message in ahead if dst == b]
-    hand.run(5)
-    hand.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
-    hand.start(a)
-    hand.run(400)
-    hand.put(a, "v3", mode=m.BLIND, ms=60)
-    hand.settle()
-    return hand
+    manual_ring.stores[a] = reopen(disk.data)
+    manual_ring.flying += [(a, dst, message) for dst, message in ahead if dst == b]
+    manual_ring.run(5)
+    manual_ring.lose = lambda src, dst, message: dst == b and isinstance(message, m.Replicate)
+    manual_ring.start(a)
+    manual_ring.run(400)
+    manual_ring.put(a, "v3", mode=m.BLIND, ms=60)
+    manual_ring.settle()
+    return manual_ring
 
 
 @on_each_engine
 def test_dot_is_not_reused_after_a_disk_failure(
     disk: Disk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
-    values = [hand.values(name) for name in hand.owners()]
-    hand.stores[hand.owners()[0]].close()
+    manual_ring = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
+    values = [manual_ring.values(name) for name in manual_ring.owners()]
+    manual_ring.stores[manual_ring.owners()[0]].close()
     assert values == [["v1", "v2", "v3"]] * 3
 
     disk.unmount()
     disk.format(64 << 20)
     monkeypatch.setattr(runs, "may_have_lost_unsynced", lambda path, last: False)
-    hand = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
-    values = [hand.values(name) for name in hand.owners()]
-    hand.stores[hand.owners()[0]].close()
+    manual_ring = put_ahead_of_a_disk_that_fails(disk, monkeypatch)
+    values = [manual_ring.values(name) for name in manual_ring.owners()]
+    manual_ring.stores[manual_ring.owners()[0]].close()
     assert values == [["v1", "v3"], ["v1", "v2"], ["v1", "v3"]], (
         "the bug leaves one dot with two values"
     )

@@ -11,22 +11,22 @@ from tests.support.rings.manual.ring_changes import change
 JOINER = NodeRecord(1, "127.0.0.1", 1, 2, "")
 
 
-def refused(hand: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:
-    before = hand.nodes[via].cluster.hash
-    ok, reply = change(hand, via, what, **body)
+def refused(manual_ring: ManualRing, via: str, what: str, /, **body: Any) -> tuple[str, str]:
+    before = manual_ring.nodes[via].cluster.hash
+    ok, reply = change(manual_ring, via, what, **body)
     assert ok == 0, reply
     assert sorted(reply) == ["code", "error", "try"]
-    assert hand.nodes[via].cluster.hash == before, "a refused request must change nothing"
+    assert manual_ring.nodes[via].cluster.hash == before, "a refused request must change nothing"
     return reply["error"], reply["try"]
 
 
-def introduce(hand: ManualRing, *names: str, zone: str = "") -> None:
+def introduce(manual_ring: ManualRing, *names: str, zone: str = "") -> None:
     """Tell every node about nodes that want to join."""
-    for node in hand.nodes.values():
+    for node in manual_ring.nodes.values():
         for name in names:
             node.cluster.merge(f"n/{name}", JOINER._replace(zone=zone))
 
 
-def down(hand: ManualRing, name: str) -> None:
-    hand.kill(name)
-    hand.run(600)
+def down(manual_ring: ManualRing, name: str) -> None:
+    manual_ring.kill(name)
+    manual_ring.run(600)

@@ -7,23 +7,25 @@ ROW_MESSAGES = (m.Replicate, m.Keys, m.KeysAre)
 
 
 def small_sites():
-    hand = SiteManualRing(2, partitions=1)
-    hand.put("n1", "old", "other")
-    hand.add_site("us", nodes=1, replicas=1)
-    hand.until(lambda: is_current(hand))
-    return hand
+    manual_ring = SiteManualRing(2, partitions=1)
+    manual_ring.put("n1", "old", "other")
+    manual_ring.add_site("us", nodes=1, replicas=1)
+    manual_ring.until(lambda: is_current(manual_ring))
+    return manual_ring
 
 
-def is_current(hand):
-    lag = hand.lag()
+def is_current(manual_ring):
+    lag = manual_ring.lag()
     return lag is not None and lag < 20
 
 
-def stop_rows(hand):
+def stop_rows(manual_ring):
     """Let everything but rows pass between the sites."""
-    hand.lose = lambda source, target, x: source[0] != target[0] and isinstance(x, ROW_MESSAGES)
+    manual_ring.lose = lambda source, target, x: (
+        source[0] != target[0] and isinstance(x, ROW_MESSAGES)
+    )
 
 
-def put(hand, via="n1", **options):
-    assert isinstance(hand.put(via, ms=3, **options), m.PutOk)
-    return hand.now
+def put(manual_ring, via="n1", **options):
+    assert isinstance(manual_ring.put(via, ms=3, **options), m.PutOk)
+    return manual_ring.now

@@ -51,20 +51,22 @@ from tests.support.rings.manual.ring_changes import change, commit, done, stage
 pytestmark = pytest.mark.thorough
 
 
-def stage_refused(hand: ManualRing, via: str, verb: str, node: str, **more: Any) -> tuple[str, str]:
-    return refused(hand, via, "stage", verb=verb, node=node, **more)
+def stage_refused(
+    manual_ring: ManualRing, via: str, verb: str, node: str, **more: Any
+) -> tuple[str, str]:
+    return refused(manual_ring, via, "stage", verb=verb, node=node, **more)
 
 
 # --- staging --------------------------------------------------------------------------------------
 
 
 def test_leave_of_unreachable_node_suggests_remove() -> None:
-    hand = ManualRing(5)
-    down(hand, "n3")
-    error, advice = stage_refused(hand, "n1", "leave", "n3")
+    manual_ring = ManualRing(5)
+    down(manual_ring, "n3")
+    error, advice = stage_refused(manual_ring, "n1", "leave", "n3")
     assert "is unreachable" in error
     assert advice == "dynamo cluster remove n3"
-    assert stage(hand, "n1", "remove", "n3")["staged"] == [
+    assert stage(manual_ring, "n1", "remove", "n3")["staged"] == [
         {"verb": "remove", "node": "n3", "force": False, "discard": False}
     ]
 
@@ -81,40 +83,42 @@ def test_remove_of_running_node_suggests_leave(node: str) -> None:
     [(LEAVING, "is already leaving"), (LEFT, "no longer in"), (REMOVED, "no longer in")],
 )
 def test_leave_rejects_a_node_that_is_leaving_or_gone(status: int, reason: str) -> None:
-    hand = ManualRing(5)
-    hand.nodes["n1"].cluster.merge("w/n5", DesiredStatus(9, status, 1, 0))
-    assert reason in stage_refused(hand, "n1", "leave", "n5")[0]
+    manual_ring = ManualRing(5)
+    manual_ring.nodes["n1"].cluster.merge("w/n5", DesiredStatus(9, status, 1, 0))
+    assert reason in stage_refused(manual_ring, "n1", "leave", "n5")[0]
 
 
 def test_unknown_node_name_suggests_closest_match() -> None:
-    hand = ManualRing(3)
-    introduce(hand, "kiwi")
-    assert "did you mean kiwi?" in stage_refused(hand, "n1", "join", "kivi")[0]
-    assert stage_refused(hand, "n1", "join", "zebra")[1] == "dynamo config init --join FILE"
+    manual_ring = ManualRing(3)
+    introduce(manual_ring, "kiwi")
+    assert "did you mean kiwi?" in stage_refused(manual_ring, "n1", "join", "kivi")[0]
+    assert stage_refused(manual_ring, "n1", "join", "zebra")[1] == "dynamo config init --join FILE"
 
 
 def test_join_rejects_current_and_former_members() -> None:
-    hand = ManualRing(3)
-    assert "already a member" in stage_refused(hand, "n1", "join", "n2")[0]
+    manual_ring = ManualRing(3)
+    assert "already a member" in stage_refused(manual_ring, "n1", "join", "n2")[0]
     for status, word in ((LEFT, "left the ring"), (REMOVED, "was removed")):
-        introduce(hand, "n9")
-        hand.nodes["n1"].cluster.merge("w/n9", DesiredStatus(9, status, 1, 0))
-        error, _ = stage_refused(hand, "n1", "join", "n9")
+        introduce(manual_ring, "n9")
+        manual_ring.nodes["n1"].cluster.merge("w/n9", DesiredStatus(9, status, 1, 0))
+        error, _ = stage_refused(manual_ring, "n1", "join", "n9")
         assert word in error
         assert "with an empty data directory" in error
 
 
 def test_replace_requires_an_unassigned_non_member() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6", "n7")
-    assert "specify a replacement" in stage_refused(hand, "n1", "replace", "n2")[0]
-    assert "itself" in stage_refused(hand, "n1", "replace", "n2", by="n2")[0]
-    assert "already a member" in stage_refused(hand, "n1", "replace", "n2", by="n3")[0]
-    assert stage_refused(hand, "n1", "replace", "n6", by="n7")[1] == "dynamo cluster join n7"
-    stage(hand, "n1", "replace", "n2", by="n6")
-    assert "already" in stage_refused(hand, "n1", "replace", "n3", by="n6")[0]
-    assert stage_refused(hand, "n1", "join", "n6")[1] == "dynamo cluster clear n2"
-    assert len(stage(hand, "n1", "replace", "n2", by="n6")["staged"]) == 1, "staging is idempotent"
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6", "n7")
+    assert "specify a replacement" in stage_refused(manual_ring, "n1", "replace", "n2")[0]
+    assert "itself" in stage_refused(manual_ring, "n1", "replace", "n2", by="n2")[0]
+    assert "already a member" in stage_refused(manual_ring, "n1", "replace", "n2", by="n3")[0]
+    assert stage_refused(manual_ring, "n1", "replace", "n6", by="n7")[1] == "dynamo cluster join n7"
+    stage(manual_ring, "n1", "replace", "n2", by="n6")
+    assert "already" in stage_refused(manual_ring, "n1", "replace", "n3", by="n6")[0]
+    assert stage_refused(manual_ring, "n1", "join", "n6")[1] == "dynamo cluster clear n2"
+    assert len(stage(manual_ring, "n1", "replace", "n2", by="n6")["staged"]) == 1, (
+        "staging is idempotent"
+    )
 
 
 @pytest.mark.parametrize("weight", [-1, 1 << 21, "2", 1.5])
@@ -123,29 +127,32 @@ def test_a_weight_out_of_range_is_refused(weight: Any) -> None:
 
 
 def test_the_last_member_cannot_leave() -> None:
-    hand = ManualRing(2)
-    stage(hand, "n1", "leave", "n1")
-    assert "last member" in stage_refused(hand, "n1", "leave", "n2")[0]
-    introduce(hand, "n3")
-    stage(hand, "n1", "join", "n3")
-    assert len(stage(hand, "n1", "leave", "n2")["staged"]) == 3
+    manual_ring = ManualRing(2)
+    stage(manual_ring, "n1", "leave", "n1")
+    assert "last member" in stage_refused(manual_ring, "n1", "leave", "n2")[0]
+    introduce(manual_ring, "n3")
+    stage(manual_ring, "n1", "join", "n3")
+    assert len(stage(manual_ring, "n1", "leave", "n2")["staged"]) == 3
 
 
 def test_clear_removes_one_or_all_staged_changes() -> None:
-    hand = ManualRing(5)
+    manual_ring = ManualRing(5)
     for name in ("n1", "n2", "n3"):
-        stage(hand, "n1", "leave", name)
-    assert [v["node"] for v in done(hand, "n1", "clear", node="n2")["staged"]] == ["n1", "n3"]
-    assert "nothing is staged for n2" in refused(hand, "n1", "clear", node="n2")[0]
-    assert done(hand, "n1", "clear") == {"staged": []}
-    assert "nothing is staged" in refused(hand, "n1", "plan")[0]
+        stage(manual_ring, "n1", "leave", name)
+    assert [v["node"] for v in done(manual_ring, "n1", "clear", node="n2")["staged"]] == [
+        "n1",
+        "n3",
+    ]
+    assert "nothing is staged for n2" in refused(manual_ring, "n1", "clear", node="n2")[0]
+    assert done(manual_ring, "n1", "clear") == {"staged": []}
+    assert "nothing is staged" in refused(manual_ring, "n1", "plan")[0]
 
 
 def test_second_commit_points_to_the_running_task() -> None:
-    hand = ManualRing(4)
-    stage(hand, "n1", "leave", "n2")
-    task = commit(hand, "n1")["task"]
-    assert refused(hand, "n1", "commit") == (
+    manual_ring = ManualRing(4)
+    stage(manual_ring, "n1", "leave", "n2")
+    task = commit(manual_ring, "n1")["task"]
+    assert refused(manual_ring, "n1", "commit") == (
         f"nothing is staged: {task} is in progress",
         f"dynamo tasks {task}",
     )
@@ -158,41 +165,45 @@ def test_second_commit_points_to_the_running_task() -> None:
      ("stage", b'{"verb": "leave", "node": ["n1"]}'), ("clear", b'{"node": []}')],
 )  # fmt: skip
 def test_malformed_change_request_gets_an_error_response(verb: str, body: bytes) -> None:
-    hand = ManualRing(3)
-    hand.nodes["n1"].step(hand.now, [(b"x", m.Change(1, 99, verb, body), hand.now)])
-    outbox = hand.nodes["n1"].step(hand.now, [(b"x", m.Change(2, 99, verb, body), hand.now)])
+    manual_ring = ManualRing(3)
+    manual_ring.nodes["n1"].step(
+        manual_ring.now, [(b"x", m.Change(1, 99, verb, body), manual_ring.now)]
+    )
+    outbox = manual_ring.nodes["n1"].step(
+        manual_ring.now, [(b"x", m.Change(2, 99, verb, body), manual_ring.now)]
+    )
     assert [(to, msg.done) for to, msg in outbox if isinstance(msg, m.Changed)] == [(b"x", 0)]
 
 
 def test_removed_node_cannot_stage_changes() -> None:
-    hand = ManualRing(3)
-    node = hand.nodes["n1"]
+    manual_ring = ManualRing(3)
+    node = manual_ring.nodes["n1"]
     node.cluster.merge("w/n1", DesiredStatus(9, REMOVED, 1, 0))
-    assert "was removed" in stage_refused(hand, "n1", "leave", "n2")[0]
+    assert "was removed" in stage_refused(manual_ring, "n1", "leave", "n2")[0]
 
 
 def test_staged_changes_survive_a_restart() -> None:
-    hand = ManualRing(3)
-    stage(hand, "n1", "leave", "n2")
-    hand.kill("n1")
-    hand.start("n1")
-    hand.run(5)
-    assert [verb["node"] for verb in done(hand, "n1", "plan")["staged"]] == ["n2"]
+    manual_ring = ManualRing(3)
+    stage(manual_ring, "n1", "leave", "n2")
+    manual_ring.kill("n1")
+    manual_ring.start("n1")
+    manual_ring.run(5)
+    assert [verb["node"] for verb in done(manual_ring, "n1", "plan")["staged"]] == ["n2"]
 
 
 # --- the plan -------------------------------------------------------------------------------------
 
 
 def test_a_plan_shows_shares_before_and_after_and_changes_nothing() -> None:
-    hand = ManualRing(5, partitions=64)
-    introduce(hand, "n6")
+    manual_ring = ManualRing(5, partitions=64)
+    introduce(manual_ring, "n6")
     for i in range(20):
-        hand.put("n1", f"v{i}", f"k{i}")
-    stage(hand, "n1", "join", "n6")
-    before = hand.nodes["n1"].cluster.hash
-    plan = done(hand, "n1", "plan")
-    assert hand.nodes["n1"].cluster.hash == before
-    assert done(hand, "n1", "plan")["plan"] == plan["plan"]
+        manual_ring.put("n1", f"v{i}", f"k{i}")
+    stage(manual_ring, "n1", "join", "n6")
+    before = manual_ring.nodes["n1"].cluster.hash
+    plan = done(manual_ring, "n1", "plan")
+    assert manual_ring.nodes["n1"].cluster.hash == before
+    assert done(manual_ring, "n1", "plan")["plan"] == plan["plan"]
     shares = {node["node"]: node for node in plan["nodes"]}
     assert shares["n6"]["replicas_now"] == shares["n6"]["primary_now"] == 0
     assert shares["n6"]["replicas_after"] == plan["moves"] == 32
@@ -206,77 +217,79 @@ def test_a_plan_shows_shares_before_and_after_and_changes_nothing() -> None:
 
 
 def test_replacement_takes_over_exactly_the_replaced_nodes_partitions() -> None:
-    hand = ManualRing(5, partitions=64)
-    introduce(hand, "n6")
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(5, partitions=64)
+    introduce(manual_ring, "n6")
+    cluster = manual_ring.nodes["n1"].cluster
     before = goals.current_owners(cluster)
-    stage(hand, "n1", "replace", "n2", by="n6")
-    commit(hand, "n1")
+    stage(manual_ring, "n1", "replace", "n2", by="n6")
+    commit(manual_ring, "n1")
     after = goals.target_owners(cluster)
     assert after == [tuple("n6" if n == "n2" else n for n in names) for names in before]
     assert [cluster.status(name) for name in ("n2", "n6")] == [LEAVING, IN]
 
 
 def test_a_dead_node_is_replaced_by_removing_it() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6")
-    down(hand, "n2")
-    stage(hand, "n1", "replace", "n2", by="n6", force=True, discard=True)
-    commit(hand, "n1")
-    desired = hand.nodes["n1"].cluster.desired_statuses["n2"]
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6")
+    down(manual_ring, "n2")
+    stage(manual_ring, "n1", "replace", "n2", by="n6", force=True, discard=True)
+    commit(manual_ring, "n1")
+    desired = manual_ring.nodes["n1"].cluster.desired_statuses["n2"]
     assert (desired.status, desired.flags) == (REMOVED, 3)
 
 
 def test_a_node_that_came_back_before_the_commit_is_not_removed() -> None:
-    hand = ManualRing(5)
-    down(hand, "n2")
-    stage(hand, "n1", "remove", "n2")
-    plan = done(hand, "n1", "plan")
-    hand.start("n2")
-    hand.run(300)
-    error, advice = refused(hand, "n1", "commit", plan=plan["plan"])[:2]
+    manual_ring = ManualRing(5)
+    down(manual_ring, "n2")
+    stage(manual_ring, "n1", "remove", "n2")
+    plan = done(manual_ring, "n1", "plan")
+    manual_ring.start("n2")
+    manual_ring.run(300)
+    error, advice = refused(manual_ring, "n1", "commit", plan=plan["plan"])[:2]
     assert "the staged remove is no longer possible: n2 is still running" in error
     assert advice == "dynamo cluster clear"
 
 
 def test_plan_lists_single_node_failures_that_would_break_a_quorum() -> None:
-    hand = ManualRing(5, partitions=64)
-    assert done_plan(hand, "leave", "n2")["risks"] == []
-    down(hand, "n2")
-    plan = done_plan(hand, "remove", "n2")
+    manual_ring = ManualRing(5, partitions=64)
+    assert done_plan(manual_ring, "leave", "n2")["risks"] == []
+    down(manual_ring, "n2")
+    plan = done_plan(manual_ring, "remove", "n2")
     assert {text.split()[1] for text in plan["risks"]} == {"n1", "n3", "n4", "n5"}
     assert "fewer replicas than the quorum of 2" in plan["risks"][0]
     assert not any("in reach" in text for text in plan["violations"])
 
 
 def test_plan_reports_risks_when_the_joining_node_is_down() -> None:
-    hand = ManualRing(3)
-    introduce(hand, "n6")
-    hand.run(600)
-    stage(hand, "n1", "join", "n6")
-    plan = done(hand, "n1", "plan")
+    manual_ring = ManualRing(3)
+    introduce(manual_ring, "n6")
+    manual_ring.run(600)
+    stage(manual_ring, "n1", "join", "n6")
+    plan = done(manual_ring, "n1", "plan")
     assert {text.split()[1] for text in plan["risks"]} == {"n1", "n2", "n3"}
     assert any("n6 is down" in text and "have to wait" in text for text in plan["warnings"])
 
 
-def done_plan(hand: ManualRing, verb: str, node: str, **more: Any) -> dict[str, Any]:
-    done(hand, "n1", "clear")
-    stage(hand, "n1", verb, node, **more)
-    return done(hand, "n1", "plan")
+def done_plan(manual_ring: ManualRing, verb: str, node: str, **more: Any) -> dict[str, Any]:
+    done(manual_ring, "n1", "clear")
+    stage(manual_ring, "n1", verb, node, **more)
+    return done(manual_ring, "n1", "plan")
 
 
 def test_removing_two_of_three_replicas_needs_force_and_reports_data_loss() -> None:
-    hand = ManualRing(6, partitions=64)
-    down(hand, "n2")
-    down(hand, "n3")
-    stage(hand, "n1", "remove", "n2")
-    plan = done_plan(hand, "remove", "n3")
+    manual_ring = ManualRing(6, partitions=64)
+    down(manual_ring, "n2")
+    down(manual_ring, "n3")
+    stage(manual_ring, "n1", "remove", "n2")
+    plan = done_plan(manual_ring, "remove", "n3")
     assert any("--force" in text for text in plan["violations"])
     assert plan["loss"] == ""
-    stage(hand, "n1", "remove", "n2", force=True)
-    stage(hand, "n1", "remove", "n3", force=True)
-    plan = done(hand, "n1", "plan")
-    both = sum({"n2", "n3"} <= {*names} for names in goals.current_owners(hand.nodes["n1"].cluster))
+    stage(manual_ring, "n1", "remove", "n2", force=True)
+    stage(manual_ring, "n1", "remove", "n3", force=True)
+    plan = done(manual_ring, "n1", "plan")
+    both = sum(
+        {"n2", "n3"} <= {*names} for names in goals.current_owners(manual_ring.nodes["n1"].cluster)
+    )
     assert f"{both} partitions have too few replicas left" in plan["loss"]
     assert not any("--force" in text for text in plan["violations"])
 
@@ -287,12 +300,12 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
 ) -> None:
     """The fenced replicas must overlap every read and write quorum, so a quorum of one requires
     fencing all replicas."""
-    hand = ManualRing(5, partitions=64, **levels)
-    down(hand, "n2")
-    violations = " ".join(done_plan(hand, "remove", "n2")["violations"])
+    manual_ring = ManualRing(5, partitions=64, **levels)
+    down(manual_ring, "n2")
+    violations = " ".join(done_plan(manual_ring, "remove", "n2")["violations"])
     assert "dynamo cluster remove n2 --force" in violations
-    commit(hand, "n1")
-    node = hand.nodes["n1"]
+    commit(manual_ring, "n1")
+    node = manual_ring.nodes["n1"]
     [task] = RingView(
         node.config,
         node.cluster,
@@ -300,36 +313,37 @@ def test_plan_requires_force_when_quorum_settings_tolerate_no_dead_replica(
         node.components.exchange.awaited_down_nodes,
     ).tasks()["tasks"]
     assert any("dynamo cluster remove n2 --force" in text for text in task["waiting"])
-    plan = done_plan(hand, "remove", "n2", force=True)
+    plan = done_plan(manual_ring, "remove", "n2", force=True)
     assert not any("--force" in text for text in plan["violations"])
 
 
 def test_forced_removal_reports_data_loss_only_when_no_replica_remains() -> None:
-    hand = ManualRing(5)
-    down(hand, "n2")
-    assert "no acknowledged writes" in done_plan(hand, "remove", "n2", force=True)["loss"]
+    manual_ring = ManualRing(5)
+    down(manual_ring, "n2")
+    assert "no acknowledged writes" in done_plan(manual_ring, "remove", "n2", force=True)["loss"]
     alone = ManualRing(3, n=1)
     down(alone, "n2")
     assert "all keys there are lost" in done_plan(alone, "remove", "n2", force=True)["loss"]
 
 
 def test_partitions_without_a_surviving_replica_are_not_sent_between_sites() -> None:
-    hand = ManualRing(3, n=1, partitions=64)
+    manual_ring = ManualRing(3, n=1, partitions=64)
     for number in range(30):
-        hand.put("n1", f"v{number}", f"k{number}")
-    down(hand, "n2")
-    plan = done_plan(hand, "remove", "n2", force=True)
+        manual_ring.put("n1", f"v{number}", f"k{number}")
+    down(manual_ring, "n2")
+    plan = done_plan(manual_ring, "remove", "n2", force=True)
     assert plan["bytes"] > 0
     assert plan["bytes_between_sites"] == 0
 
 
 def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
-    hand = ManualRing(3)
+    manual_ring = ManualRing(3)
     assert (
-        "2 members for N=3: only 2 replicas per key" in done_plan(hand, "leave", "n2")["violations"]
+        "2 members for N=3: only 2 replicas per key"
+        in done_plan(manual_ring, "leave", "n2")["violations"]
     )
-    introduce(hand, "n9", zone="b")
-    plan = done_plan(hand, "join", "n9")
+    introduce(manual_ring, "n9", zone="b")
+    plan = done_plan(manual_ring, "join", "n9")
     assert any("fewer than 30" in text for text in plan["violations"])
     # Only a warning: the site may have just two zones.
     assert (
@@ -341,11 +355,11 @@ def test_plan_warns_of_too_few_members_zones_and_partitions() -> None:
 
 
 def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_staging() -> None:
-    hand = ManualRing(5, partitions=64)
-    introduce(hand, "n6")
-    cluster = hand.nodes["n1"].cluster
-    stage(hand, "n1", "join", "n6", weight=2)
-    reply = commit(hand, "n1")
+    manual_ring = ManualRing(5, partitions=64)
+    introduce(manual_ring, "n6")
+    cluster = manual_ring.nodes["n1"].cluster
+    stage(manual_ring, "n1", "join", "n6", weight=2)
+    reply = commit(manual_ring, "n1")
     (number,) = cluster.tasks
     assert reply["task"] == goals.task_id(number)
     assert cluster.desired_statuses["n6"] == DesiredStatus(1, IN, 2, 0)
@@ -359,64 +373,64 @@ def test_commit_writes_membership_goals_and_task_with_one_version_and_clears_sta
 
 
 def test_commit_rejects_a_stale_plan() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6", "n7")
-    stage(hand, "n1", "join", "n6")
-    plan = done(hand, "n1", "plan")["plan"]
-    stage(hand, "n1", "join", "n7")
-    assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
-    done(hand, "n1", "clear", node="n7")
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6", "n7")
+    stage(manual_ring, "n1", "join", "n6")
+    plan = done(manual_ring, "n1", "plan")["plan"]
+    stage(manual_ring, "n1", "join", "n7")
+    assert "review the new plan" in refused(manual_ring, "n1", "commit", plan=plan)[0]
+    done(manual_ring, "n1", "clear", node="n7")
+    cluster = manual_ring.nodes["n1"].cluster
     owners = goals.target_owners(cluster)[0][::-1]
     number = 5 << 16
     cluster.change("g/0", Goal(number, tie_of(owners, ()), owners))
-    assert "review the new plan" in refused(hand, "n1", "commit", plan=plan)[0]
-    commit(hand, "n1")
+    assert "review the new plan" in refused(manual_ring, "n1", "commit", plan=plan)[0]
+    commit(manual_ring, "n1")
     assert max(cluster.tasks) >> 16 == 6, "the version exceeds all known versions"
 
 
 @pytest.mark.parametrize("what", ["stage", "commit", "abort", "resume"])
 def test_change_is_synced_to_disk_before_the_response(what: str) -> None:
-    hand = ManualRing(3)
-    node = hand.nodes["n1"]
+    manual_ring = ManualRing(3)
+    node = manual_ring.nodes["n1"]
     body = {"verb": "leave", "node": "n2"}
     if what != "stage":
-        done(hand, "n1", "stage", **body)
-        body = {"plan": done(hand, "n1", "plan")["plan"]}
+        done(manual_ring, "n1", "stage", **body)
+        body = {"plan": done(manual_ring, "n1", "plan")["plan"]}
     if what in ("abort", "resume"):
-        body = {"task": done(hand, "n1", "commit", **body)["task"]}
+        body = {"task": done(manual_ring, "n1", "commit", **body)["task"]}
     if what == "resume":
-        done(hand, "n1", "abort", **body)
+        done(manual_ring, "n1", "abort", **body)
     synced = []
     whole = node._store.commit
     node._store.commit = lambda sync=False: (synced.append(sync), whole(sync=sync))[1]
-    done(hand, "n1", what, **body)
+    done(manual_ring, "n1", what, **body)
     assert synced == [True]
 
 
 def test_second_change_is_planned_from_current_owners_and_supersedes_the_first() -> None:
     """Two consecutive joins, before any data moves, cost the same as one double join."""
     one, two = ManualRing(5, partitions=64), ManualRing(5, partitions=64)
-    for hand in (one, two):
-        introduce(hand, "n6", "n7")
+    for manual_ring in (one, two):
+        introduce(manual_ring, "n6", "n7")
     for name in ("n6", "n7"):
         stage(one, "n1", "join", name)
         plan_one = commit(one, "n1")
         stage(two, "n1", "join", name)
     plan_two = commit(two, "n1")
-    rosters = [hand.nodes["n1"].cluster for hand in (one, two)]
+    rosters = [manual_ring.nodes["n1"].cluster for manual_ring in (one, two)]
     assert goals.target_owners(rosters[0]) == goals.target_owners(rosters[1])
     assert plan_one["moves"] == plan_two["moves"]
 
 
 def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6", "n7")
-    stage(hand, "n1", "join", "n6")
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6", "n7")
+    stage(manual_ring, "n1", "join", "n6")
+    cluster = manual_ring.nodes["n1"].cluster
     cluster.change("w/n6", DesiredStatus(1, IN, 1, 0))  # committed concurrently on another node
-    stage(hand, "n1", "join", "n7")
-    plan = done(hand, "n1", "plan")
+    stage(manual_ring, "n1", "join", "n7")
+    plan = done(manual_ring, "n1", "plan")
     assert [verb["node"] for verb in plan["staged"]] == ["n7"]
     assert any("n6 is already a member" in text for text in plan["warnings"])
 
@@ -425,45 +439,45 @@ def test_obsolete_staged_change_is_skipped_with_a_warning() -> None:
 
 
 def test_abort_restores_membership_and_goals_and_resume_reapplies_them() -> None:
-    hand = ManualRing(5, partitions=64)
-    introduce(hand, "n6")
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(5, partitions=64)
+    introduce(manual_ring, "n6")
+    cluster = manual_ring.nodes["n1"].cluster
     before = goals.target_owners(cluster)
-    stage(hand, "n1", "join", "n6")
-    task = commit(hand, "n1")["task"]
-    reply = done(hand, "n1", "abort", task=task)
+    stage(manual_ring, "n1", "join", "n6")
+    task = commit(manual_ring, "n1")["task"]
+    reply = done(manual_ring, "n1", "abort", task=task)
     assert reply["task"] == task
     assert cluster.desired_statuses["n6"] == DesiredStatus(2, OUT, 1, 0)
     assert goals.target_owners(cluster) == before
     assert [goals.task_id(n) for n in sorted(cluster.tasks)] == [task, reply["undo"]]
-    assert refused(hand, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
-    again = done(hand, "n1", "resume", task=task)
+    assert refused(manual_ring, "n1", "abort", task=task)[1] == f"dynamo tasks {task} --resume"
+    again = done(manual_ring, "n1", "resume", task=task)
     assert again["resumes"] == task
     assert cluster.desired_statuses["n6"].status == IN
     assert sum("n6" in names for names in goals.target_owners(cluster)) == 32
-    assert "was not aborted" in refused(hand, "n1", "resume", task=again["task"])[0]
+    assert "was not aborted" in refused(manual_ring, "n1", "resume", task=again["task"])[0]
 
 
 def test_a_resume_that_would_repeat_only_part_of_a_task_is_not_reported_as_done() -> None:
-    hand = ManualRing(5, partitions=16)
+    manual_ring = ManualRing(5, partitions=16)
     for name in "n6", "n7":
-        introduce(hand, name)
-        stage(hand, "n1", "join", name)
-    task = commit(hand, "n1")["task"]
-    done(hand, "n1", "abort", task=task)
-    stage(hand, "n1", "join", "n6")
-    commit(hand, "n1")
-    assert change(hand, "n1", "stage", verb="join", node="n6")[1]["code"] == "already_done"
-    assert change(hand, "n1", "resume", task=task)[1]["code"] == "wrong_state"
+        introduce(manual_ring, name)
+        stage(manual_ring, "n1", "join", name)
+    task = commit(manual_ring, "n1")["task"]
+    done(manual_ring, "n1", "abort", task=task)
+    stage(manual_ring, "n1", "join", "n6")
+    commit(manual_ring, "n1")
+    assert change(manual_ring, "n1", "stage", verb="join", node="n6")[1]["code"] == "already_done"
+    assert change(manual_ring, "n1", "resume", task=task)[1]["code"] == "wrong_state"
 
 
 def test_abort_moves_back_only_partitions_that_have_switched() -> None:
     """A move that has reached phase 2 completes; undoing it takes a separate move."""
-    hand = ManualRing(5, partitions=64)
-    introduce(hand, "n6")
-    cluster = hand.nodes["n1"].cluster
-    stage(hand, "n1", "join", "n6")
-    task = commit(hand, "n1")["task"]
+    manual_ring = ManualRing(5, partitions=64)
+    introduce(manual_ring, "n6")
+    cluster = manual_ring.nodes["n1"].cluster
+    stage(manual_ring, "n1", "join", "n6")
+    task = commit(manual_ring, "n1")["task"]
     gained = [partition for partition, goal in enumerate(cluster.goals) if goal.ver]
     for partition, phase in zip(gained, (ring.COPYING, ring.SWITCHED), strict=False):
         current, coming = (
@@ -474,43 +488,45 @@ def test_abort_moves_back_only_partitions_that_have_switched() -> None:
         cluster.adopt(partition, ownership)
         if phase == ring.SWITCHED:
             cluster.adopt(partition, ring.advanced(ownership))
-    reply = done(hand, "n1", "abort", task=task)
+    reply = done(manual_ring, "n1", "abort", task=task)
     assert reply["arcs"] == reply["moves"] == 1
     assert goals.current_owners(cluster)[gained[1]] == cluster.table.ownerships[gained[1]].next
     assert not any("n6" in names for names in goals.target_owners(cluster))
 
 
 def test_removal_cannot_be_aborted() -> None:
-    hand = ManualRing(5)
-    down(hand, "n2")
-    stage(hand, "n1", "remove", "n2")
-    task = commit(hand, "n1")["task"]
-    assert "can rejoin only with an empty disk" in refused(hand, "n1", "abort", task=task)[0]
+    manual_ring = ManualRing(5)
+    down(manual_ring, "n2")
+    stage(manual_ring, "n1", "remove", "n2")
+    task = commit(manual_ring, "n1")["task"]
+    assert "can rejoin only with an empty disk" in refused(manual_ring, "n1", "abort", task=task)[0]
 
 
 def test_abort_skips_nodes_changed_by_a_later_commit() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6", "n7")
-    cluster = hand.nodes["n1"].cluster
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6", "n7")
+    cluster = manual_ring.nodes["n1"].cluster
     for name in ("n6", "n7"):
-        stage(hand, "n1", "join", name)
-    task = commit(hand, "n1")["task"]
-    stage(hand, "n1", "reweight", "n6", weight=3)
-    commit(hand, "n1")
-    assert done(hand, "n1", "abort", task=task)["kept"] == ["n6 has been changed again since then"]
+        stage(manual_ring, "n1", "join", name)
+    task = commit(manual_ring, "n1")["task"]
+    stage(manual_ring, "n1", "reweight", "n6", weight=3)
+    commit(manual_ring, "n1")
+    assert done(manual_ring, "n1", "abort", task=task)["kept"] == [
+        "n6 has been changed again since then"
+    ]
     assert cluster.desired_statuses["n6"][1:] == (IN, 3, 0, "")
     assert cluster.desired_statuses["n7"][1:] == (OUT, 1, 0, "")
 
 
 def test_abort_rejects_finished_and_unknown_tasks() -> None:
-    hand = ManualRing(5)
-    introduce(hand, "n6")
-    cluster = hand.nodes["n1"].cluster
-    stage(hand, "n1", "join", "n6")
-    task = commit(hand, "n1")["task"]
-    assert f"did you mean {task}?" in refused(hand, "n1", "abort", task=task[:-1])[0]
+    manual_ring = ManualRing(5)
+    introduce(manual_ring, "n6")
+    cluster = manual_ring.nodes["n1"].cluster
+    stage(manual_ring, "n1", "join", "n6")
+    task = commit(manual_ring, "n1")["task"]
+    assert f"did you mean {task}?" in refused(manual_ring, "n1", "abort", task=task[:-1])[0]
     arrive(cluster)
-    assert "is done" in refused(hand, "n1", "abort", task=task)[0]
+    assert "is done" in refused(manual_ring, "n1", "abort", task=task)[0]
 
 
 def arrive(cluster: ClusterState) -> None:
@@ -526,39 +542,43 @@ def arrive(cluster: ClusterState) -> None:
 
 
 def test_drain_lasts_until_cancelled_or_restart() -> None:
-    hand = ManualRing(3)
-    assert done(hand, "n1", "drain", node="n1") == {"node": "n1", "draining": True, "hints": 0}
-    closed = hand.nodes["n1"].cluster.closed
+    manual_ring = ManualRing(3)
+    assert done(manual_ring, "n1", "drain", node="n1") == {
+        "node": "n1",
+        "draining": True,
+        "hints": 0,
+    }
+    closed = manual_ring.nodes["n1"].cluster.closed
     assert closed is not None
     assert closed[0] == m.NOT_READY
     assert "ask another node" in closed[1]
-    done(hand, "n1", "drain", node="n1")
-    assert done(hand, "n1", "drain", off=True)["draining"] is False
-    assert hand.nodes["n1"].cluster.closed is None
-    assert "directly to n2" in refused(hand, "n1", "drain", node="n2")[0]
-    done(hand, "n1", "drain")
-    hand.kill("n1")
-    hand.start("n1")
-    hand.run(5)
-    assert hand.nodes["n1"].cluster.closed is None
+    done(manual_ring, "n1", "drain", node="n1")
+    assert done(manual_ring, "n1", "drain", off=True)["draining"] is False
+    assert manual_ring.nodes["n1"].cluster.closed is None
+    assert "directly to n2" in refused(manual_ring, "n1", "drain", node="n2")[0]
+    done(manual_ring, "n1", "drain")
+    manual_ring.kill("n1")
+    manual_ring.start("n1")
+    manual_ring.run(5)
+    assert manual_ring.nodes["n1"].cluster.closed is None
 
 
 def test_leaving_node_marks_itself_left_once_it_has_no_partitions_or_rows() -> None:
-    hand = ManualRing(4)
-    hand.put("n1", "v")
-    holder = hand.owners()[0]
-    node = hand.nodes[holder]
-    stage(hand, holder, "leave", holder)
-    commit(hand, holder)
-    hand.run(1_500)
+    manual_ring = ManualRing(4)
+    manual_ring.put("n1", "v")
+    holder = manual_ring.owners()[0]
+    node = manual_ring.nodes[holder]
+    stage(manual_ring, holder, "leave", holder)
+    commit(manual_ring, holder)
+    manual_ring.run(1_500)
     assert node.cluster.status(holder) == LEAVING, "it still owns partitions"
-    hand.lose = lambda src, dst, message: isinstance(message, m.Offer)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Offer)
     arrive(node.cluster)
     assert not node.table.partitions_of(holder)
-    hand.run(1_500)
+    manual_ring.run(1_500)
     assert node.cluster.status(holder) == LEAVING, "it still holds a row"
-    hand.heal()
-    hand.run(4_000)
+    manual_ring.heal()
+    manual_ring.run(4_000)
     assert node.cluster.status(holder) == LEFT
     assert node.cluster.closed is not None
 
@@ -837,25 +857,25 @@ def test_replanning_is_skipped_when_all_members_are_leaving() -> None:
 
 
 def test_changes_on_both_sides_of_a_network_partition_are_replanned_once() -> None:
-    hand = ManualRing(6, partitions=16, gossip_ms=20)
-    hand.isolate("n1", "n2", "n3")
-    hand.run(600)
-    stage(hand, "n1", "leave", "n2")
-    stage(hand, "n5", "remove", "n3")
-    tasks = [commit(hand, "n1")["task"], commit(hand, "n5")["task"]]
-    hand.run(20 * ROUNDS + 200)
-    assert [len(node.cluster.tasks) for node in hand.nodes.values()] == [1] * 6
-    hand.heal()
-    hand.run(1_500)
-    rosters = [hand.nodes[name].cluster for name in hand.names if name != "n3"]
+    manual_ring = ManualRing(6, partitions=16, gossip_ms=20)
+    manual_ring.isolate("n1", "n2", "n3")
+    manual_ring.run(600)
+    stage(manual_ring, "n1", "leave", "n2")
+    stage(manual_ring, "n5", "remove", "n3")
+    tasks = [commit(manual_ring, "n1")["task"], commit(manual_ring, "n5")["task"]]
+    manual_ring.run(20 * ROUNDS + 200)
+    assert [len(node.cluster.tasks) for node in manual_ring.nodes.values()] == [1] * 6
+    manual_ring.heal()
+    manual_ring.run(1_500)
+    rosters = [manual_ring.nodes[name].cluster for name in manual_ring.names if name != "n3"]
     known = [goals.task_id(number) for number in sorted(rosters[0].tasks)]
     assert len(known) == 3
     assert {*tasks} < {*known}
     assert len({cluster.hash for cluster in rosters}) == 1
-    check_wanted(rosters[0], hand.config)
-    hand.run(1_500)
+    check_wanted(rosters[0], manual_ring.config)
+    manual_ring.run(1_500)
     assert len(rosters[0].tasks) == 3, "no further replanning"
-    assert sum(node.stats["ring_replans"] for node in hand.nodes.values()) == 1
+    assert sum(node.stats["ring_replans"] for node in manual_ring.nodes.values()) == 1
 
 
 # --- long histories of changes with the real planner ----------------------------------------------

@@ -9,26 +9,26 @@ from tests.support.rings.manual.sites import SiteManualRing
 
 
 @pytest.fixture(scope="module")
-def hand():
-    hand = SiteManualRing(1, partitions=1)
-    hand.put("n1")
-    hand.add_site("us", nodes=1, replicas=1)
-    return hand
+def manual_ring():
+    manual_ring = SiteManualRing(1, partitions=1)
+    manual_ring.put("n1")
+    manual_ring.add_site("us", nodes=1, replicas=1)
+    return manual_ring
 
 
 @pytest.fixture
-def verification(hand):
-    verification = hand.nodes["n1"].components.exchange.verification
-    hand.until(lambda: not verification.unverified_sites())
+def verification(manual_ring):
+    verification = manual_ring.nodes["n1"].components.exchange.verification
+    manual_ring.until(lambda: not verification.unverified_sites())
     return verification
 
 
-def latest_request(hand):
+def latest_request(manual_ring):
     """Start a comparison of roots, and return its request number."""
-    hand.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.RootsAre)
-    hand.nodes["n1"].components.exchange.compare([0], hand.now)
-    hand.until(lambda: hand.held)
-    return hand.held[-1][2].req
+    manual_ring.hold = lambda src, dst, message: dst == "n1" and isinstance(message, m.RootsAre)
+    manual_ring.nodes["n1"].components.exchange.compare([0], manual_ring.now)
+    manual_ring.until(lambda: manual_ring.held)
+    return manual_ring.held[-1][2].req
 
 
 def walk(first_req, unconfirmed):
@@ -38,22 +38,24 @@ def walk(first_req, unconfirmed):
     )
 
 
-def test_equal_roots_from_before_the_restart_do_not_count(hand, verification):
-    latest_request(hand)
+def test_equal_roots_from_before_the_restart_do_not_count(manual_ring, verification):
+    latest_request(manual_ring)
     verification.restart()
-    hand.release()
-    hand.run(1)
+    manual_ring.release()
+    manual_ring.run(1)
     assert verification.unverified_sites() == ["us"]
-    latest_request(hand)
-    hand.release()
-    hand.run(1)
+    latest_request(manual_ring)
+    manual_ring.release()
+    manual_ring.run(1)
     assert verification.unverified_sites() == []
 
 
-def test_a_replica_that_was_verified_before_the_restart_is_verified_again(hand, verification):
+def test_a_replica_that_was_verified_before_the_restart_is_verified_again(
+    manual_ring, verification
+):
     verification.restart()
-    req = latest_request(hand)
-    hand.release()
+    req = latest_request(manual_ring)
+    manual_ring.release()
     verification.on_equal(0, "u1", req)
     assert not verification.needs(0, "u1")
     verification.restart()
@@ -63,11 +65,11 @@ def test_a_replica_that_was_verified_before_the_restart_is_verified_again(hand, 
 @pytest.mark.parametrize("ends_before_restart", [True, False])
 @pytest.mark.parametrize("pushed", [{}, {b"row": {}}])
 def test_a_walk_from_before_the_restart_does_not_count(
-    hand, verification, ends_before_restart, pushed
+    manual_ring, verification, ends_before_restart, pushed
 ):
     verification.restart()
-    earlier = walk(latest_request(hand), lambda _: pushed)
-    hand.release()
+    earlier = walk(latest_request(manual_ring), lambda _: pushed)
+    manual_ring.release()
     if ends_before_restart:
         verification.on_walk(earlier)
     verification.restart()
@@ -76,8 +78,10 @@ def test_a_walk_from_before_the_restart_does_not_count(
     assert verification.needs(0, "u1")
 
     # A second walk needs to confirm only the rows that the first one pushed.
-    later = walk(latest_request(hand), lambda first: {b"new row": {}} if first is None else {})
-    hand.release()
+    later = walk(
+        latest_request(manual_ring), lambda first: {b"new row": {}} if first is None else {}
+    )
+    manual_ring.release()
     verification.on_walk(later)
     assert verification.needs(0, "u1")
     verification.on_walk(later)

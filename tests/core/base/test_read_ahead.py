@@ -99,7 +99,7 @@ class ReadAheadManualRing(ManualRing):
 
 
 @pytest.fixture
-def hand(tmp_path, monkeypatch) -> Iterator[ReadAheadManualRing]:
+def manual_ring(tmp_path, monkeypatch) -> Iterator[ReadAheadManualRing]:
     monkeypatch.setattr(read_speed, "WAIT_S_MIN", float("inf"))
     monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: 0)
     ring = ReadAheadManualRing(tmp_path / "n1")
@@ -116,24 +116,24 @@ def hand(tmp_path, monkeypatch) -> Iterator[ReadAheadManualRing]:
         ring.stores["n1"].close()
 
 
-def test_a_scan_lists_every_key(hand):
-    hand.fill()
+def test_a_scan_lists_every_key(manual_ring):
+    manual_ring.fill()
     keys, start = [], b""
     while True:
-        page = hand.ask(m.Scan(1, 400, 0, 1, 0, b"", start, 1_000))
+        page = manual_ring.ask(m.Scan(1, 400, 0, 1, 0, b"", start, 1_000))
         keys += page.keys
         if not (start := page.upto):
             break
-    assert sorted(keys) == sorted(hand.full(str(number)) for number in range(KEYS))
+    assert sorted(keys) == sorted(manual_ring.full(str(number)) for number in range(KEYS))
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_group_lists_every_key_in_order(hand, reverse):
-    hand.prefix = GROUP
-    hand.fill()
+def test_a_group_lists_every_key_in_order(manual_ring, reverse):
+    manual_ring.prefix = GROUP
+    manual_ring.fill()
     keys, low, high = [], b"", sort_keys.END
     while True:
-        page = hand.ask(m.Range(1, 400, GROUP, 1, m.Span(low, high, reverse, 1_000)))
+        page = manual_ring.ask(m.Range(1, 400, GROUP, 1, m.Span(low, high, reverse, 1_000)))
         keys += page.keys
         if not page.upto:
             break
@@ -141,81 +141,85 @@ def test_a_group_lists_every_key_in_order(hand, reverse):
     assert keys == sorted((sort_keys.encode(str(x)) for x in range(KEYS)), reverse=reverse)
 
 
-def test_usage_counts_every_key(hand):
-    hand.fill()
-    node = hand.nodes["n1"]
+def test_usage_counts_every_key(manual_ring):
+    manual_ring.fill()
+    node = manual_ring.nodes["n1"]
     usage = Usage(
-        node.cluster, hand.stores["n1"], node.replica, node.components.visibility, node.read_ahead
+        node.cluster,
+        manual_ring.stores["n1"],
+        node.replica,
+        node.components.visibility,
+        node.read_ahead,
     )
     node.components.inspection.queries["usage"] = usage.buckets
     keys, cursor = 0, "0000"
     while cursor:
-        page = json.loads(hand.ask(m.Status(1, 400, f"usage {cursor}")).body)
+        page = json.loads(manual_ring.ask(m.Status(1, 400, f"usage {cursor}")).body)
         keys += sum(bucket["keys"] for bucket in page["buckets"].values())
         cursor = page["cursors"]["0"]
     assert keys == KEYS
 
 
-def test_the_scrub_reads_every_row(hand):
-    hand.fill()
-    scrub = hand.nodes["n1"].components.scrub
+def test_the_scrub_reads_every_row(manual_ring):
+    manual_ring.fill()
+    scrub = manual_ring.nodes["n1"].components.scrub
     scrub.hurry()
-    hand.until(lambda: not scrub.hurried)
+    manual_ring.until(lambda: not scrub.hurried)
     assert scrub.stats["rows_scrubbed"] >= KEYS
 
 
-def test_a_tree_is_rebuilt(hand):
-    hand.fill(saves_trees=False)
-    trees = hand.nodes["n1"].replica.trees
-    hand.until(lambda: trees.known(0))
-    assert trees.root(0) == hand.nodes["n2"].replica.trees.root(0)
+def test_a_tree_is_rebuilt(manual_ring):
+    manual_ring.fill(saves_trees=False)
+    trees = manual_ring.nodes["n1"].replica.trees
+    manual_ring.until(lambda: trees.known(0))
+    assert trees.root(0) == manual_ring.nodes["n2"].replica.trees.root(0)
 
 
-def test_an_empty_replica_is_refilled(hand):
-    hand.fill()
-    hand.lose = lambda source, target, _: {source, target} == {"n2", "n3"}
-    hand.wipe("n2")
-    node = hand.start("n2")
-    hand.until(lambda: node.replica.keys == KEYS)
+def test_an_empty_replica_is_refilled(manual_ring):
+    manual_ring.fill()
+    manual_ring.lose = lambda source, target, _: {source, target} == {"n2", "n3"}
+    manual_ring.wipe("n2")
+    node = manual_ring.start("n2")
+    manual_ring.until(lambda: node.replica.keys == KEYS)
 
 
-def test_hints_are_delivered(hand):
-    hand.kill("n2")
-    hand.fill()
-    hints = hand.nodes["n1"].hints
-    hand.lose = lambda source, target, message: type(message) in (m.Keys, m.Parents)
-    node = hand.start("n2")
-    hand.until(lambda: hints.empty)
+def test_hints_are_delivered(manual_ring):
+    manual_ring.kill("n2")
+    manual_ring.fill()
+    hints = manual_ring.nodes["n1"].hints
+    manual_ring.lose = lambda source, target, message: type(message) in (m.Keys, m.Parents)
+    node = manual_ring.start("n2")
+    manual_ring.until(lambda: hints.empty)
     assert node.replica.keys == KEYS
 
 
-def test_expired_rows_are_purged(hand):
-    hand.fill(ttl_ms=500)
-    hand.until(lambda: not any(node.replica.keys for node in hand.nodes.values()))
+def test_expired_rows_are_purged(manual_ring):
+    manual_ring.fill(ttl_ms=500)
+    manual_ring.until(lambda: not any(node.replica.keys for node in manual_ring.nodes.values()))
 
 
-def test_a_request_that_waited_for_a_load_pauses_the_loads(hand):
-    hand.fill()
-    hand.get("n1", "absent")
-    node = hand.nodes["n1"]
-    hand.flying.append(("client", "n1", m.Scan(1, 400, 0, 1, 0, b"", b"", 1_000)))
-    hand.run(1)
-    hand.get("n1", "absent", ms=1)
-    assert node.read_ahead.due_ms >= hand.now + read_ahead.PAUSE_FACTOR * READ_S * 1_000
+def test_a_request_that_waited_for_a_load_pauses_the_loads(manual_ring):
+    manual_ring.fill()
+    manual_ring.get("n1", "absent")
+    node = manual_ring.nodes["n1"]
+    manual_ring.flying.append(("client", "n1", m.Scan(1, 400, 0, 1, 0, b"", b"", 1_000)))
+    manual_ring.run(1)
+    manual_ring.get("n1", "absent", ms=1)
+    assert node.read_ahead.due_ms >= manual_ring.now + read_ahead.PAUSE_FACTOR * READ_S * 1_000
 
 
-def test_a_page_that_is_running_out_of_time_is_not_paused(hand):
-    hand.fill()
-    hand.replies.clear()
-    hand.flying.append(("client", "n1", m.Scan(-1, 40, 0, 1, 0, b"", b"", 1_000)))
+def test_a_page_that_is_running_out_of_time_is_not_paused(manual_ring):
+    manual_ring.fill()
+    manual_ring.replies.clear()
+    manual_ring.flying.append(("client", "n1", m.Scan(-1, 40, 0, 1, 0, b"", b"", 1_000)))
     for _ in range(19):  # less than one pause
-        hand.get("n1", "absent", ms=1)
-    assert type(hand.answer(-1)) is m.ScanIs
+        manual_ring.get("n1", "absent", ms=1)
+    assert type(manual_ring.answer(-1)) is m.ScanIs
 
 
-def test_a_load_continues_after_a_commit_and_does_not_keep_the_store_open(hand):
-    hand.fill()
-    store, keys = hand.stores["n1"], []
+def test_a_load_continues_after_a_commit_and_does_not_keep_the_store_open(manual_ring):
+    manual_ring.fill()
+    store, keys = manual_ring.stores["n1"], []
     reads = (keys.append(key) for key, _ in store.loader.rows(OBJECTS, b"", None, 2, False))
     unfinished = (None for _ in store.loader.rows(OBJECTS, b"", None, 2, False))
     assert not store.loader.run(unfinished, 0)[0]
@@ -225,15 +229,17 @@ def test_a_load_continues_after_a_commit_and_does_not_keep_the_store_open(hand):
         store.check_files()
     assert keys == [key for key, _ in store.scan(OBJECTS)]
     store.close()
-    hand.start("n1")
+    manual_ring.start("n1")
 
 
-def test_a_job_whose_rows_are_cached_rarely_reads_ahead(hand, monkeypatch):
+def test_a_job_whose_rows_are_cached_rarely_reads_ahead(manual_ring, monkeypatch):
     monkeypatch.setattr(read_ahead, "TRUST_ROWS", 3)
     real, loads = loader.DiskLoader.run, []
     monkeypatch.setattr(loader.DiskLoader, "run", lambda *args: loads.append(1) or real(*args))
     monkeypatch.setattr(disk_waits, "thread_sleeps", lambda: 0)
-    ahead = read_ahead.ReadAhead(context := NodeContext(hand.config, "n1", hand.stores["n1"], None))
+    ahead = read_ahead.ReadAhead(
+        context := NodeContext(manual_ring.config, "n1", manual_ring.stores["n1"], None)
+    )
     for _ in range(2):
         assert [ahead.rows("job", OBJECTS, [(b"", None)], 5) for _ in range(9)] == [5] * 9
         context.turn.now_ms += read_ahead.TRUST_MS

@@ -100,18 +100,20 @@ def test_the_number_of_buckets_with_properties_is_bounded():
 
 
 def with_properties(nodes: int = 3, **wanted: Any) -> ManualRing:
-    hand = ManualRing(nodes)
-    give(hand, **wanted)
-    return hand
+    manual_ring = ManualRing(nodes)
+    give(manual_ring, **wanted)
+    return manual_ring
 
 
-def give(hand: ManualRing, **wanted: Any) -> None:
+def give(manual_ring: ManualRing, **wanted: Any) -> None:
     """Set properties on one node and wait until all nodes have them."""
     body = json.dumps({"bucket": DEFAULT, "set": wanted}).encode()
-    hand._req += 1
-    answer = hand._ask(hand.names[0], m.Change(hand._req, 1000, "bucket", body), 220)
+    manual_ring._req += 1
+    answer = manual_ring._ask(
+        manual_ring.names[0], m.Change(manual_ring._req, 1000, "bucket", body), 220
+    )
     assert answer.done == 1, answer
-    assert len({str(node.cluster.properties) for node in hand.nodes.values()}) == 1
+    assert len({str(node.cluster.properties) for node in manual_ring.nodes.values()}) == 1
 
 
 def payloads(answer: m.Message) -> list[bytes]:
@@ -119,120 +121,124 @@ def payloads(answer: m.Message) -> list[bytes]:
 
 
 def test_bucket_consistency_levels_are_the_request_defaults():
-    hand = with_properties(r="all", w=1)
-    a, b, c = hand.owners()
-    assert len(hand.put(a, "v1").acked) == 1
-    assert len(hand.get(a).acked) == 3
-    assert len(hand.get(a, r=1).acked) == 1
-    assert len(hand.put(a, "v2", w=3).acked) == 3
+    manual_ring = with_properties(r="all", w=1)
+    a, b, c = manual_ring.owners()
+    assert len(manual_ring.put(a, "v1").acked) == 1
+    assert len(manual_ring.get(a).acked) == 3
+    assert len(manual_ring.get(a, r=1).acked) == 1
+    assert len(manual_ring.put(a, "v2", w=3).acked) == 3
 
 
 def test_properties_survive_a_restart():
     """Properties must not share a key prefix with ballot promises, or startup fails."""
-    hand = with_properties(r="all")
-    a = hand.owners()[0]
-    hand.kill(a)
-    hand.start(a)
-    hand.run(100)
-    assert len(hand.get(a).acked) == 3
+    manual_ring = with_properties(r="all")
+    a = manual_ring.owners()[0]
+    manual_ring.kill(a)
+    manual_ring.start(a)
+    manual_ring.run(100)
+    assert len(manual_ring.get(a).acked) == 3
 
 
 def test_bucket_quorum_is_capped_at_the_number_of_nodes():
-    hand = with_properties(nodes=2, r=3, w=3)
-    assert len(hand.put("n1", "v").acked) == 2
-    assert hand.read("n2") == ["v"]
+    manual_ring = with_properties(nodes=2, r=3, w=3)
+    assert len(manual_ring.put("n1", "v").acked) == 2
+    assert manual_ring.read("n2") == ["v"]
 
 
 def test_bucket_ttl_is_the_default_for_plain_puts():
-    hand = with_properties(ttl_ms=100)
-    a = hand.owners()[0]
-    hand.put(a, "short")
-    hand.put(a, "long", key="other", ttl_ms=10_000)
-    hand.delete(a, "d", key="third")
-    hand.update(a, COUNTER, [[], INCREMENT, 1], put_id="u", key="hits")
-    assert hand.read(a) == ["short"]
-    hand.run(110)
-    assert hand.read(a) == []
-    assert hand.read(a, key="other") == ["long"]
-    assert hand.merged(a, key="hits") == 1
+    manual_ring = with_properties(ttl_ms=100)
+    a = manual_ring.owners()[0]
+    manual_ring.put(a, "short")
+    manual_ring.put(a, "long", key="other", ttl_ms=10_000)
+    manual_ring.delete(a, "d", key="third")
+    manual_ring.update(a, COUNTER, [[], INCREMENT, 1], put_id="u", key="hits")
+    assert manual_ring.read(a) == ["short"]
+    manual_ring.run(110)
+    assert manual_ring.read(a) == []
+    assert manual_ring.read(a, key="other") == ["long"]
+    assert manual_ring.merged(a, key="hits") == 1
 
 
 def test_typed_bucket_rejects_other_types_without_writing():
-    hand = with_properties(type="counter")
-    a, b, c = hand.owners()
+    manual_ring = with_properties(type="counter")
+    a, b, c = manual_ring.owners()
     for answer, what in (
-        (hand.put(a, "v"), "a plain value"),
-        (hand.put(b, "w", mode=m.BLIND), "a plain value"),
-        (hand.update(a, SET, [[], ADD, b"x"], put_id="s"), "a set"),
+        (manual_ring.put(a, "v"), "a plain value"),
+        (manual_ring.put(b, "w", mode=m.BLIND), "a plain value"),
+        (manual_ring.update(a, SET, [[], ADD, b"x"], put_id="s"), "a set"),
     ):
         assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.WRONG_TYPE, 0)
         assert (
             answer.text
             == f"every key in this bucket must be a counter, but the request is for {what}"
         )
-    assert hand.row(a) == hand.row(b) == []
-    assert isinstance(hand.update(a, COUNTER, [[], INCREMENT, 2], put_id="u"), m.PutOk)
-    assert hand.merged(b) == 2
-    assert isinstance(hand.delete(b, "d", mode=m.CAUSAL, context=hand.context(b)), m.PutOk)
+    assert manual_ring.row(a) == manual_ring.row(b) == []
+    assert isinstance(manual_ring.update(a, COUNTER, [[], INCREMENT, 2], put_id="u"), m.PutOk)
+    assert manual_ring.merged(b) == 2
+    assert isinstance(
+        manual_ring.delete(b, "d", mode=m.CAUSAL, context=manual_ring.context(b)), m.PutOk
+    )
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x92\x91\x01\x90", b"\x91" * 100_000], ids=range(3))
 def test_typed_bucket_rejects_a_malformed_payload(payload):
-    hand = with_properties(type="counter")
+    manual_ring = with_properties(type="counter")
     for flags, tag in ((m.UPDATE, b""), (0, b"\x05")):
-        assert hand.put_payload(hand.owners()[0], tag + payload, flags).code == m.INVALID
+        assert (
+            manual_ring.put_payload(manual_ring.owners()[0], tag + payload, flags).code == m.INVALID
+        )
 
 
 # --- last write wins ------------------------------------------------------------------------------
 
 
-def split_writes(hand: ManualRing) -> tuple[str, str, str]:
+def split_writes(manual_ring: ManualRing) -> tuple[str, str, str]:
     """Write `here` on one side of a network partition, then `there` on the other."""
-    a, b, c = hand.owners()
-    hand.put(a, "first")
-    hand.isolate(a)
-    hand.put(a, "here", w=1)
-    hand.put(b, "there")
-    hand.settle()
+    a, b, c = manual_ring.owners()
+    manual_ring.put(a, "first")
+    manual_ring.isolate(a)
+    manual_ring.put(a, "here", w=1)
+    manual_ring.put(b, "there")
+    manual_ring.settle()
     return a, b, c
 
 
 def test_last_write_wins_put_replaces_values_it_has_not_read():
-    hand = with_properties(conflicts="newest")
-    a, b, c = hand.owners()
+    manual_ring = with_properties(conflicts="newest")
+    a, b, c = manual_ring.owners()
     for number in range(5):
-        answer = hand.put((a, b, c)[number % 3], f"v{number}", again=False)
+        answer = manual_ring.put((a, b, c)[number % 3], f"v{number}", again=False)
         assert (type(answer), answer.values) == (m.PutOk, [])
-    assert hand.values(a) == ["v4"], "no siblings remain"
-    hand.put(b, "blind", mode=m.BLIND)
-    hand.put(b, "old context", mode=m.CAUSAL)
-    assert hand.values(a) == ["old context"]
+    assert manual_ring.values(a) == ["v4"], "no siblings remain"
+    manual_ring.put(b, "blind", mode=m.BLIND)
+    manual_ring.put(b, "old context", mode=m.CAUSAL)
+    assert manual_ring.values(a) == ["old context"]
 
 
 def test_last_write_wins_read_returns_the_latest_while_replicas_keep_siblings():
-    hand = with_properties(conflicts="newest")
-    a, b, c = split_writes(hand)
-    assert [hand.read(name) for name in (a, b, c)] == [["there"]] * 3
-    assert hand.values(a) == hand.values(b) == ["here", "there"]
-    give(hand, conflicts=None)
-    assert hand.read(a) == ["here", "there"]
-    give(hand, conflicts="newest")
-    assert hand.put(a, "next", mode=m.CAUSAL, context=hand.context(c)).values == []
-    assert hand.values(b) == ["next"]
+    manual_ring = with_properties(conflicts="newest")
+    a, b, c = split_writes(manual_ring)
+    assert [manual_ring.read(name) for name in (a, b, c)] == [["there"]] * 3
+    assert manual_ring.values(a) == manual_ring.values(b) == ["here", "there"]
+    give(manual_ring, conflicts=None)
+    assert manual_ring.read(a) == ["here", "there"]
+    give(manual_ring, conflicts="newest")
+    assert manual_ring.put(a, "next", mode=m.CAUSAL, context=manual_ring.context(c)).values == []
+    assert manual_ring.values(b) == ["next"]
 
 
 def test_last_write_wins_delete_hides_older_concurrent_values():
-    hand = with_properties(conflicts="newest")
-    a, b, c = hand.owners()
-    hand.put(a, "first")
-    hand.isolate(a)
-    hand.put(a, "here", w=1)
-    hand.delete(b, "gone")
-    hand.settle()
-    assert hand.values(b) == ["", "here"]
-    assert [hand.read(name) for name in (a, b, c)] == [[], [], []]
-    assert isinstance(hand.put(c, "anew"), m.PutOk)
-    assert hand.values(a) == ["anew"]
+    manual_ring = with_properties(conflicts="newest")
+    a, b, c = manual_ring.owners()
+    manual_ring.put(a, "first")
+    manual_ring.isolate(a)
+    manual_ring.put(a, "here", w=1)
+    manual_ring.delete(b, "gone")
+    manual_ring.settle()
+    assert manual_ring.values(b) == ["", "here"]
+    assert [manual_ring.read(name) for name in (a, b, c)] == [[], [], []]
+    assert isinstance(manual_ring.put(c, "anew"), m.PutOk)
+    assert manual_ring.values(a) == ["anew"]
 
 
 def test_later_write_supersedes_a_value_with_a_future_timestamp():
@@ -246,47 +252,47 @@ def test_later_write_supersedes_a_value_with_a_future_timestamp():
 
 
 def test_last_write_wins_applies_on_a_fallback_node():
-    hand = ManualRing(nodes=5)
-    give(hand, conflicts="newest")
-    owners = hand.owners()
-    spare = next(name for name in hand.names if name not in owners)
-    hand.lose = lambda src, dst, message: (src in owners) != (dst in owners)
-    hand.run(500)
-    assert isinstance(hand.put(spare, "v1"), m.PutOk)
-    assert isinstance(hand.put(spare, "v2", again=False), m.PutOk)
-    hand.settle()
-    assert hand.values(owners[0]) == ["v2"]
+    manual_ring = ManualRing(nodes=5)
+    give(manual_ring, conflicts="newest")
+    owners = manual_ring.owners()
+    spare = next(name for name in manual_ring.names if name not in owners)
+    manual_ring.lose = lambda src, dst, message: (src in owners) != (dst in owners)
+    manual_ring.run(500)
+    assert isinstance(manual_ring.put(spare, "v1"), m.PutOk)
+    assert isinstance(manual_ring.put(spare, "v2", again=False), m.PutOk)
+    manual_ring.settle()
+    assert manual_ring.values(owners[0]) == ["v2"]
 
 
 def test_duplicate_of_a_replaced_write_disappears_after_sync():
     """D5: a retry supersedes only what its client has seen."""
-    hand = with_properties(conflicts="newest")
-    a, b, c = hand.owners()
-    hand.isolate(a)
-    hand.put(a, "v1", w=1, ms=3)
-    hand.put(b, "v1", attempt=1)
-    hand.put(b, "v2")
-    hand.settle()
-    assert [hand.read(name) for name in (a, b, c)] == [["v2"]] * 3
+    manual_ring = with_properties(conflicts="newest")
+    a, b, c = manual_ring.owners()
+    manual_ring.isolate(a)
+    manual_ring.put(a, "v1", w=1, ms=3)
+    manual_ring.put(b, "v1", attempt=1)
+    manual_ring.put(b, "v2")
+    manual_ring.settle()
+    assert [manual_ring.read(name) for name in (a, b, c)] == [["v2"]] * 3
 
 
 def test_last_write_wins_blind_puts_do_not_hit_the_sibling_limit():
-    hand = ManualRing(siblings_max=2)
-    give(hand, conflicts="newest")
-    a = hand.owners()[0]
+    manual_ring = ManualRing(siblings_max=2)
+    give(manual_ring, conflicts="newest")
+    a = manual_ring.owners()[0]
     for number in range(4):
-        assert isinstance(hand.put(a, f"v{number}", mode=m.BLIND), m.PutOk)
+        assert isinstance(manual_ring.put(a, f"v{number}", mode=m.BLIND), m.PutOk)
 
 
 def test_counter_in_a_last_write_wins_bucket_keeps_concurrent_increments():
-    hand = with_properties(conflicts="newest")
-    a, b, c = hand.owners()
-    hand.isolate(a)
-    hand.update(a, COUNTER, [[], INCREMENT, 1], put_id="p1", w=1)
-    hand.update(b, COUNTER, [[], INCREMENT, 2], put_id="p2")
-    hand.settle()
-    assert hand.merged(c) == 3
-    assert hand.put(a, "v").code == m.WRONG_TYPE
+    manual_ring = with_properties(conflicts="newest")
+    a, b, c = manual_ring.owners()
+    manual_ring.isolate(a)
+    manual_ring.update(a, COUNTER, [[], INCREMENT, 1], put_id="p1", w=1)
+    manual_ring.update(b, COUNTER, [[], INCREMENT, 2], put_id="p2")
+    manual_ring.settle()
+    assert manual_ring.merged(c) == 3
+    assert manual_ring.put(a, "v").code == m.WRONG_TYPE
 
 
 def test_last_write_wins_hides_older_values_behind_a_counter_or_expired_value():

@@ -53,49 +53,49 @@ class EditedManualRing(SiteManualRing):
 
 @pytest.mark.parametrize("what", ["zone", "weight", "added", "removed"])
 def test_an_empty_node_takes_the_replicas_of_the_ring(what):
-    hand = EditedManualRing()
-    before = hand.tables()
-    hand.edit(what)
-    hand.restart("n1", is_empty=True)
-    assert hand.tables() == before
-    assert [hand.read("n1", key) for key in KEYS] == [[key] for key in KEYS]
+    manual_ring = EditedManualRing()
+    before = manual_ring.tables()
+    manual_ring.edit(what)
+    manual_ring.restart("n1", is_empty=True)
+    assert manual_ring.tables() == before
+    assert [manual_ring.read("n1", key) for key in KEYS] == [[key] for key in KEYS]
 
 
 def test_a_new_node_that_lists_itself_as_an_initial_member_gets_no_replicas():
-    hand = EditedManualRing()
-    before = hand.tables()
-    hand.edit("added")
-    hand.launch("n6")
-    assert hand.tables() == before
+    manual_ring = EditedManualRing()
+    before = manual_ring.tables()
+    manual_ring.edit("added")
+    manual_ring.launch("n6")
+    assert manual_ring.tables() == before
 
 
 def test_a_restart_with_the_edit_protects_the_ring_from_nodes_that_form_another():
-    hand = EditedManualRing()
-    before = hand.tables()
-    hand.edit("zone")
-    hand.restart("n5")
+    manual_ring = EditedManualRing()
+    before = manual_ring.tables()
+    manual_ring.edit("zone")
+    manual_ring.restart("n5")
     for name in ("n3", "n4", "n5"):
-        hand.stores[name].commit()
-        hand.kill(name)
-    hand.restart("n1", "n2", is_empty=True)
-    assert hand.nodes["n1"].cluster.confirmed
-    assert hand.tables() != before
+        manual_ring.stores[name].commit()
+        manual_ring.kill(name)
+    manual_ring.restart("n1", "n2", is_empty=True)
+    assert manual_ring.nodes["n1"].cluster.confirmed
+    assert manual_ring.tables() != before
     for name in ("n3", "n4", "n5"):
-        hand.start(name)
-    hand.run(300)
-    assert hand.tables() == before
+        manual_ring.start(name)
+    manual_ring.run(300)
+    assert manual_ring.tables() == before
 
 
 def test_the_same_replicas_in_another_order_do_not_confirm_the_rest_of_an_edited_table():
-    hand = EditedManualRing(6, partitions=32)
-    before = hand.tables()
-    hand.edit("zone")
-    hand.restart("n2")
-    hand.restart("n1", is_empty=True)
-    assert hand.tables() == before
+    manual_ring = EditedManualRing(6, partitions=32)
+    before = manual_ring.tables()
+    manual_ring.edit("zone")
+    manual_ring.restart("n2")
+    manual_ring.restart("n1", is_empty=True)
+    assert manual_ring.tables() == before
 
 
 def test_a_restart_without_an_edit_keeps_the_ring_version():
-    hand = EditedManualRing()
-    hand.restart("n1")
-    assert {node.cluster.table.version for node in hand.nodes.values()} == {1}
+    manual_ring = EditedManualRing()
+    manual_ring.restart("n1")
+    assert {node.cluster.table.version for node in manual_ring.nodes.values()} == {1}

@@ -98,45 +98,50 @@ def test_send_failure_makes_a_peer_suspect_immediately():
 
 def test_failure_detection_never_changes_partition_ownership():
     """L1: liveness affects only the choice of fallback nodes and the read order."""
-    hand = ManualRing(nodes=5)
-    before = list(hand.nodes["n1"].table.ownerships)
+    manual_ring = ManualRing(nodes=5)
+    before = list(manual_ring.nodes["n1"].table.ownerships)
     for name in ("n2", "n3", "n4"):
-        hand.kill(name)
-    hand.run(600)
-    assert hand.nodes["n1"].detector.states() == {"n2": DOWN, "n3": DOWN, "n4": DOWN, "n5": UP}
-    assert hand.nodes["n1"].table.ownerships == before
-    assert hand.owners() == hand.nodes["n5"].table.owners(hand.partition())
+        manual_ring.kill(name)
+    manual_ring.run(600)
+    assert manual_ring.nodes["n1"].detector.states() == {
+        "n2": DOWN,
+        "n3": DOWN,
+        "n4": DOWN,
+        "n5": UP,
+    }
+    assert manual_ring.nodes["n1"].table.ownerships == before
+    assert manual_ring.owners() == manual_ring.nodes["n5"].table.owners(manual_ring.partition())
 
 
 def test_reads_prefer_replicas_that_are_not_suspect():
-    hand = ManualRing()
-    a, b, c = hand.owners()
-    hand.put(a, "v")
-    hand.nodes[a].on_send_failed(b)
-    hand.sent.clear()
-    hand.read(a)
-    assert [dst for _, dst, msg in hand.sent if isinstance(msg, m.Fetch)] == [c]
+    manual_ring = ManualRing()
+    a, b, c = manual_ring.owners()
+    manual_ring.put(a, "v")
+    manual_ring.nodes[a].on_send_failed(b)
+    manual_ring.sent.clear()
+    manual_ring.read(a)
+    assert [dst for _, dst, msg in manual_ring.sent if isinstance(msg, m.Fetch)] == [c]
 
 
 def test_next_due_time_is_within_one_probe_interval():
-    hand = ManualRing()
-    node = hand.nodes["n1"]
+    manual_ring = ManualRing()
+    node = manual_ring.nodes["n1"]
     for _ in range(50):
         due = node.next_due_ms()
-        assert hand.now <= due <= hand.now + CONFIG.probe_ms
-        hand.run(7)
+        assert manual_ring.now <= due <= manual_ring.now + CONFIG.probe_ms
+        manual_ring.run(7)
 
 
 def test_configured_member_list_does_not_change_an_existing_ring():
     """R1: deriving owners from a changed list would send requests to the wrong nodes."""
-    hand = ManualRing()
-    ownerships = list(hand.nodes["n1"].table.ownerships)
-    hand.put("n1", "v")
-    hand.kill("n1")
-    hand.members.append(hand.members[0]._replace(name="n4"))
-    node = hand.start("n1")
+    manual_ring = ManualRing()
+    ownerships = list(manual_ring.nodes["n1"].table.ownerships)
+    manual_ring.put("n1", "v")
+    manual_ring.kill("n1")
+    manual_ring.members.append(manual_ring.members[0]._replace(name="n4"))
+    node = manual_ring.start("n1")
     # Only the records that the new list would compute differently are reissued in a later phase.
-    edited = OwnershipTable(hand.members, node.table.n, len(ownerships))
+    edited = OwnershipTable(manual_ring.members, node.table.n, len(ownerships))
     assert node.table.ownerships == [
         held if {*held.current} == {*edited.owners(partition)} else held._replace(phase=DONE)
         for partition, held in enumerate(ownerships)
@@ -338,18 +343,18 @@ def test_removed_node_that_still_owns_partitions_counts_as_unhealthy():
     """With `peers_not_up` at zero, liveness checks are skipped and it would always be asked
     first.
     """
-    hand = ManualRing(nodes=4)
-    node = hand.nodes["n1"]
-    hand.run(50)
+    manual_ring = ManualRing(nodes=4)
+    node = manual_ring.nodes["n1"]
+    manual_ring.run(50)
     assert node.detector.peers_not_up == 0
     node.cluster.change("w/n2", (2, 4, 1, 0))
-    hand.run(1)
+    manual_ring.run(1)
     assert node.detector.state("n2") == DOWN
     assert node.detector.peers_not_up == 1
     for partition, ownership in enumerate(node.table.ownerships):
         current = tuple(name for name in ownership.current if name != "n2")
         node.cluster.adopt(partition, ring.proposal(1, 0, current, ()))
-    hand.run(1)
+    manual_ring.run(1)
     assert node.detector.peers_not_up == 0
 
 

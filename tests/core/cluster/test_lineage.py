@@ -13,15 +13,15 @@ from tests.support.rings.manual.base import ManualRing
 
 
 def test_frames_are_accepted_only_from_a_ring_that_shares_a_disk_id() -> None:
-    hand = ManualRing()
-    hand.nodes["n1"].lineage.adopt((1, 2, 3))
-    hand.run()
-    hand.kill("n1")
-    lineage = hand.start("n1").lineage
-    ping = next(message for _, _, message in hand.sent if isinstance(message, m.Ping))
+    manual_ring = ManualRing()
+    manual_ring.nodes["n1"].lineage.adopt((1, 2, 3))
+    manual_ring.run()
+    manual_ring.kill("n1")
+    lineage = manual_ring.start("n1").lineage
+    ping = next(message for _, _, message in manual_ring.sent if isinstance(message, m.Ping))
 
     def admitted(ring: tuple[int, ...]) -> list[m.Message]:
-        return lineage.admit("n2", [m.Origin(ring, 0), ping], hand.now)
+        return lineage.admit("n2", [m.Origin(ring, 0), ping], manual_ring.now)
 
     assert admitted((1, 2, 3)) == admitted((3, 4, 5)) == [ping]
     assert admitted((4, 5, 6)) == []
@@ -29,13 +29,13 @@ def test_frames_are_accepted_only_from_a_ring_that_shares_a_disk_id() -> None:
 
 
 def test_a_request_of_an_earlier_release_to_merge_is_ignored() -> None:
-    hand = ManualRing()
-    node = hand.nodes["n1"]
+    manual_ring = ManualRing()
+    node = manual_ring.nodes["n1"]
     node.lineage.adopt((1, 2, 3))
-    members = [*hand.nodes, "n9"]
+    members = [*manual_ring.nodes, "n9"]
     settings = fixed_settings.shared(node.config)
     recall = m.FounderIs(round=0, disk=0, founders=members, settings=settings)
-    assert node.lineage.admit("n9", [m.Origin((4, 5, 6), 0), recall], hand.now) == []
+    assert node.lineage.admit("n9", [m.Origin((4, 5, 6), 0), recall], manual_ring.now) == []
     assert node.lineage.origin.ring == (1, 2, 3)
 
 
@@ -60,12 +60,14 @@ def ring_of(*years: int) -> tuple[int, ...]:
 def test_another_ring_may_be_the_original_only_if_it_is_not_newer_and_has_no_founder(
     own: tuple[int, ...], other: tuple[int, ...], senders: dict[str, int], survivors: list[str]
 ) -> None:
-    hand = ManualRing()
-    lineage = hand.nodes["n1"].lineage
+    manual_ring = ManualRing()
+    lineage = manual_ring.nodes["n1"].lineage
     lineage.adopt(own)
     for name, generation in senders.items():
-        lineage.admit(name, [m.Origin(other, generation), m.Ping(1)], hand.now)
-    lineage.admit("n2", [m.Origin(own, 0), m.Ping(1)], hand.now)  # the same name, in this ring
-    assert lineage.foreign(hand.now) == sorted(senders)
-    assert lineage.survivors(hand.now) == survivors
-    assert lineage.survivors(hand.now + FOREIGN_MS) == []
+        lineage.admit(name, [m.Origin(other, generation), m.Ping(1)], manual_ring.now)
+    lineage.admit(
+        "n2", [m.Origin(own, 0), m.Ping(1)], manual_ring.now
+    )  # the same name, in this ring
+    assert lineage.foreign(manual_ring.now) == sorted(senders)
+    assert lineage.survivors(manual_ring.now) == survivors
+    assert lineage.survivors(manual_ring.now + FOREIGN_MS) == []

@@ -7,37 +7,37 @@ from tests.support.rings.manual.mixed_releases import MixedReleaseManualRing
 
 def downgraded() -> tuple[MixedReleaseManualRing, str]:
     """Return a ring with groups in which a replica of "k" has been downgraded, and that node."""
-    hand = MixedReleaseManualRing()
-    old = hand.owners()[2]
-    for name in hand.names:
+    manual_ring = MixedReleaseManualRing()
+    old = manual_ring.owners()[2]
+    for name in manual_ring.names:
         if name != old:
-            groups.mark_in_use(hand.stores[name], hand.nodes[name].turn)
-    hand.old.add(old)
-    hand.lose = lambda src, dst, message: dst == old
-    hand.run(1_000)
-    return hand, old
+            groups.mark_in_use(manual_ring.stores[name], manual_ring.nodes[name].turn)
+    manual_ring.old.add(old)
+    manual_ring.lose = lambda src, dst, message: dst == old
+    manual_ring.run(1_000)
+    return manual_ring, old
 
 
-def states(hand: MixedReleaseManualRing, name: str) -> set[str]:
-    return {node.detector.state(name) for node in hand.nodes.values() if node.name != name}
+def states(manual_ring: MixedReleaseManualRing, name: str) -> set[str]:
+    return {node.detector.state(name) for node in manual_ring.nodes.values() if node.name != name}
 
 
 def test_a_locked_out_node_is_down_until_it_is_upgraded():
-    hand, old = downgraded()
-    assert states(hand, old) == {"down"}
-    response = hand.put(hand.owners()[0], w=m.ALL)
+    manual_ring, old = downgraded()
+    assert states(manual_ring, old) == {"down"}
+    response = manual_ring.put(manual_ring.owners()[0], w=m.ALL)
     assert [hint_target for _, hint_target in response.stand_ins] == [old]
-    hand.heal()
-    hand.upgrade(old)
-    assert states(hand, old) == {"up"}
-    assert hand.values(old) == ["v"]
-    assert [node.detector.peers_not_up for node in hand.nodes.values()] == [0] * 4
+    manual_ring.heal()
+    manual_ring.upgrade(old)
+    assert states(manual_ring, old) == {"up"}
+    assert manual_ring.values(old) == ["v"]
+    assert [node.detector.peers_not_up for node in manual_ring.nodes.values()] == [0] * 4
 
 
 def test_old_gossip_does_not_lock_out_a_node_that_responds_to_probes():
-    hand, old = downgraded()
-    hand.heal()
-    hand.run(200)
+    manual_ring, old = downgraded()
+    manual_ring.heal()
+    manual_ring.run(200)
     for _ in range(300):
-        hand.run(1)
-        assert states(hand, old) == {"up"}
+        manual_ring.run(1)
+        assert states(manual_ring, old) == {"up"}

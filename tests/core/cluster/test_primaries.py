@@ -32,8 +32,8 @@ def loads(table: list[Owners]) -> Counter[str]:
     return Counter(owners[0] for owners in table)
 
 
-def tables(hand: ManualRing) -> list[list[Owners]]:
-    return [goals.current_owners(node.cluster) for node in hand.nodes.values()]
+def tables(manual_ring: ManualRing) -> list[list[Owners]]:
+    return [goals.current_owners(node.cluster) for node in manual_ring.nodes.values()]
 
 
 @contextmanager
@@ -90,36 +90,38 @@ def test_the_first_table_does_not_change_between_releases() -> None:
 
 def test_an_upgraded_ring_changes_primaries_by_commit_without_copying() -> None:
     with legacy_bootstrap():
-        hand = MovingManualRing(3, partitions=16)
-    assert len(loads(tables(hand)[0])) == 3
-    hand.kill("n3")  # a move quorum is enough
-    assert commit(hand, "n1")["moves"] == 0
-    hand.until(lambda: all(len(loads(table)) == 1 for table in tables(hand)))
-    assert not any(isinstance(sent, m.Register) and sent.phase for _, _, sent in hand.sent)
-    assert [x.state for x in goals.task_progress(hand.nodes["n1"].cluster).values()] == ["done"]
-    assert "nothing is staged" in change(hand, "n1", "plan")[1]["error"]
-    hand.start("n3")
-    hand.check_data()
+        manual_ring = MovingManualRing(3, partitions=16)
+    assert len(loads(tables(manual_ring)[0])) == 3
+    manual_ring.kill("n3")  # a move quorum is enough
+    assert commit(manual_ring, "n1")["moves"] == 0
+    manual_ring.until(lambda: all(len(loads(table)) == 1 for table in tables(manual_ring)))
+    assert not any(isinstance(sent, m.Register) and sent.phase for _, _, sent in manual_ring.sent)
+    assert [x.state for x in goals.task_progress(manual_ring.nodes["n1"].cluster).values()] == [
+        "done"
+    ]
+    assert "nothing is staged" in change(manual_ring, "n1", "plan")[1]["error"]
+    manual_ring.start("n3")
+    manual_ring.check_data()
 
 
 def test_primaries_stay_while_a_member_runs_an_older_release() -> None:
     with legacy_bootstrap():
-        hand = ManualRing(3)
-    hand.nodes["n1"].components.gossip.releases.heard("n3", 1)
-    assert "nothing is staged" in change(hand, "n1", "plan")[1]["error"]
+        manual_ring = ManualRing(3)
+    manual_ring.nodes["n1"].components.gossip.releases.heard("n3", 1)
+    assert "nothing is staged" in change(manual_ring, "n1", "plan")[1]["error"]
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_replacing_a_disk_keeps_the_primaries_of_an_upgraded_ring(nodes: int) -> None:
     with legacy_bootstrap():
-        hand = MovingManualRing(nodes, partitions=32)
-    before = tables(hand)
-    hand.kill("n2")
-    hand.wipe("n2")
-    hand.start("n2")
-    hand.check_data()
-    assert tables(hand) == before
-    (version,) = {node.table.version for node in hand.nodes.values()}
+        manual_ring = MovingManualRing(nodes, partitions=32)
+    before = tables(manual_ring)
+    manual_ring.kill("n2")
+    manual_ring.wipe("n2")
+    manual_ring.start("n2")
+    manual_ring.check_data()
+    assert tables(manual_ring) == before
+    (version,) = {node.table.version for node in manual_ring.nodes.values()}
     assert version > 1, "clients that saw the other order must refresh"
-    hand.go(*reversed(owners := hand.owners()))
-    hand.until_done(*reversed(owners))
+    manual_ring.go(*reversed(owners := manual_ring.owners()))
+    manual_ring.until_done(*reversed(owners))

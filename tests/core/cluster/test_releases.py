@@ -18,59 +18,61 @@ def test_package_version_and_feature_levels_are_consistent() -> None:
 
 
 def test_crdt_ttl_is_rejected_until_all_nodes_are_upgraded() -> None:
-    hand = MixedReleaseManualRing("n3")
-    hand.run(200)
+    manual_ring = MixedReleaseManualRing("n3")
+    manual_ring.run(200)
     for via in ("n1", "n2", "n4"):
-        answer = hand.counts(via, f"by {via}")
+        answer = manual_ring.counts(via, f"by {via}")
         assert (type(answer), answer.code) == (m.Failed, m.INVALID)
         assert answer.text == (
             "a ttl for a counter, set or other CRDT needs 0.2.0 or later on every node, and n3 "
             "runs an older version: upgrade first"
         )
-    assert isinstance(hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS), m.Failed)
-    assert hand.merged("n1") is None, "nothing was written"
-    assert isinstance(hand.update("n1", COUNTER, [[], INCREMENT, 1], put_id="endless"), m.PutOk)
-    assert isinstance(hand.put("n1", "ends", key="plain", ttl_ms=HOUR_MS), m.PutOk)
-    hand.upgrade("n3")
-    assert {type(hand.counts(via, f"now {via}")) for via in hand.names} == {m.PutOk}
-    assert hand.merged("n2") == 5
+    assert isinstance(manual_ring.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS), m.Failed)
+    assert manual_ring.merged("n1") is None, "nothing was written"
+    assert isinstance(
+        manual_ring.update("n1", COUNTER, [[], INCREMENT, 1], put_id="endless"), m.PutOk
+    )
+    assert isinstance(manual_ring.put("n1", "ends", key="plain", ttl_ms=HOUR_MS), m.PutOk)
+    manual_ring.upgrade("n3")
+    assert {type(manual_ring.counts(via, f"now {via}")) for via in manual_ring.names} == {m.PutOk}
+    assert manual_ring.merged("n2") == 5
 
 
 def test_known_peer_releases_survive_a_restart() -> None:
-    hand = MixedReleaseManualRing("n3", "n4")
-    hand.run(200)
-    hand.kill("n3")
-    hand.kill("n4")
-    hand.upgrade("n1")
-    assert Releases(hand.nodes["n1"].cluster).behind(LEVEL) == ["n3", "n4"]
-    hand.run(1_000)  # it starts serving without hearing from the old nodes
-    assert "n3 and n4 run an older version" in hand.counts("n1", "one").text
+    manual_ring = MixedReleaseManualRing("n3", "n4")
+    manual_ring.run(200)
+    manual_ring.kill("n3")
+    manual_ring.kill("n4")
+    manual_ring.upgrade("n1")
+    assert Releases(manual_ring.nodes["n1"].cluster).behind(LEVEL) == ["n3", "n4"]
+    manual_ring.run(1_000)  # it starts serving without hearing from the old nodes
+    assert "n3 and n4 run an older version" in manual_ring.counts("n1", "one").text
 
 
 def test_member_of_unknown_release_does_not_block_features() -> None:
-    hand = MixedReleaseManualRing()
-    hand.kill("n4")
+    manual_ring = MixedReleaseManualRing()
+    manual_ring.kill("n4")
     for name in ("n1", "n2", "n3"):
-        hand.kill(name)
-        hand.wipe(name)
-        hand.start(name)
-    hand.run(400)
-    releases = Releases(hand.nodes["n1"].cluster)
-    assert "n4" in hand.nodes["n1"].cluster.member_names
+        manual_ring.kill(name)
+        manual_ring.wipe(name)
+        manual_ring.start(name)
+    manual_ring.run(400)
+    releases = Releases(manual_ring.nodes["n1"].cluster)
+    assert "n4" in manual_ring.nodes["n1"].cluster.member_names
     assert releases.behind(LEVEL) == []
-    assert isinstance(hand.counts("n1", "one"), m.PutOk)
+    assert isinstance(manual_ring.counts("n1", "one"), m.PutOk)
 
 
 def test_retry_is_exempt_from_the_release_check() -> None:
-    hand = MixedReleaseManualRing("n3")
-    hand.run(200)
-    answer = hand.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS, attempt=1)
+    manual_ring = MixedReleaseManualRing("n3")
+    manual_ring.run(200)
+    answer = manual_ring.ends("n1", SET, [[], ADD, b"tea"], "tea", HOUR_MS, attempt=1)
     assert isinstance(answer, m.PutOk)
 
 
 def test_release_of_a_non_member_is_ignored_and_extreme_levels_are_clamped() -> None:
-    hand = ManualRing(3)
-    releases = Releases(hand.nodes["n1"].cluster)
+    manual_ring = ManualRing(3)
+    releases = Releases(manual_ring.nodes["n1"].cluster)
     releases.heard("nobody", 0)
     assert releases.level("nobody") == LEVEL
     releases.heard("n2", 1 << 60)

@@ -138,12 +138,12 @@ def test_node_an_hour_ahead_neither_expires_values_early_nor_wins_writes():
 
 
 def test_distance_does_not_make_a_peers_clock_look_late():
-    hand = ManualRing(2, probe_ms=600, probe_timeout_ms=400, suspicion_ms=5_000)
+    manual_ring = ManualRing(2, probe_ms=600, probe_timeout_ms=400, suspicion_ms=5_000)
     in_transit = deque([[]] * 150)
-    for now_ms in range(hand.now, 8_000):
+    for now_ms in range(manual_ring.now, 8_000):
         arrived, sent = in_transit.popleft(), []
-        for name, node in hand.nodes.items():
+        for name, node in manual_ring.nodes.items():
             inbox = [(source, message, now_ms) for source, to, message in arrived if to == name]
             sent += [(name, *out) for out in node.step(now_ms, inbox, NOW_MS + now_ms)]
         in_transit.append(sent)
-    assert [node.turn.wall_ms for node in hand.nodes.values()] == [NOW_MS + now_ms] * 2
+    assert [node.turn.wall_ms for node in manual_ring.nodes.values()] == [NOW_MS + now_ms] * 2

@@ -160,20 +160,20 @@ def test_isolated_node_detects_a_clock_that_went_back_while_it_was_stopped():
 
 @SLOW_OR_FAST
 def test_first_put_after_a_restart_waits_for_a_clock_reading(error_ms):
-    hand = ManualRing()
-    hand.epoch_ms = 1_800_000_000_000
-    hand.run(200)
-    name = hand.owners()[0]
-    hand.kill(name)
-    hand.run(2_000)
-    hand.ahead_ms[name] = error_ms
-    hand.start(name)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Ping)
-    hand.run(150)
-    hand.lose = never
-    begun_ms = hand.epoch_ms + hand.now
-    assert isinstance(hand.put(name, "v", ttl_ms=60_000), m.PutOk)
-    (value,) = dvv.values_of(dvv.decode(hand.record(name)[CHECKSUM_BYTES:]))
+    manual_ring = ManualRing()
+    manual_ring.epoch_ms = 1_800_000_000_000
+    manual_ring.run(200)
+    name = manual_ring.owners()[0]
+    manual_ring.kill(name)
+    manual_ring.run(2_000)
+    manual_ring.ahead_ms[name] = error_ms
+    manual_ring.start(name)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Ping)
+    manual_ring.run(150)
+    manual_ring.lose = never
+    begun_ms = manual_ring.epoch_ms + manual_ring.now
+    assert isinstance(manual_ring.put(name, "v", ttl_ms=60_000), m.PutOk)
+    (value,) = dvv.values_of(dvv.decode(manual_ring.record(name)[CHECKSUM_BYTES:]))
     assert value[dvv.STAMP_MS] == pytest.approx(begun_ms, abs=SLACK_MS)
     assert value[dvv.EXPIRES_MS] == pytest.approx(begun_ms + 60_000, abs=SLACK_MS)
 

@@ -80,8 +80,10 @@ class LossyManualRing(PairedManualRing):
 class Clients:
     """Sends frames whose puts mostly share their options, and keeps the contexts it receives."""
 
-    def __init__(self, hand: LossyManualRing, rng: random.Random, buckets: list[bytes]) -> None:
-        self.hand, self.rng, self.buckets = hand, rng, buckets
+    def __init__(
+        self, manual_ring: LossyManualRing, rng: random.Random, buckets: list[bytes]
+    ) -> None:
+        self.manual_ring, self.rng, self.buckets = manual_ring, rng, buckets
         self.puts = 0
         self.contexts: defaultdict[bytes, list[bytes]] = defaultdict(lambda: [b""])
         self._sent: dict[int, tuple[str, m.Put]] = {}
@@ -95,7 +97,7 @@ class Clients:
         flags = m.SLOPPY * (not self._rarely(0.1))
         for flag in (m.PLAIN, m.RESERVE, m.RESERVE, m.IF_SAME, m.NO_TTL, m.ALWAYS_AVAILABLE):
             flags |= flag * self._rarely(0.3)
-        expires_ms = self.hand.epoch_ms + self.hand.now + rng.choice((-5, 2, 200))
+        expires_ms = self.manual_ring.epoch_ms + self.manual_ring.now + rng.choice((-5, 2, 200))
         return {
             "mode": rng.choices((m.AUTO, m.CAUSAL, m.BLIND), (6, 3, 1))[0],
             "flags": flags,
@@ -108,12 +110,12 @@ class Clients:
 
     def _coordinator(self, via: str, partition: int) -> str:
         """Return the first replica that is running, in the site of `via`."""
-        nodes = self.hand.nodes
+        nodes = self.manual_ring.nodes
         return next(name for name in nodes[via].table.local(partition).targets if name in nodes)
 
     def _key(self, via: str, bucket: bytes, is_grouped: bool) -> bytes:
         """Return a key, which is usually one whose primary is `via`."""
-        table = self.hand.nodes[via].table
+        table = self.manual_ring.nodes[via].table
         count = self.rng.choices((HOT_KEYS, WARM_KEYS, 100_000), (1, 10, 6))[0]
         for _ in range(12):
             name = b"k%d" % self.rng.randrange(count)
@@ -136,11 +138,11 @@ class Clients:
                 {"flags": put.flags | rng.choice((m.UNREAD, m.KEEP_TTL, m.DURABLE, m.DEGRADE))},
                 update | {"value": INCREMENT},
                 {"value": crdt.CRDT_TAG + b"invalid"},
-                {"value": bytes(self.hand.config.value_bytes_max + rng.randrange(2))},
+                {"value": bytes(self.manual_ring.config.value_bytes_max + rng.randrange(2))},
                 {"context": rng.choice(self.contexts[put.key])},
                 {"context": rng.choice((b"invalid", self.contexts[earlier.key][-1]))},
                 {"key": rng.choice((b"", b"\0", put.key[:-2], put.key[: put.key[0] + 1]))},
-                {"key": put.key + bytes(self.hand.config.key_bytes_max - rng.randrange(5))},
+                {"key": put.key + bytes(self.manual_ring.config.key_bytes_max - rng.randrange(5))},
                 {"key": full_key(rng.choice(self.buckets), b"k1"), "context": b""},
                 {"put_id": b"short"},
                 {"key": earlier.key, "put_id": earlier.put_id, "context": earlier.context},
@@ -149,33 +151,38 @@ class Clients:
         )
 
     def send_frame(self) -> None:
-        hand, rng = self.hand, self.rng
-        via, client, bucket = map(rng.choice, (list(hand.nodes), CLIENTS, self.buckets))
-        primary = self._coordinator(via, rng.randrange(hand.config.partitions))
+        manual_ring, rng = self.manual_ring, self.rng
+        via, client, bucket = map(rng.choice, (list(manual_ring.nodes), CLIENTS, self.buckets))
+        primary = self._coordinator(via, rng.randrange(manual_ring.config.partitions))
         via = via if self._rarely(0.2) else primary
         options, is_grouped = self._options(), self._rarely(0.15)
         age_ms = rng.choices((0, 30, 80), (18, 1, 1))[0]
         for _ in range(rng.randrange(1, 16)):
             key = self._key(via, bucket, is_grouped)
-            put = hand.new_put(key, context=self.contexts[key][-1], **options)
+            put = manual_ring.new_put(key, context=self.contexts[key][-1], **options)
             if self._rarely(0.15):
                 put = replace(put, **self._unusual(put))
             self._send(client, via, put, age_ms)
             if self._rarely(0.03):
-                get = m.Get(hand.new_put(key).req, 1_000, key, 1, 0, 0, 0, m.SLOPPY)
-                hand.delayed.append((hand.now + 1, client, via, get, hand.now + 1))
+                get = m.Get(manual_ring.new_put(key).req, 1_000, key, 1, 0, 0, 0, m.SLOPPY)
+                manual_ring.delayed.append(
+                    (manual_ring.now + 1, client, via, get, manual_ring.now + 1)
+                )
 
     def _send(self, client: bytes, via: str, put: m.Put, age_ms: int = 0) -> None:
-        due_ms = self.hand.now + 1
+        due_ms = self.manual_ring.now + 1
         self.puts += 1
         self._sent[put.req] = via, put
-        self.hand.delayed.append(
+        self.manual_ring.delayed.append(
             (due_ms, client, via, checked(put, m.FROM_CLIENT), due_ms - age_ms)
         )
 
     def receive(self) -> None:
         """Record the new contexts, and send the second round of most puts that conflicted."""
-        replies, self._received = self.hand.replies[self._received :], len(self.hand.replies)
+        replies, self._received = (
+            self.manual_ring.replies[self._received :],
+            len(self.manual_ring.replies),
+        )
         for reply in replies:
             if reply.req not in self._sent or not isinstance(reply, m.PutOk | m.Conflict):
                 continue
@@ -183,34 +190,36 @@ class Clients:
             self.contexts[put.key].append(reply.context)
             if isinstance(reply, m.Conflict) and not self._rarely(0.2):
                 fields = {"context": reply.context, "reservation": reply.reservation}
-                self._send(CLIENTS[0], via, replace(put, req=self.hand.new_put(b"").req, **fields))
+                self._send(
+                    CLIENTS[0], via, replace(put, req=self.manual_ring.new_put(b"").req, **fields)
+                )
 
 
-def run_load(hand: LossyManualRing, clients: Clients, frames: int) -> None:
+def run_load(manual_ring: LossyManualRing, clients: Clients, frames: int) -> None:
     for _ in range(frames):
         clients.send_frame()
-        hand.run(clients.rng.choice((0, 1, 1, 2, 5, 20)))
+        manual_ring.run(clients.rng.choice((0, 1, 1, 2, 5, 20)))
         clients.receive()
 
 
-def rotate_secret(hand: LossyManualRing) -> None:
-    for pair in hand.nodes.values():
+def rotate_secret(manual_ring: LossyManualRing) -> None:
+    for pair in manual_ring.nodes.values():
         for node in pair.both:
             node.components.visibility.use_secrets(b"rotated" * 5, CLUSTER.secret)
 
 
-def stop_a_node(hand: LossyManualRing) -> None:
-    hand.kill("n2")
-    hand.run(2_500)
+def stop_a_node(manual_ring: LossyManualRing) -> None:
+    manual_ring.kill("n2")
+    manual_ring.run(2_500)
 
 
-def stop_the_primary(hand: LossyManualRing) -> None:
-    hand.kill(hand.owners()[0])
-    hand.run(2_500)
+def stop_the_primary(manual_ring: LossyManualRing) -> None:
+    manual_ring.kill(manual_ring.owners()[0])
+    manual_ring.run(2_500)
 
 
-def skew_clocks(hand: LossyManualRing) -> None:
-    hand.ahead_ms |= {"n1": -400, "n2": 400}
+def skew_clocks(manual_ring: LossyManualRing) -> None:
+    manual_ring.ahead_ms |= {"n1": -400, "n2": 400}
 
 
 # name -> the ring's arguments, and what happens halfway
@@ -230,32 +239,34 @@ SCENARIOS: dict[str, tuple[dict[str, Any], Any]] = {
 
 def compare(scenario: str, seed: int, frames: int) -> None:
     arguments, halfway = SCENARIOS[scenario]
-    hand = LossyManualRing(key_bytes_max=40, value_bytes_max=100, siblings_max=4, **arguments)
+    manual_ring = LossyManualRing(
+        key_bytes_max=40, value_bytes_max=100, siblings_max=4, **arguments
+    )
     if scenario.startswith("two sites"):
-        hand.add_site("us", nodes=2, replicas=2)
-        hand.run(5_000)
+        manual_ring.add_site("us", nodes=2, replicas=2)
+        manual_ring.run(5_000)
     rng = random.Random(f"{scenario} {seed}")
-    clients = Clients(hand, rng, [b"default", b"other"])
-    hand.rng = rng
-    run_load(hand, clients, frames // 5)  # while no bucket has properties
+    clients = Clients(manual_ring, rng, [b"default", b"other"])
+    manual_ring.rng = rng
+    run_load(manual_ring, clients, frames // 5)  # while no bucket has properties
     for bucket, properties in BUCKETS.items():
-        hand.set_properties(bucket, **properties)
+        manual_ring.set_properties(bucket, **properties)
     clients.buckets = [b"default", b"default", b"cache", b"latest", *BUCKETS]
-    run_load(hand, clients, 2 * frames // 5)
-    hand.compare_contents()
-    halfway(hand)
-    run_load(hand, clients, 2 * frames // 5)
-    hand.run(200)
-    hand.compare_contents()
-    hand.rng = None
-    hand.run(1_500)
-    hand.compare_contents()
-    for node in hand.nodes.values():
+    run_load(manual_ring, clients, 2 * frames // 5)
+    manual_ring.compare_contents()
+    halfway(manual_ring)
+    run_load(manual_ring, clients, 2 * frames // 5)
+    manual_ring.run(200)
+    manual_ring.compare_contents()
+    manual_ring.rng = None
+    manual_ring.run(1_500)
+    manual_ring.compare_contents()
+    for node in manual_ring.nodes.values():
         node.check_rows()
-    assert any(node.turn.grouped for node in hand.nodes.values())
-    batched, separated = hand.count("puts_batched"), hand.count("puts_separated")
+    assert any(node.turn.grouped for node in manual_ring.nodes.values())
+    batched, separated = manual_ring.count("puts_batched"), manual_ring.count("puts_separated")
     assert batched > clients.puts // 8
-    assert 0 < separated < batched or len(hand.nodes) == 1
+    assert 0 < separated < batched or len(manual_ring.nodes) == 1
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)

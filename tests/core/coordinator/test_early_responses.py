@@ -12,33 +12,38 @@ def direct_get(req, key):
     return m.Get(req, 1_000, key=key, ver=1, phase=0, r=0, pr=0, flags=m.SLOPPY | m.DIRECT)
 
 
-def responses(hand, requests):
+def responses(manual_ring, requests):
     """Run one step. Return the request numbers of the responses before its commit, and after."""
-    node = hand.nodes["n1"].node
-    before = node.prepare(hand.now, [(b"client", x, hand.now) for x in requests], hand.epoch_ms)
+    node = manual_ring.nodes["n1"].node
+    before = node.prepare(
+        manual_ring.now, [(b"client", x, manual_ring.now) for x in requests], manual_ring.epoch_ms
+    )
     return [[x.req for to, x in sent if to == b"client"] for sent in (before, node.commit())]
 
 
 def test_a_read_waits_for_the_commit_only_if_the_step_has_written_its_key():
-    hand = one_partition()
-    written, other = hand.keys_of("n1", 2)
-    requests = [hand.new_put(written), direct_get(101, written), direct_get(102, other)]
-    assert responses(hand, requests) == [[102], [101]]
+    manual_ring = one_partition()
+    written, other = manual_ring.keys_of("n1", 2)
+    requests = [manual_ring.new_put(written), direct_get(101, written), direct_get(102, other)]
+    assert responses(manual_ring, requests) == [[102], [101]]
 
 
 def test_a_conflict_waits_for_the_commit_only_if_the_step_has_written_its_key():
-    hand = one_partition()
-    old, new = hand.keys_of("n1", 2)
-    hand.send("n1", [hand.new_put(old)])
-    requests = [hand.new_put(key, mode=m.AUTO) for key in (new, new, old)]
-    assert responses(hand, requests) == [[requests[2].req], [requests[1].req]]
+    manual_ring = one_partition()
+    old, new = manual_ring.keys_of("n1", 2)
+    manual_ring.send("n1", [manual_ring.new_put(old)])
+    requests = [manual_ring.new_put(key, mode=m.AUTO) for key in (new, new, old)]
+    assert responses(manual_ring, requests) == [[requests[2].req], [requests[1].req]]
 
 
 def test_all_reads_wait_for_a_commit_that_changes_more_than_rows():
-    hand = one_partition()
-    written, other = hand.keys_of("n1", 2)
-    hand.stores["n1"].put(spaces.META, b"anything", b"1")
-    assert responses(hand, [hand.new_put(written), direct_get(101, other)]) == [[], [101]]
+    manual_ring = one_partition()
+    written, other = manual_ring.keys_of("n1", 2)
+    manual_ring.stores["n1"].put(spaces.META, b"anything", b"1")
+    assert responses(manual_ring, [manual_ring.new_put(written), direct_get(101, other)]) == [
+        [],
+        [101],
+    ]
 
 
 @pytest.mark.parametrize("engine", ["rocksdb", "sqlite"])

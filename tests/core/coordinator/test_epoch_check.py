@@ -101,93 +101,100 @@ def ok(answer: m.Message | None) -> bool:
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_put_goes_to_both_current_and_incoming_replicas(phase):
-    hand = PausedMoveManualRing()
-    hand.at(phase)
-    answer = hand.put(hand.a, "v", w=m.ALL)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(phase)
+    answer = manual_ring.put(manual_ring.a, "v", w=m.ALL)
     both = phase in (COPYING, SWITCHED)
-    wanted = {STABLE: [hand.a, hand.b, hand.c], DONE: [hand.a, hand.b, hand.d]}.get(
-        phase, [hand.a, hand.b, hand.c, hand.d]
-    )
+    wanted = {
+        STABLE: [manual_ring.a, manual_ring.b, manual_ring.c],
+        DONE: [manual_ring.a, manual_ring.b, manual_ring.d],
+    }.get(phase, [manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d])
     assert ok(answer)
-    assert sorted(answer.acked) == hand.holders() == sorted(wanted)
-    assert hand.asked(m.Replicate) == sorted(set(wanted) - {hand.a})
+    assert sorted(answer.acked) == manual_ring.holders() == sorted(wanted)
+    assert manual_ring.asked(m.Replicate) == sorted(set(wanted) - {manual_ring.a})
     assert len(wanted) == 3 + both
-    assert not hand.asked(m.Refused, m.Register)
+    assert not manual_ring.asked(m.Refused, m.Register)
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_get_reads_old_replicas_before_the_switch_and_new_ones_after(phase):
-    hand = PausedMoveManualRing()
-    hand.at(phase)
-    hand.put(hand.a, "v", w=m.ALL)
-    hand.sent.clear()
-    answer = hand.get(hand.a, r=m.ALL)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(phase)
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    manual_ring.sent.clear()
+    answer = manual_ring.get(manual_ring.a, r=m.ALL)
     new = phase in (SWITCHED, DONE)
     assert ok(answer)
-    assert sorted(answer.acked) == sorted([hand.a, hand.b, hand.d if new else hand.c])
-    assert (hand.d if new else hand.c) in hand.asked(m.Fetch)
-    assert (hand.c if new else hand.d) not in hand.asked(m.Fetch)
+    assert sorted(answer.acked) == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.d if new else manual_ring.c]
+    )
+    assert (manual_ring.d if new else manual_ring.c) in manual_ring.asked(m.Fetch)
+    assert (manual_ring.c if new else manual_ring.d) not in manual_ring.asked(m.Fetch)
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_scan_is_authoritative_only_on_read_replicas(phase):
-    hand = PausedMoveManualRing()
-    hand.at(phase)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(phase)
     stamps = {}
-    for name in hand.names:
-        hand.flying.append(("client", name, m.Scan(100, 500, hand.partition(), 1, 0, b"", b"", 10)))
-        hand.run(2)
-        stamps[name] = hand.replies.pop().stamp
+    for name in manual_ring.names:
+        manual_ring.flying.append(
+            ("client", name, m.Scan(100, 500, manual_ring.partition(), 1, 0, b"", b"", 10))
+        )
+        manual_ring.run(2)
+        stamps[name] = manual_ring.replies.pop().stamp
     new = phase in (SWITCHED, DONE)
-    readers = [hand.a, hand.b, hand.d if new else hand.c]
+    readers = [manual_ring.a, manual_ring.b, manual_ring.d if new else manual_ring.c]
     assert {name for name, synced in stamps.items() if synced} == set(readers)
 
 
 def test_write_only_replica_coordinates_puts_and_forwards_gets():
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v", w=m.ALL)
-    hand.at(COPYING)
-    hand.sent.clear()
-    assert isinstance(hand.put(hand.d, "x", again=False), m.Conflict), (
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    manual_ring.at(COPYING)
+    manual_ring.sent.clear()
+    assert isinstance(manual_ring.put(manual_ring.d, "x", again=False), m.Conflict), (
         "a missing local row does not prove that the key is absent"
     )
-    assert hand.asked(m.AskId)
-    assert ok(hand.put(hand.d, "x"))
-    assert not hand.asked(m.Forward)
-    assert hand.read(hand.d) == ["x"]
-    assert len(hand.asked(m.Forward)) == 1
-    hand.at(SWITCHED)
-    hand.sent.clear()
-    assert isinstance(hand.put(hand.c, "y", again=False), m.Conflict)
-    assert hand.asked(m.AskId) == sorted([hand.a, hand.b, hand.d])
-    assert ok(hand.put(hand.c, "y"))
-    assert hand.read(hand.c) == ["y"]
+    assert manual_ring.asked(m.AskId)
+    assert ok(manual_ring.put(manual_ring.d, "x"))
+    assert not manual_ring.asked(m.Forward)
+    assert manual_ring.read(manual_ring.d) == ["x"]
+    assert len(manual_ring.asked(m.Forward)) == 1
+    manual_ring.at(SWITCHED)
+    manual_ring.sent.clear()
+    assert isinstance(manual_ring.put(manual_ring.c, "y", again=False), m.Conflict)
+    assert manual_ring.asked(m.AskId) == sorted([manual_ring.a, manual_ring.b, manual_ring.d])
+    assert ok(manual_ring.put(manual_ring.c, "y"))
+    assert manual_ring.read(manual_ring.c) == ["y"]
 
 
 @pytest.mark.parametrize(("phase", "writer"), [(COPYING, "d"), (SWITCHED, "c")])
 def test_write_only_replica_returns_data_but_does_not_count_toward_r(phase, writer):
     """R4: it lacks earlier writes, or will miss later ones."""
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v")
-    hand.at(phase)
-    name = getattr(hand, writer)
-    hand.nodes[name].trust.report_sync(hand.partition())
-    hand.ask(name, hand.replicate(hand.phases[phase]))
-    (answer,) = hand.ask(name, m.Fetch(7, 500, hand.full(), *hand.phases[phase][:2], b""))
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v")
+    manual_ring.at(phase)
+    name = getattr(manual_ring, writer)
+    manual_ring.nodes[name].trust.report_sync(manual_ring.partition())
+    manual_ring.ask(name, manual_ring.replicate(manual_ring.phases[phase]))
+    (answer,) = manual_ring.ask(
+        name, m.Fetch(7, 500, manual_ring.full(), *manual_ring.phases[phase][:2], b"")
+    )
     assert (type(answer), answer.req, answer.status, answer.counts) == (m.Fetched, 7, m.OBJECT, 0)
     assert answer.obj, "the coordinator can still merge the object"
 
 
 def test_retry_looks_up_its_put_id_on_read_replicas():
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v", w=m.ALL)
-    hand.at(SWITCHED)
-    hand.sent.clear()
-    assert ok(hand.put(hand.a, "w", attempt=1, mode=m.BLIND))
-    assert hand.asked(m.AskId) == sorted([hand.b, hand.d])
-    hand.sent.clear()
-    assert ok(hand.put(hand.c, "x", attempt=1, mode=m.BLIND))
-    assert hand.asked(m.AskId) == sorted([hand.a, hand.b, hand.d])
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    manual_ring.at(SWITCHED)
+    manual_ring.sent.clear()
+    assert ok(manual_ring.put(manual_ring.a, "w", attempt=1, mode=m.BLIND))
+    assert manual_ring.asked(m.AskId) == sorted([manual_ring.b, manual_ring.d])
+    manual_ring.sent.clear()
+    assert ok(manual_ring.put(manual_ring.c, "x", attempt=1, mode=m.BLIND))
+    assert manual_ring.asked(m.AskId) == sorted([manual_ring.a, manual_ring.b, manual_ring.d])
 
 
 # --- fencing --------------------------------------------------------------------------------------
@@ -197,132 +204,166 @@ def test_retry_looks_up_its_put_id_on_read_replicas():
 @pytest.mark.parametrize("there", [STABLE, COPYING, SWITCHED, DONE])
 def test_request_is_served_only_when_ownership_registers_match(here, there):
     """F1, in both directions."""
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v")
-    hand.at(there, hand.b)
-    hand.forget_row(hand.b)
-    ownership = hand.phases[here]
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v")
+    manual_ring.at(there, manual_ring.b)
+    manual_ring.forget_row(manual_ring.b)
+    ownership = manual_ring.phases[here]
     ver, phase = ownership[:2]
-    put = m.Put(3, 500, hand.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
+    put = m.Put(3, 500, manual_ring.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
     for message in (
-        m.Fetch(7, 500, hand.full(), ver, phase, b""),
-        m.AskId(7, 500, hand.full(), ver, phase, value_id("v")),
+        m.Fetch(7, 500, manual_ring.full(), ver, phase, b""),
+        m.AskId(7, 500, manual_ring.full(), ver, phase, value_id("v")),
         m.Forward(7, frames.pack(put), ver, phase),
-        hand.replicate(ownership),
-        hand.replicate(ownership, hint_target=hand.c),
+        manual_ring.replicate(ownership),
+        manual_ring.replicate(ownership, hint_target=manual_ring.c),
     ):
-        answers = hand.ask(hand.b, message, hand.a)
+        answers = manual_ring.ask(manual_ring.b, message, manual_ring.a)
         if here == there:
             assert answers
             assert all(not isinstance(answer, m.Refused) for answer in answers)
         else:
-            theirs = hand.phases[there]
+            theirs = manual_ring.phases[there]
             fields = (*theirs[:3], list(theirs.current), list(theirs.next))
-            assert answers == [m.Refused(7, hand.partition(), *fields)]
-    assert bool(hand.values(hand.b)) == (here == there)
-    assert bool(hand.hints(hand.b)) == (here == there)
-    assert hand.ownership(hand.b) == hand.phases[there], "a request does not update the register"
+            assert answers == [m.Refused(7, manual_ring.partition(), *fields)]
+    assert bool(manual_ring.values(manual_ring.b)) == (here == there)
+    assert bool(manual_ring.hints(manual_ring.b)) == (here == there)
+    assert manual_ring.ownership(manual_ring.b) == manual_ring.phases[there], (
+        "a request does not update the register"
+    )
 
 
 @pytest.mark.parametrize("phase", [STABLE, COPYING, SWITCHED, DONE])
 def test_repairs_and_hint_deliveries_are_accepted_in_any_phase(phase):
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v")
-    hand.at(phase, hand.b)
-    for here in hand.phases:
-        hand.forget_row(hand.b)
-        assert hand.ask(hand.b, hand.replicate(here, req=0)) == []
-        assert hand.values(hand.b) == ["v"]
-        hand.forget_row(hand.b)
-        (answer,) = hand.ask(hand.b, hand.replicate(here, durable=m.SYNCED_IF_KEPT))
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v")
+    manual_ring.at(phase, manual_ring.b)
+    for here in manual_ring.phases:
+        manual_ring.forget_row(manual_ring.b)
+        assert manual_ring.ask(manual_ring.b, manual_ring.replicate(here, req=0)) == []
+        assert manual_ring.values(manual_ring.b) == ["v"]
+        manual_ring.forget_row(manual_ring.b)
+        (answer,) = manual_ring.ask(
+            manual_ring.b, manual_ring.replicate(here, durable=m.SYNCED_IF_KEPT)
+        )
         assert (type(answer), answer.req, answer.status) == (m.ReplicateOk, 7, m.STORED)
-        assert hand.values(hand.b) == ["v"]
+        assert manual_ring.values(manual_ring.b) == ["v"]
 
 
 def test_hint_delivered_to_a_non_replica_is_refused_or_dropped():
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v")
-    hand.at(DONE)
-    hand.forget_row(hand.c)
-    (answer,) = hand.ask(hand.c, hand.replicate(hand.r0, durable=m.SYNCED_IF_KEPT))
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v")
+    manual_ring.at(DONE)
+    manual_ring.forget_row(manual_ring.c)
+    (answer,) = manual_ring.ask(
+        manual_ring.c, manual_ring.replicate(manual_ring.r0, durable=m.SYNCED_IF_KEPT)
+    )
     assert (type(answer), answer.req) == (m.Refused, 7)
-    assert (answer.arc, answer.ver) == (hand.partition(), hand.r3.ver)
-    assert hand.ask(hand.c, hand.replicate(hand.r3, durable=m.SYNCED_IF_KEPT)) == []
-    assert hand.nodes[hand.c].stats["not_an_owner"] == 1
-    assert hand.values(hand.c) == []
+    assert (answer.arc, answer.ver) == (manual_ring.partition(), manual_ring.r3.ver)
+    assert (
+        manual_ring.ask(
+            manual_ring.c, manual_ring.replicate(manual_ring.r3, durable=m.SYNCED_IF_KEPT)
+        )
+        == []
+    )
+    assert manual_ring.nodes[manual_ring.c].stats["not_an_owner"] == 1
+    assert manual_ring.values(manual_ring.c) == []
 
 
 def test_request_updates_the_stale_register_on_either_side():
-    hand = PausedMoveManualRing()
-    hand.at(COPYING, hand.b)
-    assert ok(hand.put(hand.a, "v", w=m.ALL))
-    assert [hand.ownership(name) for name in (hand.a, hand.b, hand.c, hand.d)] == [hand.r1] * 4
-    assert hand.nodes[hand.a].stats["registers_learnt"] == 1, "learned from b"
-    assert hand.nodes[hand.a].stats["registers_taught"] == 2, "sent to c and d"
-    assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING, manual_ring.b)
+    assert ok(manual_ring.put(manual_ring.a, "v", w=m.ALL))
+    assert [
+        manual_ring.ownership(name)
+        for name in (manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d)
+    ] == [manual_ring.r1] * 4
+    assert manual_ring.nodes[manual_ring.a].stats["registers_learnt"] == 1, "learned from b"
+    assert manual_ring.nodes[manual_ring.a].stats["registers_taught"] == 2, "sent to c and d"
+    assert manual_ring.holders() == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d]
+    )
 
 
 def test_replica_without_a_register_learns_it_from_a_put():
-    hand = PausedMoveManualRing()
-    partition = hand.partition()
-    hand.nodes[hand.b].table.ownerships[partition] = Ownership(0, 0, 0, (), ())
-    refusal = hand.ask(hand.b, m.Fetch(7, 500, hand.full(), *hand.r0[:2], b""))
+    manual_ring = PausedMoveManualRing()
+    partition = manual_ring.partition()
+    manual_ring.nodes[manual_ring.b].table.ownerships[partition] = Ownership(0, 0, 0, (), ())
+    refusal = manual_ring.ask(
+        manual_ring.b, m.Fetch(7, 500, manual_ring.full(), *manual_ring.r0[:2], b"")
+    )
     assert refusal == [m.Refused(7, partition, 0, 0, 0, [], [])]
-    asked = hand.put(hand.b, "x")
+    asked = manual_ring.put(manual_ring.b, "x")
     assert (type(asked), asked.code, asked.maybe_applied) == (m.Failed, m.NOT_READY, 0)
-    assert ok(hand.put(hand.a, "v", w=m.ALL))
-    assert hand.ownership(hand.b) == hand.r0
+    assert ok(manual_ring.put(manual_ring.a, "v", w=m.ALL))
+    assert manual_ring.ownership(manual_ring.b) == manual_ring.r0
 
 
 def test_retries_to_a_replica_that_keeps_refusing_are_bounded():
     """F3: a peer that keeps refusing is treated as unresponsive."""
-    hand = PausedMoveManualRing()
-    hand.at(COPYING, hand.a)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Register)
-    assert hand.put(hand.a, "v", flags=0, ms=500) is None
-    refusals = len([1 for _, dst, msg in hand.sent if isinstance(msg, m.Refused) and dst == hand.a])
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING, manual_ring.a)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Register)
+    assert manual_ring.put(manual_ring.a, "v", flags=0, ms=500) is None
+    refusals = len(
+        [
+            1
+            for _, dst, msg in manual_ring.sent
+            if isinstance(msg, m.Refused) and dst == manual_ring.a
+        ]
+    )
     assert epoch_check.REFUSALS_MAX <= refusals <= epoch_check.REFUSALS_MAX + 8
-    assert hand.nodes[hand.a].stats["refusals_ignored"] > 0
+    assert manual_ring.nodes[manual_ring.a].stats["refusals_ignored"] > 0
 
 
 def test_invalid_register_in_a_refusal_is_rejected():
     """G3: a register corrupted in transit must not move a partition."""
-    hand = PausedMoveManualRing()
-    partition = hand.partition()
-    far = ring.proposal(JUMP_MAX + 5, COPYING, hand.r1.current, hand.r1.next).ver
-    current, coming = list(hand.r1.current), list(hand.r1.next)
+    manual_ring = PausedMoveManualRing()
+    partition = manual_ring.partition()
+    far = ring.proposal(JUMP_MAX + 5, COPYING, manual_ring.r1.current, manual_ring.r1.next).ver
+    current, coming = list(manual_ring.r1.current), list(manual_ring.r1.next)
     bad = [
-        (partition, hand.r1.ver, 1, hand.r1.tie ^ 1, current, coming),
-        (partition, hand.r1.ver, 0, hand.r1.tie, current, coming),
-        (partition, hand.r1.ver, 1, hand.r1.tie, [], coming),
-        (partition, hand.r1.ver, 1, hand.r1.tie, [*current[:2], current[0]], coming),
-        (partition, hand.r1.ver, 1, hand.r1.tie, [1, 2, 3], coming),
-        (partition, hand.r1.ver, 9, hand.r1.tie, current, coming),
-        (partition, -5, 1, hand.r1.tie, current, coming),
-        (partition, far, 1, hand.r1.tie, current, coming),
-        (99, hand.r1.ver, 1, hand.r1.tie, current, coming),
+        (partition, manual_ring.r1.ver, 1, manual_ring.r1.tie ^ 1, current, coming),
+        (partition, manual_ring.r1.ver, 0, manual_ring.r1.tie, current, coming),
+        (partition, manual_ring.r1.ver, 1, manual_ring.r1.tie, [], coming),
+        (partition, manual_ring.r1.ver, 1, manual_ring.r1.tie, [*current[:2], current[0]], coming),
+        (partition, manual_ring.r1.ver, 1, manual_ring.r1.tie, [1, 2, 3], coming),
+        (partition, manual_ring.r1.ver, 9, manual_ring.r1.tie, current, coming),
+        (partition, -5, 1, manual_ring.r1.tie, current, coming),
+        (partition, far, 1, manual_ring.r1.tie, current, coming),
+        (99, manual_ring.r1.ver, 1, manual_ring.r1.tie, current, coming),
         (-1, 0, 0, 0, [], []),
         (99, 0, 0, 0, [], []),
     ]
-    node = hand.nodes[hand.a]
+    node = manual_ring.nodes[manual_ring.a]
     for fields in bad:
-        hand.ask(hand.a, m.Refused(7, *fields), hand.b)
+        manual_ring.ask(manual_ring.a, m.Refused(7, *fields), manual_ring.b)
     assert node.stats["malformed"] == len(bad)
-    assert hand.ownership(hand.a) == hand.r0
-    hand.ask(hand.a, m.Refused(7, partition, *hand.r1[:3], current, coming), hand.b)
-    assert hand.ownership(hand.a) == hand.r1, "an unsolicited valid register is adopted"
+    assert manual_ring.ownership(manual_ring.a) == manual_ring.r0
+    manual_ring.ask(
+        manual_ring.a, m.Refused(7, partition, *manual_ring.r1[:3], current, coming), manual_ring.b
+    )
+    assert manual_ring.ownership(manual_ring.a) == manual_ring.r1, (
+        "an unsolicited valid register is adopted"
+    )
 
 
 def test_adopted_register_is_synced_to_disk_before_responding():
-    hand = PausedMoveManualRing()
-    store, synced = hand.stores[hand.a], []
+    manual_ring = PausedMoveManualRing()
+    store, synced = manual_ring.stores[manual_ring.a], []
     real = store.commit
     store.commit = lambda sync=False: (synced.append(sync), real(sync=sync))[1]
-    hand.ask(
-        hand.a,
-        m.Refused(7, hand.partition(), *hand.r1[:3], list(hand.r1.current), list(hand.r1.next)),
+    manual_ring.ask(
+        manual_ring.a,
+        m.Refused(
+            7,
+            manual_ring.partition(),
+            *manual_ring.r1[:3],
+            list(manual_ring.r1.current),
+            list(manual_ring.r1.next),
+        ),
     )
-    hand.ask(hand.a, m.Ping(1))
+    manual_ring.ask(manual_ring.a, m.Ping(1))
     assert synced == [True, False]
 
 
@@ -330,110 +371,128 @@ def test_adopted_register_is_synced_to_disk_before_responding():
 
 
 def test_put_started_in_phase_0_is_retargeted_to_phase_2():
-    hand = PausedMoveManualRing()
-    hand.at(COPYING, hand.b)
-    hand.at(SWITCHED, hand.c, hand.d)
-    answer = hand.put(hand.a, "v", w=m.ALL)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING, manual_ring.b)
+    manual_ring.at(SWITCHED, manual_ring.c, manual_ring.d)
+    answer = manual_ring.put(manual_ring.a, "v", w=m.ALL)
     assert ok(answer)
-    assert sorted(answer.acked) == hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
-    assert {hand.ownership(name) for name in (hand.a, hand.b, hand.c, hand.d)} == {hand.r2}
-    assert hand.nodes[hand.a].stats["puts_retargeted"] in (1, 2)
+    assert (
+        sorted(answer.acked)
+        == manual_ring.holders()
+        == sorted([manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d])
+    )
+    assert {
+        manual_ring.ownership(name)
+        for name in (manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d)
+    } == {manual_ring.r2}
+    assert manual_ring.nodes[manual_ring.a].stats["puts_retargeted"] in (1, 2)
 
 
 def two_phases_behind() -> tuple[ManualRing, m.Message | None]:
     """Put through a, which is stuck in phase 0 while the others are in phase 2."""
-    hand = PausedMoveManualRing()
-    hand.at(SWITCHED, hand.b, hand.c, hand.d)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Refused)
-    return hand, hand.put(hand.a, "v", flags=0, ms=400, timeout_ms=300)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(SWITCHED, manual_ring.b, manual_ring.c, manual_ring.d)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Refused)
+    return manual_ring, manual_ring.put(manual_ring.a, "v", flags=0, ms=400, timeout_ms=300)
 
 
 def test_coordinator_two_phases_behind_cannot_reach_a_quorum(monkeypatch):
     """I3: in phase 2, reads go to a, b and d, and the put might have reached only a."""
-    hand, answer = two_phases_behind()
+    manual_ring, answer = two_phases_behind()
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
     assert (answer.received, answer.maybe_applied) == (1, 1)
-    stale = hand.get(hand.a, r=2, flags=0, ms=400, timeout_ms=300)
+    stale = manual_ring.get(manual_ring.a, r=2, flags=0, ms=400, timeout_ms=300)
     assert isinstance(stale, m.Failed), "a read also fails"
 
     monkeypatch.setattr(Routing, "reject_if_stale", lambda *_: False)
-    hand, answer = two_phases_behind()
+    manual_ring, answer = two_phases_behind()
     assert ok(answer), "without the fence, the put is acknowledged"
-    hand.forget_row(hand.b)
-    hand.lose = lambda src, dst, message: hand.a in (src, dst)
-    assert hand.read(hand.d, r=1) == [], "a read then misses the acknowledged write"
+    manual_ring.forget_row(manual_ring.b)
+    manual_ring.lose = lambda src, dst, message: manual_ring.a in (src, dst)
+    assert manual_ring.read(manual_ring.d, r=1) == [], "a read then misses the acknowledged write"
 
 
 def held_up_put(w: int = 2, phase: int = COPYING) -> PausedMoveManualRing:
     """Start a put through a that b acknowledges, and hold back c's refusal."""
-    hand = PausedMoveManualRing()
-    hand.at(phase, hand.c)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Refused)
-    hand.put(hand.a, "v", w=w, ms=6)
-    return hand
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(phase, manual_ring.c)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Refused)
+    manual_ring.put(manual_ring.a, "v", w=w, ms=6)
+    return manual_ring
 
 
 def test_retargeted_put_keeps_acknowledgements_and_needs_both_replica_lists():
     """F2: a and b have it. W=3 of both (a, b, c) and (a, b, d) needs only c and d."""
-    hand = held_up_put(w=3)
-    assert hand.answer() is None
-    seen = len(hand.sent)
-    hand.hold = lambda src, dst, message: src == hand.d and isinstance(message, m.ReplicateOk)
-    hand.flying, hand.held = hand.held, []
-    hand.run(8)
-    assert set(hand.asked(m.Replicate, since=seen)) == {hand.c, hand.d}
-    assert hand.answer() is None, "c has the write, but d has not acknowledged it"
-    hand.release()
-    hand.run(3)
-    assert ok(hand.answer())
-    assert sorted(hand.answer().acked) == sorted([hand.a, hand.b, hand.c, hand.d])
+    manual_ring = held_up_put(w=3)
+    assert manual_ring.answer() is None
+    seen = len(manual_ring.sent)
+    manual_ring.hold = lambda src, dst, message: (
+        src == manual_ring.d and isinstance(message, m.ReplicateOk)
+    )
+    manual_ring.flying, manual_ring.held = manual_ring.held, []
+    manual_ring.run(8)
+    assert set(manual_ring.asked(m.Replicate, since=seen)) == {manual_ring.c, manual_ring.d}
+    assert manual_ring.answer() is None, "c has the write, but d has not acknowledged it"
+    manual_ring.release()
+    manual_ring.run(3)
+    assert ok(manual_ring.answer())
+    assert sorted(manual_ring.answer().acked) == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d]
+    )
 
 
 def test_acknowledgements_before_a_refusal_can_satisfy_both_replica_lists():
-    hand = PausedMoveManualRing()
-    hand.at(COPYING, hand.c)
-    hand.hold = lambda src, dst, message: (
-        (isinstance(message, m.ReplicateOk) and src == hand.b) or isinstance(message, m.Refused)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING, manual_ring.c)
+    manual_ring.hold = lambda src, dst, message: (
+        (isinstance(message, m.ReplicateOk) and src == manual_ring.b)
+        or isinstance(message, m.Refused)
     )
-    hand.put(hand.a, "v", ms=6)
-    hand.held.sort(key=lambda entry: isinstance(entry[2], m.Refused))
-    hand.lose = lambda src, dst, message: hand.d in (src, dst)
-    hand.release()
-    hand.run(2)
-    assert ok(hand.answer())
-    assert sorted(hand.answer().acked) == sorted([hand.a, hand.b])
+    manual_ring.put(manual_ring.a, "v", ms=6)
+    manual_ring.held.sort(key=lambda entry: isinstance(entry[2], m.Refused))
+    manual_ring.lose = lambda src, dst, message: manual_ring.d in (src, dst)
+    manual_ring.release()
+    manual_ring.run(2)
+    assert ok(manual_ring.answer())
+    assert sorted(manual_ring.answer().acked) == sorted([manual_ring.a, manual_ring.b])
 
 
 def test_acknowledged_put_still_reaches_the_replica_that_refused_it():
-    hand = held_up_put()
-    assert ok(hand.answer())
-    hand.release()
-    hand.run(6)
-    assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
-    assert not hand.nodes[hand.a].operations.pending
+    manual_ring = held_up_put()
+    assert ok(manual_ring.answer())
+    manual_ring.release()
+    manual_ring.run(6)
+    assert manual_ring.holders() == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d]
+    )
+    assert not manual_ring.nodes[manual_ring.a].operations.pending
 
 
 def left_by_the_coordinator() -> tuple[PausedMoveManualRing, m.Message | None]:
     """Move from (a, b, c) to (d, b, c); a coordinates in phase 0, the others are in phase 3."""
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.at(DONE, hand.b, hand.c, hand.d)
-    hand.lose = lambda src, dst, message: isinstance(message, m.ReplicateOk) and src != hand.b
-    return hand, hand.put(hand.a, "v", flags=0)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.at(DONE, manual_ring.b, manual_ring.c, manual_ring.d)
+    manual_ring.lose = lambda src, dst, message: (
+        isinstance(message, m.ReplicateOk) and src != manual_ring.b
+    )
+    return manual_ring, manual_ring.put(manual_ring.a, "v", flags=0)
 
 
 def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
     """C4: it may drop its data at any time, and reads no longer go to it."""
-    hand, answer = left_by_the_coordinator()
+    manual_ring, answer = left_by_the_coordinator()
     assert answer is None, "only b has the write"
-    hand.heal()
-    hand.run(200)
-    assert hand.nodes[hand.a].operations.pending == {} or hand.answer() is None
-    hand, answer = left_by_the_coordinator()
-    hand.lose = lambda src, dst, message: False
-    answer = hand.put(hand.b, "w", mode=m.BLIND, w=3)
+    manual_ring.heal()
+    manual_ring.run(200)
+    assert manual_ring.nodes[manual_ring.a].operations.pending == {} or manual_ring.answer() is None
+    manual_ring, answer = left_by_the_coordinator()
+    manual_ring.lose = lambda src, dst, message: False
+    answer = manual_ring.put(manual_ring.b, "w", mode=m.BLIND, w=3)
     assert ok(answer)
-    assert hand.a not in answer.acked
+    assert manual_ring.a not in answer.acked
 
     real = Fanout.retarget
 
@@ -444,427 +503,482 @@ def test_coordinator_that_lost_the_partition_does_not_count_itself(monkeypatch):
         op.acked = list(dict.fromkeys([*acked, *op.acked]))
 
     monkeypatch.setattr(Fanout, "retarget", keep)
-    hand, answer = left_by_the_coordinator()
+    manual_ring, answer = left_by_the_coordinator()
     assert ok(answer), "counting node a wrongly meets the quorum"
-    assert hand.a in answer.acked
+    assert manual_ring.a in answer.acked
 
 
 def test_coordinator_that_lost_the_partition_succeeds_with_w_current_replicas():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.at(DONE, hand.b, hand.c, hand.d)
-    answer = hand.put(hand.a, "v", flags=0)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.at(DONE, manual_ring.b, manual_ring.c, manual_ring.d)
+    answer = manual_ring.put(manual_ring.a, "v", flags=0)
     assert ok(answer)
     assert len(answer.acked) == 2
-    assert hand.a not in answer.acked
-    hand.run(5)
-    assert {hand.b, hand.c, hand.d} <= set(hand.holders())
+    assert manual_ring.a not in answer.acked
+    manual_ring.run(5)
+    assert {manual_ring.b, manual_ring.c, manual_ring.d} <= set(manual_ring.holders())
 
 
 def test_fallback_acknowledgement_does_not_count_as_a_replicas():
     """d stores a hint for c and then becomes a replica. Its late response covers only the hint."""
-    hand = PausedMoveManualRing(nodes=4)
-    hand.kill(hand.c)
-    hand.hold = lambda src, dst, message: src == hand.d and isinstance(message, m.ReplicateOk)
-    hand.put(hand.a, "v", w=3, ms=200)
-    assert hand.answer() is None
-    assert hand.hints(hand.d) == 1
-    late, hand.held = hand.held, []
-    hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
-    hand.at(COPYING, hand.b, hand.d)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Replicate) and dst == hand.d
-    hand.ask_again = hand.nodes[hand.a].operations.pending
-    (op,) = hand.ask_again.values()
-    hand.nodes[hand.a].cluster.adopt(hand.partition(), hand.r1)
-    op.on_stale_epoch(hand.c)
-    hand.flying += late
-    hand.run(3)
-    assert op.replication.acked_by == {hand.a: hand.a, hand.b: hand.b}
-    assert hand.answer() is None
-    hand.release()
-    hand.run(5)
-    assert op.replication.acked_by[hand.d] == hand.d
-    assert hand.values(hand.d) == ["v"]
+    manual_ring = PausedMoveManualRing(nodes=4)
+    manual_ring.kill(manual_ring.c)
+    manual_ring.hold = lambda src, dst, message: (
+        src == manual_ring.d and isinstance(message, m.ReplicateOk)
+    )
+    manual_ring.put(manual_ring.a, "v", w=3, ms=200)
+    assert manual_ring.answer() is None
+    assert manual_ring.hints(manual_ring.d) == 1
+    late, manual_ring.held = manual_ring.held, []
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.a, manual_ring.b, manual_ring.d)
+    )
+    manual_ring.at(COPYING, manual_ring.b, manual_ring.d)
+    manual_ring.hold = lambda src, dst, message: (
+        isinstance(message, m.Replicate) and dst == manual_ring.d
+    )
+    manual_ring.ask_again = manual_ring.nodes[manual_ring.a].operations.pending
+    (op,) = manual_ring.ask_again.values()
+    manual_ring.nodes[manual_ring.a].cluster.adopt(manual_ring.partition(), manual_ring.r1)
+    op.on_stale_epoch(manual_ring.c)
+    manual_ring.flying += late
+    manual_ring.run(3)
+    assert op.replication.acked_by == {manual_ring.a: manual_ring.a, manual_ring.b: manual_ring.b}
+    assert manual_ring.answer() is None
+    manual_ring.release()
+    manual_ring.run(5)
+    assert op.replication.acked_by[manual_ring.d] == manual_ring.d
+    assert manual_ring.values(manual_ring.d) == ["v"]
 
 
 def test_fallback_coordinator_that_becomes_a_replica_stores_a_row_and_counts_once():
     """C2: d coordinates while a, b and c are down, and then becomes a replica itself."""
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
-    for name in (hand.a, hand.b, hand.c):
-        hand.kill(name)
-    hand.run(600)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
-    hand.put(hand.d, "v", w=2, ms=5)
-    (op,) = hand.nodes[hand.d].operations.pending.values()
-    assert op.acked == [hand.d]
-    hand.nodes[hand.d].cluster.adopt(hand.partition(), hand.r1)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.a, manual_ring.b, manual_ring.d)
+    )
+    for name in (manual_ring.a, manual_ring.b, manual_ring.c):
+        manual_ring.kill(name)
+    manual_ring.run(600)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    manual_ring.put(manual_ring.d, "v", w=2, ms=5)
+    (op,) = manual_ring.nodes[manual_ring.d].operations.pending.values()
+    assert op.acked == [manual_ring.d]
+    manual_ring.nodes[manual_ring.d].cluster.adopt(manual_ring.partition(), manual_ring.r1)
     op.on_stale_epoch(next(iter(op.waiting)))
-    assert op.replication.acked_by == {hand.a: hand.d, hand.d: hand.d}
-    assert op.acked == [hand.d]
-    op.count_ack(hand.c, "")
+    assert op.replication.acked_by == {manual_ring.a: manual_ring.d, manual_ring.d: manual_ring.d}
+    assert op.acked == [manual_ring.d]
+    op.count_ack(manual_ring.c, "")
     assert not op.has_quorum, "W disks in total, but the two replicas in (a, b, d) share one"
-    hand.run(2)
-    assert hand.values(hand.d) == ["v"]
+    manual_ring.run(2)
+    assert manual_ring.values(manual_ring.d) == ["v"]
 
 
 def test_put_keeps_its_original_register_until_refused():
     """F2: the node learns of phase 1 separately, but still contacts a fallback under phase 0."""
-    hand = PausedMoveManualRing()
-    hand.lose = lambda src, dst, message: dst == hand.c
-    hand.hold = lambda src, dst, message: dst == hand.b
-    hand.put(hand.a, "v", ms=4)
-    hand.at(COPYING, hand.a, *hand.rest)
-    hand.run(160)
-    copies = [msg for _, _, msg in hand.sent if isinstance(msg, m.Replicate)]
+    manual_ring = PausedMoveManualRing()
+    manual_ring.lose = lambda src, dst, message: dst == manual_ring.c
+    manual_ring.hold = lambda src, dst, message: dst == manual_ring.b
+    manual_ring.put(manual_ring.a, "v", ms=4)
+    manual_ring.at(COPYING, manual_ring.a, *manual_ring.rest)
+    manual_ring.run(160)
+    copies = [msg for _, _, msg in manual_ring.sent if isinstance(msg, m.Replicate)]
     stood_in = [(msg.ver, msg.phase) for msg in copies if msg.home]
-    assert stood_in[0] == hand.r0[:2]
-    assert {type(msg) for _, dst, msg in hand.sent if dst == hand.a} >= {m.Refused}
-    hand.release()
-    hand.run(4)
-    assert ok(hand.answer())
-    (op,) = hand.nodes[hand.a].operations.pending.values()
-    assert op.ownership == hand.r1
+    assert stood_in[0] == manual_ring.r0[:2]
+    assert {type(msg) for _, dst, msg in manual_ring.sent if dst == manual_ring.a} >= {m.Refused}
+    manual_ring.release()
+    manual_ring.run(4)
+    assert ok(manual_ring.answer())
+    (op,) = manual_ring.nodes[manual_ring.a].operations.pending.values()
+    assert op.ownership == manual_ring.r1
 
 
 def test_refused_put_id_lookup_restarts_and_replicates_in_the_new_phase():
-    hand = PausedMoveManualRing()
-    hand.at(COPYING, hand.b, hand.c, hand.d)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
-    answer = hand.put(hand.a, "v", attempt=1, ms=6)
-    (op,) = hand.nodes[hand.a].operations.pending.values()
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING, manual_ring.b, manual_ring.c, manual_ring.d)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Replicate)
+    answer = manual_ring.put(manual_ring.a, "v", attempt=1, ms=6)
+    (op,) = manual_ring.nodes[manual_ring.a].operations.pending.values()
     assert answer is None
-    assert op.ownership == hand.r1
-    assert op.replication.acked_by == {hand.a: hand.a}
-    assert hand.nodes[hand.a].stats["questions_retargeted"] == 1
-    hand.release()
-    hand.run(4)
-    assert ok(hand.answer())
-    copies = [msg for _, _, msg in hand.sent if isinstance(msg, m.Replicate)]
-    assert {(msg.ver, msg.phase) for msg in copies} == {hand.r1[:2]}
+    assert op.ownership == manual_ring.r1
+    assert op.replication.acked_by == {manual_ring.a: manual_ring.a}
+    assert manual_ring.nodes[manual_ring.a].stats["questions_retargeted"] == 1
+    manual_ring.release()
+    manual_ring.run(4)
+    assert ok(manual_ring.answer())
+    copies = [msg for _, _, msg in manual_ring.sent if isinstance(msg, m.Replicate)]
+    assert {(msg.ver, msg.phase) for msg in copies} == {manual_ring.r1[:2]}
 
 
 def test_retry_uses_the_register_that_is_current_after_its_put_id_lookup():
     """No replica refused; the node learned of the new phase separately."""
-    hand = PausedMoveManualRing()
-    hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
-    hand.put(hand.a, "v", attempt=1, ms=4)
-    hand.at(COPYING)
-    hand.release()
-    hand.run(6)
-    assert ok(hand.answer())
-    copies = [msg for _, _, msg in hand.sent if isinstance(msg, m.Replicate)]
-    assert {(msg.ver, msg.phase) for msg in copies} == {hand.r1[:2]}
-    assert hand.holders() == sorted([hand.a, hand.b, hand.c, hand.d])
+    manual_ring = PausedMoveManualRing()
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.IdIs)
+    manual_ring.put(manual_ring.a, "v", attempt=1, ms=4)
+    manual_ring.at(COPYING)
+    manual_ring.release()
+    manual_ring.run(6)
+    assert ok(manual_ring.answer())
+    copies = [msg for _, _, msg in manual_ring.sent if isinstance(msg, m.Replicate)]
+    assert {(msg.ver, msg.phase) for msg in copies} == {manual_ring.r1[:2]}
+    assert manual_ring.holders() == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d]
+    )
 
 
 def test_retry_becomes_a_hint_when_its_coordinator_loses_the_partition():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
-    hand.put(hand.a, "v", attempt=1, ms=4)
-    hand.at(DONE)
-    hand.release()
-    hand.run(8)
-    assert ok(hand.answer())
-    assert hand.values(hand.a) == [], "it is not stored as a row"
-    assert hand.nodes[hand.a].stats["hints_delivered"] == 3
-    assert {hand.b, hand.c, hand.d} <= set(hand.holders())
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.IdIs)
+    manual_ring.put(manual_ring.a, "v", attempt=1, ms=4)
+    manual_ring.at(DONE)
+    manual_ring.release()
+    manual_ring.run(8)
+    assert ok(manual_ring.answer())
+    assert manual_ring.values(manual_ring.a) == [], "it is not stored as a row"
+    assert manual_ring.nodes[manual_ring.a].stats["hints_delivered"] == 3
+    assert {manual_ring.b, manual_ring.c, manual_ring.d} <= set(manual_ring.holders())
 
 
 def test_strict_retry_fails_unapplied_when_its_coordinator_loses_the_partition():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.hold = lambda src, dst, message: isinstance(message, m.IdIs)
-    hand.put(hand.a, "v", attempt=1, flags=0, ms=4)
-    hand.at(DONE)
-    hand.release()
-    hand.run(4)
-    answer = hand.answer()
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.IdIs)
+    manual_ring.put(manual_ring.a, "v", attempt=1, flags=0, ms=4)
+    manual_ring.at(DONE)
+    manual_ring.release()
+    manual_ring.run(4)
+    answer = manual_ring.answer()
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.UNAVAILABLE, 0)
-    assert hand.holders() == []
+    assert manual_ring.holders() == []
 
 
 # --- consistency levels over two replica lists ----------------------------------------------------
 
 
 def test_w_1_needs_one_of_each_list():
-    hand = PausedMoveManualRing()
-    hand.at(COPYING)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
-    assert ok(hand.put(hand.a, "v", w=1, ms=2)), "a is in both lists"
-    hand = PausedMoveManualRing()
-    hand.at(COPYING)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
-    hand.put(hand.c, "v", w=1, ms=3)
-    assert hand.answer() is None, "c is only in the old list"
-    hand.release()
-    hand.run(4)
-    assert ok(hand.answer())
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    assert ok(manual_ring.put(manual_ring.a, "v", w=1, ms=2)), "a is in both lists"
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(COPYING)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Replicate)
+    manual_ring.put(manual_ring.c, "v", w=1, ms=3)
+    assert manual_ring.answer() is None, "c is only in the old list"
+    manual_ring.release()
+    manual_ring.run(4)
+    assert ok(manual_ring.answer())
 
 
 def test_pw_must_be_met_by_real_replicas_in_each_list():
-    hand = PausedMoveManualRing(nodes=6)
-    hand.at(COPYING)
-    hand.kill(hand.d)
-    hand.run(600)
-    answer = hand.put(hand.a, "v", pw=3)
+    manual_ring = PausedMoveManualRing(nodes=6)
+    manual_ring.at(COPYING)
+    manual_ring.kill(manual_ring.d)
+    manual_ring.run(600)
+    answer = manual_ring.put(manual_ring.a, "v", pw=3)
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.UNAVAILABLE, 0)
     assert (answer.required, answer.received) == (3, 2)
-    assert ok(hand.put(hand.a, "v", pw=2, w=3)), "a and b are in both lists; a fallback completes W"
+    assert ok(manual_ring.put(manual_ring.a, "v", pw=2, w=3)), (
+        "a and b are in both lists; a fallback completes W"
+    )
 
 
 def test_fallbacks_store_hints_for_replicas_of_either_list():
-    hand = PausedMoveManualRing(nodes=6)
-    hand.at(COPYING)
-    hand.kill(hand.c)
-    hand.kill(hand.d)
-    hand.run(600)
-    answer = hand.put(hand.a, "v", w=3)
+    manual_ring = PausedMoveManualRing(nodes=6)
+    manual_ring.at(COPYING)
+    manual_ring.kill(manual_ring.c)
+    manual_ring.kill(manual_ring.d)
+    manual_ring.run(600)
+    answer = manual_ring.put(manual_ring.a, "v", w=3)
     assert ok(answer)
-    assert sorted(hint_target for _, hint_target in answer.stand_ins) == sorted([hand.c, hand.d])
+    assert sorted(hint_target for _, hint_target in answer.stand_ins) == sorted(
+        [manual_ring.c, manual_ring.d]
+    )
     assert len(set(answer.acked)) == 4
-    strict = hand.put(hand.a, "w", w=3, flags=0, mode=m.BLIND)
+    strict = manual_ring.put(manual_ring.a, "w", w=3, flags=0, mode=m.BLIND)
     assert (strict.code, strict.maybe_applied) == (m.UNAVAILABLE, 0)
 
 
 def test_only_fallback_covers_a_replica_that_is_in_both_lists():
     """Moving from (a, b, c) to (d, b, c), with only c and one other node running."""
-    hand = PausedMoveManualRing(nodes=5)
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.at(COPYING)
-    for name in (hand.a, hand.b, hand.d):
-        hand.kill(name)
-    hand.run(600)
-    answer = hand.put(hand.c, "v")
+    manual_ring = PausedMoveManualRing(nodes=5)
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.at(COPYING)
+    for name in (manual_ring.a, manual_ring.b, manual_ring.d):
+        manual_ring.kill(name)
+    manual_ring.run(600)
+    answer = manual_ring.put(manual_ring.c, "v")
     assert ok(answer)
-    assert answer.stand_ins == [[hand.rest[0], hand.b]]
-    hand.kill(hand.rest[0])
-    hand.run(600)
-    refused = hand.put(hand.c, "w", mode=m.BLIND)
+    assert answer.stand_ins == [[manual_ring.rest[0], manual_ring.b]]
+    manual_ring.kill(manual_ring.rest[0])
+    manual_ring.run(600)
+    refused = manual_ring.put(manual_ring.c, "w", mode=m.BLIND)
     assert (refused.code, refused.maybe_applied) == (m.UNAVAILABLE, 0), "no write was attempted"
 
 
 def test_put_with_all_replicas_down_is_hinted_for_both_lists():
-    hand = PausedMoveManualRing(nodes=7)
-    hand.at(COPYING)
-    for name in (hand.a, hand.b, hand.c, hand.d):
-        hand.kill(name)
-    hand.run(600)
-    answer = hand.put(hand.rest[0], "v")
+    manual_ring = PausedMoveManualRing(nodes=7)
+    manual_ring.at(COPYING)
+    for name in (manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d):
+        manual_ring.kill(name)
+    manual_ring.run(600)
+    answer = manual_ring.put(manual_ring.rest[0], "v")
     assert ok(answer)
-    assert hand.nodes[hand.rest[0]].hints.row(hand.storage_key()).hint_targets == sorted(
-        [hand.a, hand.b, hand.c, hand.d]
-    )
-    assert hand.get(hand.rest[0], r=1).values, "a sloppy read finds the hint"
-    strict = hand.get(hand.rest[0], r=1, flags=0)
+    assert manual_ring.nodes[manual_ring.rest[0]].hints.row(
+        manual_ring.storage_key()
+    ).hint_targets == sorted([manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d])
+    assert manual_ring.get(manual_ring.rest[0], r=1).values, "a sloppy read finds the hint"
+    strict = manual_ring.get(manual_ring.rest[0], r=1, flags=0)
     assert (type(strict), strict.code) == (m.Failed, m.UNAVAILABLE), "a strict read ignores hints"
 
 
 @pytest.mark.parametrize("grows", [True, False])
 @pytest.mark.parametrize("level", [3, m.ALL])
 def test_consistency_level_is_validated_by_the_longer_list_and_capped_by_the_shorter(grows, level):
-    hand = PausedMoveManualRing(nodes=4)
-    short, long = (hand.a, hand.b), hand.owners()
+    manual_ring = PausedMoveManualRing(nodes=4)
+    short, long = (manual_ring.a, manual_ring.b), manual_ring.owners()
     lists = (short, long) if grows else (long, short)
-    hand.plan(*lists)
-    hand.at(COPYING)
-    answer = hand.put(hand.a, "v", w=level)
+    manual_ring.plan(*lists)
+    manual_ring.at(COPYING)
+    answer = manual_ring.put(manual_ring.a, "v", w=level)
     assert ok(answer)
     assert sorted(answer.acked) == sorted(long)
-    assert sorted(hand.get(hand.a, r=level).acked) == sorted(lists[0])
-    assert hand.put(hand.a, "w", w=4).code == m.INVALID
-    assert hand.get(hand.a, r=4).code == m.INVALID
+    assert sorted(manual_ring.get(manual_ring.a, r=level).acked) == sorted(lists[0])
+    assert manual_ring.put(manual_ring.a, "w", w=4).code == m.INVALID
+    assert manual_ring.get(manual_ring.a, r=4).code == m.INVALID
 
 
 def test_put_succeeds_when_the_replica_list_shrinks_below_w():
-    hand = PausedMoveManualRing(nodes=4)
-    hand.plan(hand.owners(), (hand.a, hand.b))
-    hand.at(DONE, hand.b, hand.c)
-    answer = hand.put(hand.a, "v", w=3)
+    manual_ring = PausedMoveManualRing(nodes=4)
+    manual_ring.plan(manual_ring.owners(), (manual_ring.a, manual_ring.b))
+    manual_ring.at(DONE, manual_ring.b, manual_ring.c)
+    answer = manual_ring.put(manual_ring.a, "v", w=3)
     assert ok(answer)
-    assert sorted(answer.acked) == sorted([hand.a, hand.b])
+    assert sorted(answer.acked) == sorted([manual_ring.a, manual_ring.b])
 
 
 # --- reads under a stale register -----------------------------------------------------------------
 
 
 def test_refused_read_restarts_under_the_new_register():
-    hand = PausedMoveManualRing()
-    hand.at(SWITCHED, hand.b, hand.c, hand.d)
-    assert ok(hand.put(hand.b, "v", w=m.ALL))
-    hand.nodes[hand.a].table.ownerships[hand.partition()] = hand.r0  # undo the update
-    hand.nodes[hand.a].table._readers[hand.partition()] = hand.r0.readers
-    hand.nodes[hand.a].table._writers[hand.partition()] = hand.r0.current
-    hand.sent.clear()
-    answer = hand.get(hand.a, r=m.ALL)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.at(SWITCHED, manual_ring.b, manual_ring.c, manual_ring.d)
+    assert ok(manual_ring.put(manual_ring.b, "v", w=m.ALL))
+    manual_ring.nodes[manual_ring.a].table.ownerships[manual_ring.partition()] = (
+        manual_ring.r0
+    )  # undo the update
+    manual_ring.nodes[manual_ring.a].table._readers[manual_ring.partition()] = (
+        manual_ring.r0.readers
+    )
+    manual_ring.nodes[manual_ring.a].table._writers[manual_ring.partition()] = (
+        manual_ring.r0.current
+    )
+    manual_ring.sent.clear()
+    answer = manual_ring.get(manual_ring.a, r=m.ALL)
     assert ok(answer)
-    assert sorted(answer.acked) == sorted([hand.a, hand.b, hand.d])
+    assert sorted(answer.acked) == sorted([manual_ring.a, manual_ring.b, manual_ring.d])
     assert [payload for _, payload in answer.values] == [b"v"]
-    assert hand.nodes[hand.a].stats["gets_restarted"] == 1
+    assert manual_ring.nodes[manual_ring.a].stats["gets_restarted"] == 1
 
 
 def test_responses_from_different_phases_do_not_form_a_quorum():
     """b responds late in phase 0, after c has refused with phase 2. b's response is ignored."""
-    hand = PausedMoveManualRing()
-    hand.put(hand.a, "v", w=m.ALL)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Fetched) and src == hand.b
-    hand.at(SWITCHED, hand.c, hand.d)
-    assert hand.get(hand.a, r=3, ms=3) is None
-    late, hand.held = hand.held, []
-    hand.hold = lambda src, dst, message: isinstance(message, m.Fetched)
-    hand.flying += late
-    hand.run(4)
-    (op,) = hand.nodes[hand.a].operations.pending.values()
-    assert op.ownership == hand.r2
-    assert op.acked == [hand.a]
+    manual_ring = PausedMoveManualRing()
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    manual_ring.hold = lambda src, dst, message: (
+        isinstance(message, m.Fetched) and src == manual_ring.b
+    )
+    manual_ring.at(SWITCHED, manual_ring.c, manual_ring.d)
+    assert manual_ring.get(manual_ring.a, r=3, ms=3) is None
+    late, manual_ring.held = manual_ring.held, []
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Fetched)
+    manual_ring.flying += late
+    manual_ring.run(4)
+    (op,) = manual_ring.nodes[manual_ring.a].operations.pending.values()
+    assert op.ownership == manual_ring.r2
+    assert op.acked == [manual_ring.a]
     assert late[0][2].req != op.req
-    hand.release()
-    hand.run(3)
-    assert ok(hand.answer())
-    assert sorted(hand.answer().acked) == sorted([hand.a, hand.b, hand.d])
+    manual_ring.release()
+    manual_ring.run(3)
+    assert ok(manual_ring.answer())
+    assert sorted(manual_ring.answer().acked) == sorted(
+        [manual_ring.a, manual_ring.b, manual_ring.d]
+    )
 
 
 def test_former_read_replica_does_not_count_itself():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.put(hand.a, "v", w=m.ALL)
-    hand.at(DONE, hand.b, hand.c, hand.d)
-    answer = hand.get(hand.a)
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    manual_ring.at(DONE, manual_ring.b, manual_ring.c, manual_ring.d)
+    answer = manual_ring.get(manual_ring.a)
     assert ok(answer)
-    assert hand.a not in answer.acked
+    assert manual_ring.a not in answer.acked
     assert len(answer.acked) == 2
 
 
 def test_read_completes_when_its_read_repair_is_refused():
     """The read quorum is still valid; the repair is resent or dropped, depending on ownership."""
     for loser in ("b", "c"):
-        hand = PausedMoveManualRing()
-        old = {"b": hand.b, "c": hand.c}[loser]
-        others = tuple(name for name in (hand.a, hand.b, hand.c) if name != old)
-        hand.plan((hand.a, hand.b, hand.c), (*others, hand.d))
-        hand.put(hand.a, "1", mode=m.BLIND, w=m.ALL)
-        hand.lose = lambda src, dst, message, old=old: (
+        manual_ring = PausedMoveManualRing()
+        old = {"b": manual_ring.b, "c": manual_ring.c}[loser]
+        others = tuple(
+            name for name in (manual_ring.a, manual_ring.b, manual_ring.c) if name != old
+        )
+        manual_ring.plan((manual_ring.a, manual_ring.b, manual_ring.c), (*others, manual_ring.d))
+        manual_ring.put(manual_ring.a, "1", mode=m.BLIND, w=m.ALL)
+        manual_ring.lose = lambda src, dst, message, old=old: (
             isinstance(message, m.Replicate) and dst == old
         )
-        hand.put(hand.a, "2", mode=m.BLIND, ms=4)
-        hand.heal()
-        hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
-        assert hand.get(hand.a, r=3, ms=20, flags=m.REPAIR_FIRST) is None
-        hand.at(DONE if loser == "c" else COPYING, old)
-        hand.release()
-        hand.run(8)
-        assert ok(hand.answer()), loser
-        assert (hand.values(old) == ["1", "2"]) == (loser == "b")
+        manual_ring.put(manual_ring.a, "2", mode=m.BLIND, ms=4)
+        manual_ring.heal()
+        manual_ring.hold = lambda src, dst, message: isinstance(message, m.Replicate)
+        assert manual_ring.get(manual_ring.a, r=3, ms=20, flags=m.REPAIR_FIRST) is None
+        manual_ring.at(DONE if loser == "c" else COPYING, old)
+        manual_ring.release()
+        manual_ring.run(8)
+        assert ok(manual_ring.answer()), loser
+        assert (manual_ring.values(old) == ["1", "2"]) == (loser == "b")
 
 
 def test_write_acknowledged_in_one_phase_is_visible_in_the_next():
     """Two clients use different coordinators, which are in consecutive phases."""
     for before, after in ((STABLE, COPYING), (COPYING, SWITCHED), (SWITCHED, DONE)):
-        hand = PausedMoveManualRing()
-        hand.at(before)
-        hand.lose = lambda src, dst, message, d=hand.d: (
+        manual_ring = PausedMoveManualRing()
+        manual_ring.at(before)
+        manual_ring.lose = lambda src, dst, message, d=manual_ring.d: (
             isinstance(message, m.Replicate) and dst == d
         )
-        assert ok(hand.put(hand.a, "v1", w=2, flags=0))
-        hand.heal()
-        hand.at(after, hand.b, hand.c, hand.d)
-        assert "v1" in hand.read(hand.b, flags=0), (before, after)
-        assert ok(hand.put(hand.b, "v2", flags=0))
-        assert hand.read(hand.a, flags=0) == ["v2"], "the stale node reads the new value"
-        assert hand.ownership(hand.a) == hand.phases[after]
+        assert ok(manual_ring.put(manual_ring.a, "v1", w=2, flags=0))
+        manual_ring.heal()
+        manual_ring.at(after, manual_ring.b, manual_ring.c, manual_ring.d)
+        assert "v1" in manual_ring.read(manual_ring.b, flags=0), (before, after)
+        assert ok(manual_ring.put(manual_ring.b, "v2", flags=0))
+        assert manual_ring.read(manual_ring.a, flags=0) == ["v2"], (
+            "the stale node reads the new value"
+        )
+        assert manual_ring.ownership(manual_ring.a) == manual_ring.phases[after]
 
 
 # --- forwarded requests ---------------------------------------------------------------------------
 
 
 def test_request_forwarded_to_a_former_replica_is_redirected():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    hand.at(DONE, hand.a, hand.b, hand.c, hand.d)
-    via = hand.rest[0]
-    assert ok(hand.put(via, "v"))
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    manual_ring.at(DONE, manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d)
+    via = manual_ring.rest[0]
+    assert ok(manual_ring.put(via, "v"))
     first, second = [
-        dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)
+        dst for src, dst, msg in manual_ring.sent if src == via and isinstance(msg, m.Forward)
     ]
-    assert (first, second) == (hand.a, hand.d)
-    assert hand.holders() == sorted([hand.b, hand.c, hand.d])
-    assert hand.ownership(via) == hand.r3
-    assert hand.read(via) == ["v"]
+    assert (first, second) == (manual_ring.a, manual_ring.d)
+    assert manual_ring.holders() == sorted([manual_ring.b, manual_ring.c, manual_ring.d])
+    assert manual_ring.ownership(via) == manual_ring.r3
+    assert manual_ring.read(via) == ["v"]
 
 
 def test_request_forwarded_to_a_stale_new_replica_succeeds_after_an_update():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.d, hand.b, hand.c))
-    via = hand.rest[0]
-    hand.at(DONE, via)
-    hand.nodes[hand.d].trust.report_sync(hand.partition())
-    assert ok(hand.put(via, "v"))
-    assert hand.ownership(hand.d) == hand.r3
-    asked = [dst for src, dst, msg in hand.sent if src == via and isinstance(msg, m.Forward)]
-    assert asked == [hand.d, hand.d]
-    assert hand.read(via) == ["v"]
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.d, manual_ring.b, manual_ring.c)
+    )
+    via = manual_ring.rest[0]
+    manual_ring.at(DONE, via)
+    manual_ring.nodes[manual_ring.d].trust.report_sync(manual_ring.partition())
+    assert ok(manual_ring.put(via, "v"))
+    assert manual_ring.ownership(manual_ring.d) == manual_ring.r3
+    asked = [dst for src, dst, msg in manual_ring.sent if src == via and isinstance(msg, m.Forward)]
+    assert asked == [manual_ring.d, manual_ring.d]
+    assert manual_ring.read(via) == ["v"]
 
 
 def test_reforwarded_put_gets_one_dot_and_ignores_a_duplicate_refusal():
-    hand = PausedMoveManualRing()
-    hand.plan((hand.a, hand.b, hand.c), (hand.a, hand.b, hand.d))
-    hand.at(COPYING, hand.a, hand.b, hand.c, hand.d)
-    via = hand.rest[0]
-    hand.hold = lambda src, dst, message: isinstance(message, m.Forwarded)
-    hand.put(via, "v", ms=8)
-    refusal = next(
-        entry for entry in hand.sent if isinstance(entry[2], m.Refused) and entry[1] == via
+    manual_ring = PausedMoveManualRing()
+    manual_ring.plan(
+        (manual_ring.a, manual_ring.b, manual_ring.c), (manual_ring.a, manual_ring.b, manual_ring.d)
     )
-    hand.flying.append(refusal)
-    hand.run(10)
-    hand.release()
-    hand.run(3)
-    assert ok(hand.answer())
-    assert [put.attempt for _, _, put in hand.passed_on()] == [0, 1]
-    clock = hand.row(hand.a)
+    manual_ring.at(COPYING, manual_ring.a, manual_ring.b, manual_ring.c, manual_ring.d)
+    via = manual_ring.rest[0]
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Forwarded)
+    manual_ring.put(via, "v", ms=8)
+    refusal = next(
+        entry for entry in manual_ring.sent if isinstance(entry[2], m.Refused) and entry[1] == via
+    )
+    manual_ring.flying.append(refusal)
+    manual_ring.run(10)
+    manual_ring.release()
+    manual_ring.run(3)
+    assert ok(manual_ring.answer())
+    assert [put.attempt for _, _, put in manual_ring.passed_on()] == [0, 1]
+    clock = manual_ring.row(manual_ring.a)
     assert len(clock) == 1, "one dot, however often the put is forwarded"
     assert clock[0][1] == 1
 
 
 def test_forwarded_put_is_maybe_applied_after_a_duplicate_refusal():
     """I2: the replica may still apply one attempt, although it rejected another."""
-    hand = PausedMoveManualRing()
-    via = hand.rest[0]
-    hand.at(COPYING, hand.a)
-    hand.hold = lambda src, dst, message: (
+    manual_ring = PausedMoveManualRing()
+    via = manual_ring.rest[0]
+    manual_ring.at(COPYING, manual_ring.a)
+    manual_ring.hold = lambda src, dst, message: (
         dst == via and isinstance(message, (m.Refused, m.Forwarded))
     )
-    hand.put(via, "v", ms=200, timeout_ms=1_000)  # moves on to b before a's refusal arrives
+    manual_ring.put(via, "v", ms=200, timeout_ms=1_000)  # moves on to b before a's refusal arrives
     refusal = next(
-        entry for entry in hand.sent if isinstance(entry[2], m.Refused) and entry[1] == via
+        entry for entry in manual_ring.sent if isinstance(entry[2], m.Refused) and entry[1] == via
     )
-    hand.flying += [refusal, refusal]
-    hand.run(20)
-    passed_on = hand.passed_on()
-    assert [dst for dst, *_ in passed_on] == [hand.a, hand.b, hand.a, hand.a]
+    manual_ring.flying += [refusal, refusal]
+    manual_ring.run(20)
+    passed_on = manual_ring.passed_on()
+    assert [dst for dst, *_ in passed_on] == [
+        manual_ring.a,
+        manual_ring.b,
+        manual_ring.a,
+        manual_ring.a,
+    ]
     for owner, req, put in passed_on[1:3]:
         busy = m.Failed(put.req, m.OVERLOADED, "busy", retry_after_ms=50)
-        hand.flying.append((owner, via, m.Forwarded(req, frames.pack(busy))))
-    hand.run(3)
-    answer = hand.answer()
+        manual_ring.flying.append((owner, via, m.Forwarded(req, frames.pack(busy))))
+    manual_ring.run(3)
+    answer = manual_ring.answer()
     assert (type(answer), answer.code) == (m.Failed, m.TIMED_OUT)
     assert answer.maybe_applied == 1, "the put may have been applied, and in fact was"
-    assert hand.holders()
+    assert manual_ring.holders()
 
 
 def test_refusal_restarts_the_forwarding_timeout():
-    hand = PausedMoveManualRing()
-    via = hand.rest[0]
-    hand.at(COPYING, hand.a)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Forwarded)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Refused) and dst == via
-    hand.put(via, "v", ms=100, timeout_ms=1_000)
-    hand.release()
-    hand.run(100)  # 200 ms in total, but only 100 of 150 ms since the last forward
-    assert len([1 for src, _, msg in hand.sent if src == via and isinstance(msg, m.Forward)]) == 2
-    hand.run(60)
-    assert len([1 for src, _, msg in hand.sent if src == via and isinstance(msg, m.Forward)]) == 3
+    manual_ring = PausedMoveManualRing()
+    via = manual_ring.rest[0]
+    manual_ring.at(COPYING, manual_ring.a)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Forwarded)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Refused) and dst == via
+    manual_ring.put(via, "v", ms=100, timeout_ms=1_000)
+    manual_ring.release()
+    manual_ring.run(100)  # 200 ms in total, but only 100 of 150 ms since the last forward
+    assert (
+        len([1 for src, _, msg in manual_ring.sent if src == via and isinstance(msg, m.Forward)])
+        == 2
+    )
+    manual_ring.run(60)
+    assert (
+        len([1 for src, _, msg in manual_ring.sent if src == via and isinstance(msg, m.Forward)])
+        == 3
+    )
 
 
 # --- nodes that are not serving -------------------------------------------------------------------
@@ -872,65 +986,69 @@ def test_refusal_restarts_the_forwarding_timeout():
 
 @pytest.mark.parametrize("code", [m.NOT_READY, m.NOT_A_MEMBER])
 def test_non_serving_node_rejects_clients_with_its_reason(code):
-    hand = PausedMoveManualRing()
-    hand.nodes[hand.a].cluster.closed = (code, "ask another node")
-    for answer in (hand.put(hand.a, "v"), hand.get(hand.a)):
+    manual_ring = PausedMoveManualRing()
+    manual_ring.nodes[manual_ring.a].cluster.closed = (code, "ask another node")
+    for answer in (manual_ring.put(manual_ring.a, "v"), manual_ring.get(manual_ring.a)):
         assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, code, 0)
         assert answer.text == "ask another node"
-    hand.flying.append(("client", hand.a, m.Scan(100, 500, hand.partition(), 1, 0, b"", b"", 10)))
-    hand.run(2)
-    answer = hand.answer(100)
+    manual_ring.flying.append(
+        ("client", manual_ring.a, m.Scan(100, 500, manual_ring.partition(), 1, 0, b"", b"", 10))
+    )
+    manual_ring.run(2)
+    answer = manual_ring.answer(100)
     assert (answer.code, answer.text) == (code, "ask another node")
-    assert hand.holders() == []
-    assert not hand.asked(m.Replicate, m.Fetch, m.Forward)
+    assert manual_ring.holders() == []
+    assert not manual_ring.asked(m.Replicate, m.Fetch, m.Forward)
 
 
 def test_non_serving_node_still_acts_as_a_replica():
-    hand = PausedMoveManualRing()
-    hand.nodes[hand.b].cluster.closed = (m.NOT_READY, "wait")
-    assert ok(hand.put(hand.a, "v", w=m.ALL))
-    assert hand.read(hand.a, r=m.ALL) == ["v"]
+    manual_ring = PausedMoveManualRing()
+    manual_ring.nodes[manual_ring.b].cluster.closed = (m.NOT_READY, "wait")
+    assert ok(manual_ring.put(manual_ring.a, "v", w=m.ALL))
+    assert manual_ring.read(manual_ring.a, r=m.ALL) == ["v"]
 
 
 def test_request_forwarded_to_a_non_serving_replica_goes_to_the_next():
-    hand = PausedMoveManualRing()
-    via = hand.rest[0]
-    hand.nodes[hand.a].cluster.closed = (m.NOT_READY, "wait")
-    assert ok(hand.put(via, "v"))
-    assert hand.read(via) == ["v"]
-    assert hand.nodes[via].stats["forwarded_to_a_closed_node"] == 2
+    manual_ring = PausedMoveManualRing()
+    via = manual_ring.rest[0]
+    manual_ring.nodes[manual_ring.a].cluster.closed = (m.NOT_READY, "wait")
+    assert ok(manual_ring.put(via, "v"))
+    assert manual_ring.read(via) == ["v"]
+    assert manual_ring.nodes[via].stats["forwarded_to_a_closed_node"] == 2
 
 
 def test_node_coordinates_itself_when_no_replica_is_serving():
     """After a full restart, replicas handle peer requests before they serve clients."""
-    hand = PausedMoveManualRing()
-    via = hand.rest[0]
-    hand.put(hand.a, "v", w=m.ALL)
-    for name in (hand.a, hand.b, hand.c):
-        hand.nodes[name].cluster.closed = (m.NOT_READY, "wait")
-    assert hand.read(via, ms=100) == ["v"]
-    assert ok(hand.put(via, "w", mode=m.BLIND, ms=100))
+    manual_ring = PausedMoveManualRing()
+    via = manual_ring.rest[0]
+    manual_ring.put(manual_ring.a, "v", w=m.ALL)
+    for name in (manual_ring.a, manual_ring.b, manual_ring.c):
+        manual_ring.nodes[name].cluster.closed = (m.NOT_READY, "wait")
+    assert manual_ring.read(via, ms=100) == ["v"]
+    assert ok(manual_ring.put(via, "w", mode=m.BLIND, ms=100))
 
 
 def test_removed_node_rejects_requests_for_its_own_partitions():
-    hand = PausedMoveManualRing()
-    assert hand.nodes[hand.a].cluster.merge("w/" + hand.a, (2, REMOVED, 1, 0))
-    answer = hand.put(hand.a, "v")
+    manual_ring = PausedMoveManualRing()
+    assert manual_ring.nodes[manual_ring.a].cluster.merge("w/" + manual_ring.a, (2, REMOVED, 1, 0))
+    answer = manual_ring.put(manual_ring.a, "v")
     assert (type(answer), answer.code, answer.maybe_applied) == (m.Failed, m.NOT_A_MEMBER, 0)
-    put = m.Put(3, 500, hand.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
-    (answer,) = hand.ask(hand.a, m.Forward(7, frames.pack(put), *hand.r3[:2]), hand.b)
+    put = m.Put(3, 500, manual_ring.full(), 1, 0, m.AUTO, b"", value_id("p"), 0, 1, 0, 1, 0, b"p")
+    (answer,) = manual_ring.ask(
+        manual_ring.a, m.Forward(7, frames.pack(put), *manual_ring.r3[:2]), manual_ring.b
+    )
     assert (type(answer), answer.req) == (m.Forwarded, 7)
     answer = frames.unpack(answer.answer, m.TO_CLIENT)
     assert (type(answer), answer.req, answer.code) == (m.Failed, 3, m.NOT_A_MEMBER)
-    assert hand.holders("p") == []
+    assert manual_ring.holders("p") == []
 
 
 def test_removed_node_does_not_accept_hints():
-    hand = PausedMoveManualRing(6)
-    hand.put(hand.a, "v")
-    (member, removed) = hand.rest
-    assert hand.nodes[removed].cluster.merge("w/" + removed, (2, REMOVED, 1, 0))
-    hint = hand.replicate(hand.r0, hint_target=hand.c)
+    manual_ring = PausedMoveManualRing(6)
+    manual_ring.put(manual_ring.a, "v")
+    (member, removed) = manual_ring.rest
+    assert manual_ring.nodes[removed].cluster.merge("w/" + removed, (2, REMOVED, 1, 0))
+    hint = manual_ring.replicate(manual_ring.r0, hint_target=manual_ring.c)
     for name, status in ((member, m.STORED), (removed, m.NO_SPACE)):
-        (answer,) = hand.ask(name, hint)
+        (answer,) = manual_ring.ask(name, hint)
         assert (type(answer), answer.req, answer.status) == (m.ReplicateOk, 7, status)

@@ -53,10 +53,10 @@ def test_only_the_two_exits_respond_to_the_client_of_an_operation():
 @pytest.mark.parametrize("first", [SUCCESS, FAILURE])
 @pytest.mark.parametrize("second", [SUCCESS, FAILURE])
 def test_only_the_first_outcome_is_sent_and_a_failure_closes_the_operation(first, second):
-    hand = ManualRing(3)
-    node = hand.nodes[hand.owners()[0]]
-    storage_key = ring.storage_key(hand.full(), node.table.partitions)
-    op = Operation(b"client", 7, hand.full(), storage_key, node.table.ownerships[0], 1 << 60)
+    manual_ring = ManualRing(3)
+    node = manual_ring.nodes[manual_ring.owners()[0]]
+    storage_key = ring.storage_key(manual_ring.full(), node.table.partitions)
+    op = Operation(b"client", 7, manual_ring.full(), storage_key, node.table.ownerships[0], 1 << 60)
     node.operations.add(op, op.deadline_ms)
     for response in (first, second):
         end = node.replies.succeed if response is SUCCESS else node.replies.fail

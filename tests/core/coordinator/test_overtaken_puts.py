@@ -14,19 +14,23 @@ from tests.support.rings.manual.paired import one_partition
 def test_a_put_that_first_arrives_as_a_repair_reports_a_lagging_coordinator(
     missed: list[str], is_behind: bool
 ) -> None:
-    hand = ManualRing(exchange_ms=1_000_000)
-    coordinator, *others = hand.owners()
-    hand.lose = lambda src, dst, message: dst == coordinator and isinstance(message, m.Replicate)
+    manual_ring = ManualRing(exchange_ms=1_000_000)
+    coordinator, *others = manual_ring.owners()
+    manual_ring.lose = lambda src, dst, message: (
+        dst == coordinator and isinstance(message, m.Replicate)
+    )
     for name, value in zip(others, missed, strict=False):
-        hand.put(name, value, mode=m.BLIND)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Replicate)
-    assert hand.put(coordinator, "new", flags=m.SLOPPY | m.PLAIN, ms=3) is None
-    hand.flying += [(src, dst, replace(x, req=0, actor=b"")) for src, dst, x in hand.held]
-    hand.run(2)
-    assert [hand.values(name) for name in others] == [[*missed, "new"]] * 2
-    hand.release()
-    hand.run()
-    response = hand.answer()
+        manual_ring.put(name, value, mode=m.BLIND)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Replicate)
+    assert manual_ring.put(coordinator, "new", flags=m.SLOPPY | m.PLAIN, ms=3) is None
+    manual_ring.flying += [
+        (src, dst, replace(x, req=0, actor=b"")) for src, dst, x in manual_ring.held
+    ]
+    manual_ring.run(2)
+    assert [manual_ring.values(name) for name in others] == [[*missed, "new"]] * 2
+    manual_ring.release()
+    manual_ring.run()
+    response = manual_ring.answer()
     assert isinstance(response, m.PutOk)
     assert response.behind == is_behind
 
@@ -38,42 +42,51 @@ def payloads(response):
 @pytest.mark.parametrize("later_flags", [0, m.DELETE])
 def test_a_put_lists_a_sibling_that_a_later_put_replaces_before_the_response(later_flags):
     # A client takes a single sibling for a value that the coordinator has missed, and replaces it.
-    hand = one_partition(3)
-    first = hand.put("n1", "a", w=m.ALL)
-    both = hand.put("n1", "b", mode=m.CAUSAL, w=m.ALL)
+    manual_ring = one_partition(3)
+    first = manual_ring.put("n1", "a", w=m.ALL)
+    both = manual_ring.put("n1", "b", mode=m.CAUSAL, w=m.ALL)
     flags = m.SLOPPY | m.PLAIN | m.UNREAD
-    unread = hand.new_put(hand.full(), value=b"c", mode=m.AUTO, context=both.context, flags=flags)
-    later = hand.new_put(
-        hand.full(),
+    unread = manual_ring.new_put(
+        manual_ring.full(), value=b"c", mode=m.AUTO, context=both.context, flags=flags
+    )
+    later = manual_ring.new_put(
+        manual_ring.full(),
         value=b"" if later_flags else b"d",
         mode=m.CAUSAL,
         context=first.context,
         flags=m.SLOPPY | later_flags,
     )
-    response, _ = hand.send("n1", [unread, later])
+    response, _ = manual_ring.send("n1", [unread, later])
     assert payloads(response) == [b"a", b"b", b"c"]
 
 
 def test_a_put_that_learns_of_a_sibling_lists_the_replacement_of_another():
-    hand = one_partition(3)
-    first = hand.put("n1", "a", w=m.ALL)
-    hand.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
-    hand.put("n2", "missed", mode=m.CAUSAL)
-    put = hand.new_put(hand.full(), value=b"c", mode=m.CAUSAL)
-    later = hand.new_put(hand.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3)
-    response, _ = hand.send("n1", [put, later])
+    manual_ring = one_partition(3)
+    first = manual_ring.put("n1", "a", w=m.ALL)
+    manual_ring.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
+    manual_ring.put("n2", "missed", mode=m.CAUSAL)
+    put = manual_ring.new_put(manual_ring.full(), value=b"c", mode=m.CAUSAL)
+    later = manual_ring.new_put(
+        manual_ring.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3
+    )
+    response, _ = manual_ring.send("n1", [put, later])
     assert payloads(response) == [b"c", b"d", b"missed"]
 
 
 def test_carried_puts_share_one_read_of_the_row_that_has_the_replacement(monkeypatch):
-    hand = one_partition(3)
-    first = hand.put("n1", "a", w=m.ALL)
-    hand.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
-    hand.put("n2", "missed", mode=m.CAUSAL)
-    copy = hand.nodes["n1"].components.fanout.copy
+    manual_ring = one_partition(3)
+    first = manual_ring.put("n1", "a", w=m.ALL)
+    manual_ring.lose = lambda src, dst, message: dst == "n1" and isinstance(message, m.Replicate)
+    manual_ring.put("n2", "missed", mode=m.CAUSAL)
+    copy = manual_ring.nodes["n1"].components.fanout.copy
     monkeypatch.setattr(copy, "obj", Mock(wraps=copy.obj))
-    puts = [hand.new_put(hand.full(), value=b"c", mode=m.CAUSAL, ttl_ms=60_000) for _ in range(8)]
-    later = hand.new_put(hand.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3)
-    *responses, _ = hand.send("n1", [*puts, later])
+    puts = [
+        manual_ring.new_put(manual_ring.full(), value=b"c", mode=m.CAUSAL, ttl_ms=60_000)
+        for _ in range(8)
+    ]
+    later = manual_ring.new_put(
+        manual_ring.full(), value=b"d", mode=m.CAUSAL, context=first.context, w=3
+    )
+    *responses, _ = manual_ring.send("n1", [*puts, later])
     assert [payloads(x) for x in responses] == [[b"c"] * 8 + [b"d", b"missed"]] * 8
     assert copy.obj.call_count <= 2  # one for each replica's response

@@ -36,49 +36,53 @@ def listed(answer: m.RangeIs) -> str:
 
 
 def filled(nodes: int = 3) -> GroupManualRing:
-    hand = GroupManualRing(nodes)
+    manual_ring = GroupManualRing(nodes)
     for key in "abcd":
-        assert isinstance(hand.put("n1", key, key), m.PutOk)
-    return hand
+        assert isinstance(manual_ring.put("n1", key, key), m.PutOk)
+    return manual_ring
 
 
 @pytest.mark.parametrize(("reverse", "keys"), [(False, "ab"), (True, "dc")])
 def test_pages_are_merged_up_to_the_shortest(reverse, keys):
-    hand = filled()
+    manual_ring = filled()
     for key in "bc":
-        hand.forget_row("n1", key)
-    answer = hand.range("n1", replace(WHOLE, reverse=reverse, limit=2))
+        manual_ring.forget_row("n1", key)
+    answer = manual_ring.range("n1", replace(WHOLE, reverse=reverse, limit=2))
     assert (listed(answer), answer.upto) == (keys, sort_keys.encode(keys[-1]))
 
 
 def test_an_unsynced_replica_is_replaced_at_once():
-    hand = filled()
-    hand.lose = lambda src, dst, message: not isinstance(message, m.ListRange | m.RangeListed)
+    manual_ring = filled()
+    manual_ring.lose = lambda src, dst, message: (
+        not isinstance(message, m.ListRange | m.RangeListed)
+    )
     for name in ("n1", "n2"):
-        hand.forget_row(name, "b")
-    hand.nodes["n2"].trust.report_corruption(hand.partition())
-    assert listed(hand.range("n1")) == "abcd"
-    failed = hand.range("n1", r=3, ms=210)
+        manual_ring.forget_row(name, "b")
+    manual_ring.nodes["n2"].trust.report_corruption(manual_ring.partition())
+    assert listed(manual_ring.range("n1")) == "abcd"
+    failed = manual_ring.range("n1", r=3, ms=210)
     assert (failed.code, failed.received, failed.silent) == (m.TIMED_OUT, 2, ["n2"])
 
 
 def test_a_corrupt_row_is_listed_even_without_an_intact_replica():
-    hand = filled()
-    for store in hand.stores.values():
-        store.put(OBJECTS, hand.storage_key("b"), b"corrupt record")
+    manual_ring = filled()
+    for store in manual_ring.stores.values():
+        store.put(OBJECTS, manual_ring.storage_key("b"), b"corrupt record")
         store.commit()
-    hand.range("n1", ms=1_000)
-    assert listed(hand.range("n1")) == "abcd"
+    manual_ring.range("n1", ms=1_000)
+    assert listed(manual_ring.range("n1")) == "abcd"
 
 
 def test_a_coordinator_with_outdated_ownership_starts_over():
-    hand = filled()
-    partition = hand.partition()
-    hand.lose = lambda src, dst, message: isinstance(message, m.Items)
+    manual_ring = filled()
+    partition = manual_ring.partition()
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Items)
     for name in ("n2", "n3"):
-        hand.nodes[name].cluster.adopt(partition, ring.proposal(1, ring.DONE, hand.owners(), ()))
-    assert listed(hand.range("n1")) == "abcd"
-    first, second = (x for _, _, x in hand.sent if isinstance(x, m.ListRange))
+        manual_ring.nodes[name].cluster.adopt(
+            partition, ring.proposal(1, ring.DONE, manual_ring.owners(), ())
+        )
+    assert listed(manual_ring.range("n1")) == "abcd"
+    first, second = (x for _, _, x in manual_ring.sent if isinstance(x, m.ListRange))
     assert first.ver < second.ver
     assert first.req != second.req
 
@@ -86,47 +90,49 @@ def test_a_coordinator_with_outdated_ownership_starts_over():
 def test_pages_are_short_once_a_step_has_examined_many_rows(monkeypatch):
     monkeypatch.setattr(group_pages, "STEP_ROWS", 4)
     monkeypatch.setattr(group_pages, "SHORT_ROWS", 2)
-    hand = filled()
-    hand.range("n1", r=1, ms=0)
-    assert listed(hand.range("n1", r=1)) == "ab"
-    assert listed(hand.range("n1", r=1)) == "abcd"
+    manual_ring = filled()
+    manual_ring.range("n1", r=1, ms=0)
+    assert listed(manual_ring.range("n1", r=1)) == "ab"
+    assert listed(manual_ring.range("n1", r=1)) == "abcd"
 
 
 def test_malformed_keys_are_rejected():
-    hand = GroupManualRing()
+    manual_ring = GroupManualRing()
     keys = [HEAD[:length] for length in range(len(HEAD))]
     keys += [HEAD + tail for tail in (b"\x03", b"\x04a", b"\x01a", b"\x02" + bytes(9))]
     for key in [*keys, b"\0\0\1a\3a", b"\0\1a\0\3a"]:
-        hand.full = lambda _, key=key: key
-        assert hand.range("n1", head=key).code == hand.put("n1", ms=2).code == m.INVALID
-    assert hand.range("n1", replace(WHOLE, limit=0)).code == m.INVALID
+        manual_ring.full = lambda _, key=key: key
+        assert (
+            manual_ring.range("n1", head=key).code == manual_ring.put("n1", ms=2).code == m.INVALID
+        )
+    assert manual_ring.range("n1", replace(WHOLE, limit=0)).code == m.INVALID
 
 
 def test_a_member_of_unknown_version_blocks_the_first_group():
-    hand = GroupManualRing(4)
-    for name in hand.names:
-        hand.kill(name)
-        hand.wipe(name)
-    hand.run(2)
+    manual_ring = GroupManualRing(4)
+    for name in manual_ring.names:
+        manual_ring.kill(name)
+        manual_ring.wipe(name)
+    manual_ring.run(2)
     for name in ("n1", "n2", "n3"):
-        hand.start(name)
-    hand.run(1_500)
-    assert "does not know the version of n4" in hand.put("n1").text
-    hand.start("n4")
-    hand.run(300)
-    assert isinstance(hand.put("n1"), m.PutOk)
+        manual_ring.start(name)
+    manual_ring.run(1_500)
+    assert "does not know the version of n4" in manual_ring.put("n1").text
+    manual_ring.start("n4")
+    manual_ring.run(300)
+    assert isinstance(manual_ring.put("n1"), m.PutOk)
 
 
 def test_groups_stay_enabled_for_a_new_disk_while_a_member_is_down():
-    hand = filled(4)
-    (outsider,) = set(hand.names) - set(hand.owners())
-    hand.kill(hand.owners()[0])
-    hand.kill(outsider)
-    hand.run(2)
-    hand.wipe(outsider)
-    hand.start(outsider)
-    hand.run(1_500)
-    assert listed(hand.range(outsider)) == "abcd"
+    manual_ring = filled(4)
+    (outsider,) = set(manual_ring.names) - set(manual_ring.owners())
+    manual_ring.kill(manual_ring.owners()[0])
+    manual_ring.kill(outsider)
+    manual_ring.run(2)
+    manual_ring.wipe(outsider)
+    manual_ring.start(outsider)
+    manual_ring.run(1_500)
+    assert listed(manual_ring.range(outsider)) == "abcd"
 
 
 def test_an_older_node_cannot_join_a_ring_with_groups():

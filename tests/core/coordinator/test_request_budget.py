@@ -54,13 +54,13 @@ class BudgetManualRing(ManualRing):
 
 @pytest.mark.parametrize("flags", [0, m.DIRECT, m.DIRECT | m.BRIEF, m.NO_HINTS])
 def test_a_burst_of_gets_is_served_up_to_the_clients_share(flags: int) -> None:
-    hand = BudgetManualRing()
-    hand.store()
+    manual_ring = BudgetManualRing()
+    manual_ring.store()
     for _ in range(2):
-        hand.send_gets(hand.first, 20, flags)
-        hand.run()
-        assert hand.outcomes() == (4, 16)
-        assert hand.held_bytes() == 0
+        manual_ring.send_gets(manual_ring.first, 20, flags)
+        manual_ring.run()
+        assert manual_ring.outcomes() == (4, 16)
+        assert manual_ring.held_bytes() == 0
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
@@ -80,130 +80,142 @@ def test_a_client_completes_a_burst_of_gets_by_waiting(is_batch: bool) -> None:
 
 
 def test_responses_that_arrive_for_forwarded_gets_are_counted() -> None:
-    hand = BudgetManualRing(4)
-    hand.store()
-    outsider = next(name for name in hand.names if name not in hand.owners())
-    hand.hold = lambda src, dst, message: type(message) is m.Forwarded
+    manual_ring = BudgetManualRing(4)
+    manual_ring.store()
+    outsider = next(name for name in manual_ring.names if name not in manual_ring.owners())
+    manual_ring.hold = lambda src, dst, message: type(message) is m.Forwarded
     for _ in range(10):
-        hand.send_gets(outsider, 1)
-        hand.run(4)
-    hand.release()
-    hand.run()
-    assert hand.outcomes() == (4, 6)
-    assert hand.held_bytes() == 0
+        manual_ring.send_gets(outsider, 1)
+        manual_ring.run(4)
+    manual_ring.release()
+    manual_ring.run()
+    assert manual_ring.outcomes() == (4, 6)
+    assert manual_ring.held_bytes() == 0
 
 
 def test_forwarded_gets_hold_only_the_share_of_the_node_that_forwards_them() -> None:
-    hand = BudgetManualRing(4)
-    hand.store()
-    outsider = next(name for name in hand.names if name not in hand.owners())
-    hand.hold = lambda src, dst, message: type(message) is m.Fetched
-    hand.send_gets(outsider, 40)
-    hand.run(3)
-    assert hand.outcomes() == (0, 36)
-    [coordinator] = [name for name in hand.owners() if hand.nodes[name].operations.pending]
-    budget = hand.nodes[coordinator].budget
+    manual_ring = BudgetManualRing(4)
+    manual_ring.store()
+    outsider = next(name for name in manual_ring.names if name not in manual_ring.owners())
+    manual_ring.hold = lambda src, dst, message: type(message) is m.Fetched
+    manual_ring.send_gets(outsider, 40)
+    manual_ring.run(3)
+    assert manual_ring.outcomes() == (0, 36)
+    [coordinator] = [
+        name for name in manual_ring.owners() if manual_ring.nodes[name].operations.pending
+    ]
+    budget = manual_ring.nodes[coordinator].budget
     assert budget.has_room(READER)
     assert not budget.is_over_share(outsider), "it may still fetch rows for its own reads"
-    hand.release()
-    hand.run(10)
-    assert hand.outcomes() == (4, 36)
-    assert hand.held_bytes() == 0
+    manual_ring.release()
+    manual_ring.run(10)
+    assert manual_ring.outcomes() == (4, 36)
+    assert manual_ring.held_bytes() == 0
 
 
 def test_rows_that_arrive_from_other_replicas_are_counted() -> None:
-    hand = BudgetManualRing()
-    hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Replicate
-    hand.store()
-    hand.hold = lambda src, dst, message: type(message) is m.Fetched
+    manual_ring = BudgetManualRing()
+    manual_ring.lose = lambda src, dst, message: (
+        dst == manual_ring.last and type(message) is m.Replicate
+    )
+    manual_ring.store()
+    manual_ring.hold = lambda src, dst, message: type(message) is m.Fetched
     for _ in range(10):
-        hand.send_gets(hand.last, 1)
-        hand.run(2)
-    hand.release()
-    hand.run(1)
-    assert hand.outcomes() == (4, 6)
+        manual_ring.send_gets(manual_ring.last, 1)
+        manual_ring.run(2)
+    manual_ring.release()
+    manual_ring.run(1)
+    assert manual_ring.outcomes() == (4, 6)
 
 
 @pytest.mark.parametrize("size", [SIZE, LARGE_BYTES + 1])
 def test_a_replica_limits_the_rows_that_it_holds_for_a_coordinator(size: int) -> None:
-    hand = BudgetManualRing(size=size)
-    hand.store()
-    hand.hold = lambda src, dst, message: type(message) is m.Chunk
-    version = hand.nodes[hand.first].table.ownerships[hand.partition()]
+    manual_ring = BudgetManualRing(size=size)
+    manual_ring.store()
+    manual_ring.hold = lambda src, dst, message: type(message) is m.Chunk
+    version = manual_ring.nodes[manual_ring.first].table.ownerships[manual_ring.partition()]
     steps = 1 if size == SIZE else 10  # a large row stays in the stream after its step
     for _ in range(steps):
         for req in range(10 // steps):
-            fetch = m.Fetch(req, 1_000, hand.full(), version.ver, version.phase, b"")
-            hand.flying.append((hand.last, hand.first, fetch))
-        hand.run(1)
-    assert hand.nodes[hand.first].stats["over_budget"] == 6
-    hand.release()
-    hand.run(100)
-    assert hand.held_bytes() == 0
+            fetch = m.Fetch(req, 1_000, manual_ring.full(), version.ver, version.phase, b"")
+            manual_ring.flying.append((manual_ring.last, manual_ring.first, fetch))
+        manual_ring.run(1)
+    assert manual_ring.nodes[manual_ring.first].stats["over_budget"] == 6
+    manual_ring.release()
+    manual_ring.run(100)
+    assert manual_ring.held_bytes() == 0
 
 
 def test_a_small_put_counts_the_whole_row_that_it_replicates() -> None:
-    hand = BudgetManualRing()
-    hand.store()
-    hand.hold = lambda src, dst, message: type(message) is m.Replicate
-    hand.put(hand.first, "sibling", mode=m.CAUSAL)
-    assert hand.nodes[hand.first].budget.bytes_held > SIZE
+    manual_ring = BudgetManualRing()
+    manual_ring.store()
+    manual_ring.hold = lambda src, dst, message: type(message) is m.Replicate
+    manual_ring.put(manual_ring.first, "sibling", mode=m.CAUSAL)
+    assert manual_ring.nodes[manual_ring.first].budget.bytes_held > SIZE
 
 
 def test_a_value_that_exceeds_the_budget_is_written_and_read() -> None:
-    hand = BudgetManualRing(4)
-    hand.value = "v" * (hand.config.pending_bytes_max + 1)
-    hand.store()
-    hand.run(30)
-    for name in hand.names:  # as a replica, and by forwarding
-        assert hand.read(name, ms=60) == [hand.value]
+    manual_ring = BudgetManualRing(4)
+    manual_ring.value = "v" * (manual_ring.config.pending_bytes_max + 1)
+    manual_ring.store()
+    manual_ring.run(30)
+    for name in manual_ring.names:  # as a replica, and by forwarding
+        assert manual_ring.read(name, ms=60) == [manual_ring.value]
 
 
 def test_a_row_that_exceeds_the_budget_is_fetched_from_another_replica() -> None:
-    hand = BudgetManualRing()
-    hand.value = "v" * (hand.config.pending_bytes_max + 1)
-    hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Chunk
-    hand.store()
-    hand.lose = lambda src, dst, message: src == hand.first and dst == hand.last
-    assert hand.read(hand.last, ms=100) == [hand.value]
+    manual_ring = BudgetManualRing()
+    manual_ring.value = "v" * (manual_ring.config.pending_bytes_max + 1)
+    manual_ring.lose = lambda src, dst, message: (
+        dst == manual_ring.last and type(message) is m.Chunk
+    )
+    manual_ring.store()
+    manual_ring.lose = lambda src, dst, message: (
+        src == manual_ring.first and dst == manual_ring.last
+    )
+    assert manual_ring.read(manual_ring.last, ms=100) == [manual_ring.value]
 
 
 def test_a_full_budget_stops_neither_replication_nor_status_requests() -> None:
-    hand = BudgetManualRing()
-    hand.fill(hand.last)
-    hand.store(w=3)
-    assert hand.read(hand.first, r=3) == [hand.value]
-    assert type(hand._ask(hand.last, m.Status(900, 1_000, "status"), 2)) is m.StatusIs
-    assert hand.get(hand.last).code == m.OVERLOADED
-    hand.nodes[hand.last].budget.set_queued(SERVER, {})
-    assert hand.read(hand.last) == [hand.value]
+    manual_ring = BudgetManualRing()
+    manual_ring.fill(manual_ring.last)
+    manual_ring.store(w=3)
+    assert manual_ring.read(manual_ring.first, r=3) == [manual_ring.value]
+    assert type(manual_ring._ask(manual_ring.last, m.Status(900, 1_000, "status"), 2)) is m.StatusIs
+    assert manual_ring.get(manual_ring.last).code == m.OVERLOADED
+    manual_ring.nodes[manual_ring.last].budget.set_queued(SERVER, {})
+    assert manual_ring.read(manual_ring.last) == [manual_ring.value]
 
 
 def test_a_replica_with_a_full_budget_still_returns_a_row_to_a_coordinator() -> None:
-    hand = BudgetManualRing()
-    hand.lose = lambda src, dst, message: dst == hand.last and type(message) is m.Replicate
-    hand.store()
-    hand.fill(hand.first)
-    hand.fill(hand.second)
-    assert hand.read(hand.last) == [hand.value]
+    manual_ring = BudgetManualRing()
+    manual_ring.lose = lambda src, dst, message: (
+        dst == manual_ring.last and type(message) is m.Replicate
+    )
+    manual_ring.store()
+    manual_ring.fill(manual_ring.first)
+    manual_ring.fill(manual_ring.second)
+    assert manual_ring.read(manual_ring.last) == [manual_ring.value]
 
 
 @pytest.mark.parametrize("kind", ["put", "range", "scan", "relayed scan", "watch"])
 def test_a_client_that_does_not_read_is_refused_further_requests(kind: str) -> None:
-    hand = BudgetManualRing()
-    hand.fill(hand.first, READER)
+    manual_ring = BudgetManualRing()
+    manual_ring.fill(manual_ring.first, READER)
     if kind == "put":
-        hand.put(hand.first)
+        manual_ring.put(manual_ring.first)
     elif kind == "range":
         span = m.Span(b"", sort_keys.END, False, 9)
-        hand._ask(hand.first, m.Range(900, 1_000, groups.prefix(b"default", b"g"), 0, span), 4)
+        manual_ring._ask(
+            manual_ring.first, m.Range(900, 1_000, groups.prefix(b"default", b"g"), 0, span), 4
+        )
     elif kind == "watch":
-        hand._ask(hand.first, m.Wait(900, 1_000, hand.full(), 0, 0, 0, 500), 4)
+        manual_ring._ask(manual_ring.first, m.Wait(900, 1_000, manual_ring.full(), 0, 0, 0, 500), 4)
     else:
-        node = hand.last if kind == "relayed scan" else ""
+        node = manual_ring.last if kind == "relayed scan" else ""
         scan = m.Scan(900, 1_000, 0, 1, 0, b"", b"", 9, node)
-        hand._ask(hand.first, scan, 4)
-    assert hand.outcomes() == (0, 1)
+        manual_ring._ask(manual_ring.first, scan, 4)
+    assert manual_ring.outcomes() == (0, 1)
 
 
 def test_slow_readers_leave_room_for_other_clients() -> None:
@@ -217,11 +229,11 @@ def test_slow_readers_leave_room_for_other_clients() -> None:
 
 
 def test_timers_do_not_keep_ended_gets_in_memory() -> None:
-    hand = BudgetManualRing()
-    hand.store()
-    hand.lose = lambda src, dst, message: type(message) is m.Fetch and message.req % 4 == 0
-    hand.send_gets(hand.first, 4)
-    hand.run(3)
-    operations = hand.nodes[hand.first].operations
+    manual_ring = BudgetManualRing()
+    manual_ring.store()
+    manual_ring.lose = lambda src, dst, message: type(message) is m.Fetch and message.req % 4 == 0
+    manual_ring.send_gets(manual_ring.first, 4)
+    manual_ring.run(3)
+    operations = manual_ring.nodes[manual_ring.first].operations
     assert len(operations.pending) == 1
     assert [op for ops in operations._due.values() for op in ops] == [*operations.pending.values()]

@@ -39,22 +39,22 @@ def test_each_field_of_a_put_is_compared_on_hot_keys_or_declared_irrelevant(name
 
 @pytest.mark.parametrize("name", [x for x in names_of(m.Get) if x not in SERVED_BY_DIRECT_READS])
 def test_a_replica_does_not_serve_a_direct_read_with_an_option(name):
-    hand = ManualRing(3)
-    serving = hand.nodes[hand.owners()[0]].components.serving
-    get = replace(GET, key=hand.full(), flags=m.SLOPPY | m.DIRECT)
+    manual_ring = ManualRing(3)
+    serving = manual_ring.nodes[manual_ring.owners()[0]].components.serving
+    get = replace(GET, key=manual_ring.full(), flags=m.SLOPPY | m.DIRECT)
     assert serving.direct_read(get) is not None
     assert serving.direct_read(changed(get, name)) is None
 
 
 @pytest.mark.parametrize("sent", [PUT, GET], ids=["put", "get"])
 def test_a_forwarded_request_keeps_its_options(sent):
-    hand = ManualRing(4)
-    (outsider,) = set(hand.nodes) - set(hand.owners())
-    sent = replace(sent, key=hand.full(), sites=1)  # the ring has only one site
+    manual_ring = ManualRing(4)
+    (outsider,) = set(manual_ring.nodes) - set(manual_ring.owners())
+    sent = replace(sent, key=manual_ring.full(), sites=1)  # the ring has only one site
     for name in set(names_of(type(sent))) - {*HEADER, "context", "put_id", "flags", "sites"}:
         sent = changed(sent, name)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Forward)
-    hand.flying.append(("client", outsider, sent))
-    hand.run(2)
-    ((_, _, forward),) = hand.held
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Forward)
+    manual_ring.flying.append(("client", outsider, sent))
+    manual_ring.run(2)
+    ((_, _, forward),) = manual_ring.held
     assert replace(unpack(forward.request, FORWARDED), timeout_ms=sent.timeout_ms) == sent

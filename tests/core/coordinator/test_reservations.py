@@ -12,9 +12,9 @@ class HotKey:
     """A key with the value "old", and the puts that reach its first replica."""
 
     def __init__(self):
-        self.hand = ManualRing(3)
-        self.node = self.hand.owners()[0]
-        self.hand.put(self.node, "old")
+        self.manual_ring = ManualRing(3)
+        self.node = self.manual_ring.owners()[0]
+        self.manual_ring.put(self.node, "old")
         self.req = 100
 
     def send(self, value, after=None, flags=PLAIN, node=None, ms=4, **fields):
@@ -24,7 +24,7 @@ class HotKey:
         put = m.Put(
             self.req,
             1000,
-            self.hand.full(),
+            self.manual_ring.full(),
             1,
             0,
             m.AUTO,
@@ -36,12 +36,12 @@ class HotKey:
             value=b"" if flags & m.DELETE else value.encode(),
             **defaults | fields,
         )
-        self.hand.flying.append(("client", node or self.node, put))
-        self.hand.run(ms)
+        self.manual_ring.flying.append(("client", node or self.node, put))
+        self.manual_ring.run(ms)
         return self.req
 
     def response(self, req):
-        return self.hand.answer(req)
+        return self.manual_ring.answer(req)
 
     def queue(self, **options):
         """Make "b" the holder of a reservation that "c" has arrived before."""
@@ -52,7 +52,7 @@ class HotKey:
 
     @property
     def values(self):
-        return self.hand.read(self.node)
+        return self.manual_ring.read(self.node)
 
 
 @pytest.fixture
@@ -77,17 +77,17 @@ def test_a_put_is_not_overwritten_by_a_round_that_may_have_been_sent_before_it_b
 
 def test_an_overwritten_put_is_acknowledged_only_at_the_quorum(key):
     conflict, c = key.queue()
-    key.hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    key.manual_ring.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
     key.send("b", conflict, ms=20)
     assert key.response(c) is None
-    key.hand.release()
-    key.hand.run(4)
+    key.manual_ring.release()
+    key.manual_ring.run(4)
     assert len(key.response(c).acked) == 2
 
 
 def test_an_overwritten_put_fails_if_the_other_one_does(key):
     conflict, c = key.queue()
-    key.hand.isolate(key.node)
+    key.manual_ring.isolate(key.node)
     key.send("b", conflict, ms=1100)
     assert (key.response(c).code, key.response(c).maybe_applied) == (m.TIMED_OUT, 0)
 
@@ -126,27 +126,27 @@ def test_a_put_continues_if_the_holder_never_returns(key):
     key.send("a")
     b = key.send("b")
     assert key.response(b) is None
-    key.hand.run(key.hand.nodes[key.node].config.replica_timeout_ms)
+    key.manual_ring.run(key.manual_ring.nodes[key.node].config.replica_timeout_ms)
     key.send("b", key.response(b))
     assert key.values == ["b"]
-    assert not key.hand.nodes[key.node].components.reservations.waiting
+    assert not key.manual_ring.nodes[key.node].components.reservations.waiting
 
 
 def test_a_stalled_node_forgets_the_puts_that_timed_out(key):
     key.send("a")
     b = key.send("b")
-    key.hand.now += 2000
-    key.hand.run(2)
+    key.manual_ring.now += 2000
+    key.manual_ring.run(2)
     assert key.response(b).code == m.TIMED_OUT
-    assert not key.hand.nodes[key.node].components.reservations.waiting
+    assert not key.manual_ring.nodes[key.node].components.reservations.waiting
 
 
 def test_a_put_that_has_waited_gives_its_replicas_the_full_timeout(key):
-    timeout_ms = key.hand.nodes[key.node].config.replica_timeout_ms
+    timeout_ms = key.manual_ring.nodes[key.node].config.replica_timeout_ms
     conflict = key.response(key.send("a"))
-    key.hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
+    key.manual_ring.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk)
     b = key.send("b", conflict, reservation=0, ms=timeout_ms + 10)
-    assert (key.hand.values(key.node), key.hand.hints(key.node)) == (["b"], 0)
-    key.hand.release()
-    key.hand.run(4)
+    assert (key.manual_ring.values(key.node), key.manual_ring.hints(key.node)) == (["b"], 0)
+    key.manual_ring.release()
+    key.manual_ring.run(4)
     assert isinstance(key.response(b), m.PutOk)

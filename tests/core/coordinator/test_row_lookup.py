@@ -63,14 +63,14 @@ def test_lookups_end_while_a_node_is_down_and_after_it_has_caught_up(nodes):
 
 
 def test_lookups_end_although_the_key_is_always_being_updated():
-    hand = ManualRing(partitions=1, exchange_ms=300)
-    node = hand.nodes["n1"]
+    manual_ring = ManualRing(partitions=1, exchange_ms=300)
+    node = manual_ring.nodes["n1"]
     has_asked = []
     for period in range(3):
         before = node.stats["row_lookups"]
         for n in range(800 if period == 1 else 20):
-            hand.update("n1", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}", ms=1)
-            hand.update("n2", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}b", ms=0)
+            manual_ring.update("n1", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}", ms=1)
+            manual_ring.update("n2", COUNTER, [[], INCREMENT, 1], put_id=f"{period} {n}b", ms=0)
         has_asked.append(node.stats["row_lookups"] > before)
         if not period:
             node.detector.catch_up.on_interruption()
@@ -159,51 +159,54 @@ def test_an_update_succeeds_without_a_read_quorum(nodes, options, silent_s, time
 
 
 def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
-    hand = ManualRing()
-    first = hand.owners()[0]
+    manual_ring = ManualRing()
+    first = manual_ring.owners()[0]
     increment = [[], INCREMENT, 1]
-    hand.nodes[first].detector.catch_up.on_interruption()
-    hand.nodes[first].replica.ids.mark_incomplete()  # as after a start with an empty disk
-    hand.hold = lambda source, target, message: isinstance(message, m.IdIs)
+    manual_ring.nodes[first].detector.catch_up.on_interruption()
+    manual_ring.nodes[first].replica.ids.mark_incomplete()  # as after a start with an empty disk
+    manual_ring.hold = lambda source, target, message: isinstance(message, m.IdIs)
     for attempt in range(2):
-        assert hand.update(first, COUNTER, increment, put_id="p", attempt=attempt, ms=350) is None
-    assert hand.row(first) == []
-    hand.release()
-    hand.run()
-    assert isinstance(hand.answer(), m.PutOk)
-    assert hand.merged(first, r=3) == 1
+        assert (
+            manual_ring.update(first, COUNTER, increment, put_id="p", attempt=attempt, ms=350)
+            is None
+        )
+    assert manual_ring.row(first) == []
+    manual_ring.release()
+    manual_ring.run()
+    assert isinstance(manual_ring.answer(), m.PutOk)
+    assert manual_ring.merged(first, r=3) == 1
 
 
 def test_an_empty_replica_does_not_complete_a_lookup():
-    hand = ManualRing()
-    first, second, third = hand.owners()
-    hand.update(first, COUNTER, [[], INCREMENT, 100], put_id="old")
-    hand.kill(first)
-    hand.delete(second, "delete")
-    hand.kill(second)
-    hand.wipe(second)
-    hand.lose = lambda source, target, x: isinstance(x, m.Roots)
-    hand.hold = lambda source, target, x: source == third and isinstance(x, m.IdIs)
-    hand.start(first)
-    hand.start(second)
-    hand.run(100)
-    assert hand.update(first, COUNTER, [[], INCREMENT, 1], put_id="new") is None
-    hand.settle()
-    assert hand.merged(first, r=3) == 1
+    manual_ring = ManualRing()
+    first, second, third = manual_ring.owners()
+    manual_ring.update(first, COUNTER, [[], INCREMENT, 100], put_id="old")
+    manual_ring.kill(first)
+    manual_ring.delete(second, "delete")
+    manual_ring.kill(second)
+    manual_ring.wipe(second)
+    manual_ring.lose = lambda source, target, x: isinstance(x, m.Roots)
+    manual_ring.hold = lambda source, target, x: source == third and isinstance(x, m.IdIs)
+    manual_ring.start(first)
+    manual_ring.start(second)
+    manual_ring.run(100)
+    assert manual_ring.update(first, COUNTER, [[], INCREMENT, 1], put_id="new") is None
+    manual_ring.settle()
+    assert manual_ring.merged(first, r=3) == 1
 
 
 def test_a_rewrite_does_not_inherit_the_expiry_of_a_crdt_that_was_deleted():
-    hand = ManualRing()
-    first, second, _ = hand.owners()
+    manual_ring = ManualRing()
+    first, second, _ = manual_ring.owners()
     state = crdt.encode(crdt.CrdtState(COUNTER))
-    obj = dvv.encode([(b"a" * 12, 1, [(b"p" * 16, dvv.CRDT, 1, 2 * hand.epoch_ms, state)])])
-    for node in hand.nodes.values():
-        node.replica.merge(hand.partition(), hand.storage_key(), obj)
-    hand.lose = lambda source, target, x: target == first and isinstance(x, m.Replicate)
-    context = hand.delete(second, "delete").context
-    hand.nodes[first].detector.catch_up.on_interruption()
-    assert isinstance(hand.put(first, context=context, flags=m.KEEP_TTL), m.PutOk)
-    assert [value[dvv.EXPIRES_MS] for value in dvv.values_of(hand.row(first))] == [0]
+    obj = dvv.encode([(b"a" * 12, 1, [(b"p" * 16, dvv.CRDT, 1, 2 * manual_ring.epoch_ms, state)])])
+    for node in manual_ring.nodes.values():
+        node.replica.merge(manual_ring.partition(), manual_ring.storage_key(), obj)
+    manual_ring.lose = lambda source, target, x: target == first and isinstance(x, m.Replicate)
+    context = manual_ring.delete(second, "delete").context
+    manual_ring.nodes[first].detector.catch_up.on_interruption()
+    assert isinstance(manual_ring.put(first, context=context, flags=m.KEEP_TTL), m.PutOk)
+    assert [value[dvv.EXPIRES_MS] for value in dvv.values_of(manual_ring.row(first))] == [0]
 
 
 def test_setting_the_ttl_again_corrects_a_late_expiry_after_a_resend():

@@ -21,14 +21,16 @@ OBJECT = dvv.encode([(bytes(dvv.ACTOR_BYTES), 1, [(b"%16d" % 1, 0, 0, 0, b"v")])
 def restarted(monkeypatch) -> tuple[ManualRing, str, str, list[bytes]]:
     """Return a ring, a replica that is down, its restarted fallback node and the hinted keys."""
     monkeypatch.setattr(hints_module, "COUNT_ROWS", 4)
-    hand, hint_target, spare = away()
-    keys = [key for key in map(str, range(400)) if spare not in hand.owners(key)][:KEYS]
+    manual_ring, hint_target, spare = away()
+    keys = [key for key in map(str, range(400)) if spare not in manual_ring.owners(key)][:KEYS]
     for key in keys:
-        hand.put(next(x for x in hand.owners(key) if x != hint_target), key, key=key, ms=4)
-    assert hand.hints(spare) == KEYS
-    hand.kill(spare)
-    hand.start(spare)
-    return hand, hint_target, spare, sorted(map(hand.storage_key, keys))
+        manual_ring.put(
+            next(x for x in manual_ring.owners(key) if x != hint_target), key, key=key, ms=4
+        )
+    assert manual_ring.hints(spare) == KEYS
+    manual_ring.kill(spare)
+    manual_ring.start(spare)
+    return manual_ring, hint_target, spare, sorted(map(manual_ring.storage_key, keys))
 
 
 def finish_count(hints: Hints) -> None:
@@ -37,26 +39,26 @@ def finish_count(hints: Hints) -> None:
 
 
 def test_startup_counts_one_slice_and_the_rest_is_delivered_later(restarted):
-    hand, hint_target, spare, _ = restarted
-    hints = hand.nodes[spare].hints
+    manual_ring, hint_target, spare, _ = restarted
+    hints = manual_ring.nodes[spare].hints
     assert hints.counts() == {hint_target: 4}
-    hand.start(hint_target)
-    hand.run(200)
+    manual_ring.start(hint_target)
+    manual_ring.run(200)
     assert hints.empty
-    assert hand.nodes[spare].stats["hints_delivered"] == KEYS
-    assert balanced(hand, spare)
+    assert manual_ring.nodes[spare].stats["hints_delivered"] == KEYS
+    assert balanced(manual_ring, spare)
 
 
 def test_a_slice_of_the_count_is_limited_in_bytes(restarted, monkeypatch):
-    hand, hint_target, spare, _ = restarted
+    manual_ring, hint_target, spare, _ = restarted
     monkeypatch.setattr(hints_module, "COUNT_BYTES", 1)
-    hand.kill(spare)
-    assert hand.start(spare).hints.counts() == {hint_target: 1}
+    manual_ring.kill(spare)
+    assert manual_ring.start(spare).hints.counts() == {hint_target: 1}
 
 
 def test_a_node_with_uncounted_hints_never_reports_that_it_has_none(restarted):
-    hand, hint_target, spare, keys = restarted
-    node = hand.nodes[spare]
+    manual_ring, hint_target, spare, keys = restarted
+    node = manual_ring.nodes[spare]
     for key in keys[:4]:
         node.hints.mark_delivered(hint_target, key, node.hints.row(key))
     assert not node.hints.pending
@@ -67,8 +69,8 @@ def test_a_node_with_uncounted_hints_never_reports_that_it_has_none(restarted):
 
 
 def test_a_corrupt_hint_that_was_never_counted_schedules_anti_entropy(restarted):
-    hand, hint_target, spare, keys = restarted
-    hints, store = hand.nodes[spare].hints, hand.stores[spare]
+    manual_ring, hint_target, spare, keys = restarted
+    hints, store = manual_ring.nodes[spare].hints, manual_ring.stores[spare]
     store.put(HINTS, keys[-1], bytes(20))
     finish_count(hints)
     assert hints.counts() == {hint_target: KEYS - 1}
@@ -78,8 +80,8 @@ def test_a_corrupt_hint_that_was_never_counted_schedules_anti_entropy(restarted)
 
 @pytest.mark.parametrize("seed", range(3))
 def test_changes_during_the_count_keep_it_exact(restarted, seed):
-    hand, hint_target, spare, keys = restarted
-    node, store, rng = hand.nodes[spare], hand.stores[spare], random.Random(seed)
+    manual_ring, hint_target, spare, keys = restarted
+    node, store, rng = manual_ring.nodes[spare], manual_ring.stores[spare], random.Random(seed)
     hints = node.hints
     for key in rng.choices(keys, k=300):
         action, row = rng.randrange(12), hints.row(key)

@@ -12,16 +12,16 @@ from tests.support.rings.manual.moving import MovingManualRing
 def test_node_that_receives_cluster_state_in_parts_takes_over_its_partitions(monkeypatch):
     """G5 regression: it checked its partitions during the transfer, but not at the end."""
     monkeypatch.setattr("dynamo.core.cluster.gossip.MESSAGE_BYTES", 200)
-    hand = MovingManualRing(partitions=64)
-    new = hand.spare[0]
-    hand.isolate(new)
-    hand.run(400)
-    hand.go(new, hand.b, hand.c)
-    hand.kill(new)
-    hand.wipe(new)
-    hand.start(new)
-    hand.heal()
-    hand.until_done(new, hand.b, hand.c)
+    manual_ring = MovingManualRing(partitions=64)
+    new = manual_ring.spare[0]
+    manual_ring.isolate(new)
+    manual_ring.run(400)
+    manual_ring.go(new, manual_ring.b, manual_ring.c)
+    manual_ring.kill(new)
+    manual_ring.wipe(new)
+    manual_ring.start(new)
+    manual_ring.heal()
+    manual_ring.until_done(new, manual_ring.b, manual_ring.c)
 
 
 class FiveReplicaManualRing(MovingManualRing):
@@ -35,44 +35,44 @@ class FiveReplicaManualRing(MovingManualRing):
 
 def test_shrinking_replica_list_waits_until_pushed_rows_are_stored():
     """V8 without an incoming replica: a row that was sent may not have been stored."""
-    hand = FiveReplicaManualRing()
-    a, b, c, d, e = hand.owners()
-    hand.lose = lambda src, dst, message: (
+    manual_ring = FiveReplicaManualRing()
+    a, b, c, d, e = manual_ring.owners()
+    manual_ring.lose = lambda src, dst, message: (
         isinstance(message, (m.Replicate, m.Offer)) and dst in (d, e)
     )
-    answer = hand.put(a, "acked", w=3)
+    answer = manual_ring.put(a, "acked", w=3)
     assert answer is not None
     assert isinstance(answer, m.PutOk)
-    hand.go(c, d, e)
-    hand.run(4_000)
-    current = hand.ownership(c).current
-    holders = [name for name in current if hand.values(name) == ["acked"]]
+    manual_ring.go(c, d, e)
+    manual_ring.run(4_000)
+    current = manual_ring.ownership(c).current
+    holders = [name for name in current if manual_ring.values(name) == ["acked"]]
     assert len(holders) > len(current) - quorum(len(current)), "every read quorum includes a holder"
-    hand.heal()
-    hand.until_done(c, d, e)
-    assert [hand.values(name) for name in (c, d, e)] == [["acked"]] * 3
+    manual_ring.heal()
+    manual_ring.until_done(c, d, e)
+    assert [manual_ring.values(name) for name in (c, d, e)] == [["acked"]] * 3
 
 
 def test_leave_completes_under_continuous_writes_to_one_key():
     """The move waits for rows already pushed, but not for later writes."""
-    hand = FiveReplicaManualRing()
-    a, b, c, d, e = hand.owners()
-    hand.put(a, "v0")
-    hand.go(c, d, e)
+    manual_ring = FiveReplicaManualRing()
+    a, b, c, d, e = manual_ring.owners()
+    manual_ring.put(a, "v0")
+    manual_ring.go(c, d, e)
     for i in range(1_000):
-        hand.put(c, f"v{i + 1}", ms=2)
-        if hand.is_done(c, d, e):
+        manual_ring.put(c, f"v{i + 1}", ms=2)
+        if manual_ring.is_done(c, d, e):
             break
-    assert hand.is_done(c, d, e)
+    assert manual_ring.is_done(c, d, e)
 
 
 def test_a_node_with_a_full_disk_may_leave():
     """Regression: the remaining node waited for the leaving node to store what it lacked."""
-    hand = MovingManualRing(nodes=2, n=2)
-    a, b = hand.owners()
-    hand.stores[a].disk_full = True
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == a
-    hand.put(b, "v" * 2_000, key="k", put_id="large", w=1)
-    hand.heal()
-    hand.go(b)
-    hand.until_done(b)
+    manual_ring = MovingManualRing(nodes=2, n=2)
+    a, b = manual_ring.owners()
+    manual_ring.stores[a].disk_full = True
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate) and dst == a
+    manual_ring.put(b, "v" * 2_000, key="k", put_id="large", w=1)
+    manual_ring.heal()
+    manual_ring.go(b)
+    manual_ring.until_done(b)

@@ -128,7 +128,7 @@ class HandoverManualRing(ManualRing):
 
 
 @pytest.fixture
-def hand(monkeypatch) -> HandoverManualRing:
+def manual_ring(monkeypatch) -> HandoverManualRing:
     return HandoverManualRing(monkeypatch)
 
 
@@ -140,646 +140,691 @@ def small(monkeypatch, **config) -> HandoverManualRing:
 # --- Handover -------------------------------------------------------------------------------------
 
 
-def test_rows_are_handed_to_all_replicas_and_then_dropped(hand):
-    keys = hand.fill()
-    assert hand.holders(keys) == list(OLD)
-    hand.give(*NEW)
-    hand.run(60)
-    assert hand.holders(keys) == list(NEW)
-    assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 10, 10, 10]
-    for node in hand.nodes.values():
+def test_rows_are_handed_to_all_replicas_and_then_dropped(manual_ring):
+    keys = manual_ring.fill()
+    assert manual_ring.holders(keys) == list(OLD)
+    manual_ring.give(*NEW)
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == list(NEW)
+    assert [manual_ring.nodes[name].replica.keys for name in manual_ring.names] == [
+        0,
+        0,
+        0,
+        10,
+        10,
+        10,
+    ]
+    for node in manual_ring.nodes.values():
         node.check_rows()
         assert node.components.row_handover.view() == []
-    assert [hand.nodes[name].trust.synced(0) for name in OLD] == [False] * 3
-    hand.sync(*NEW)
-    assert hand.read("n4", "v3") == ["v"]
+    assert [manual_ring.nodes[name].trust.synced(0) for name in OLD] == [False] * 3
+    manual_ring.sync(*NEW)
+    assert manual_ring.read("n4", "v3") == ["v"]
 
 
-def test_remaining_replicas_keep_their_rows(hand):
-    keys = hand.fill()
-    hand.give("n2", "n3", "n4")
-    hand.run(60)
-    assert hand.holders(keys) == ["n2", "n3", "n4"]
-    assert hand.nodes["n4"].stats["orphans_taken"] == 10
-    assert hand.nodes["n2"].stats["orphans_taken"] == 0, "digests were sufficient"
+def test_remaining_replicas_keep_their_rows(manual_ring):
+    keys = manual_ring.fill()
+    manual_ring.give("n2", "n3", "n4")
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == ["n2", "n3", "n4"]
+    assert manual_ring.nodes["n4"].stats["orphans_taken"] == 10
+    assert manual_ring.nodes["n2"].stats["orphans_taken"] == 0, "digests were sufficient"
 
 
-def test_no_rows_are_offered_while_the_partition_is_moving(hand):
-    keys = hand.fill()
-    hand.ownership = ring.proposal(9, ring.COPYING, NEW, ("n4", "n5", "n2"))
-    hand.teach(*hand.names)
-    hand.run(60)
-    assert hand.holders(keys) == list(OLD)
-    assert hand.count(m.Offer) == 0
-    assert hand.why("n1") == "the partition is being moved"
-    assert hand.nodes["n2"].components.row_handover.view() == [], (
+def test_no_rows_are_offered_while_the_partition_is_moving(manual_ring):
+    keys = manual_ring.fill()
+    manual_ring.ownership = ring.proposal(9, ring.COPYING, NEW, ("n4", "n5", "n2"))
+    manual_ring.teach(*manual_ring.names)
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == list(OLD)
+    assert manual_ring.count(m.Offer) == 0
+    assert manual_ring.why("n1") == "the partition is being moved"
+    assert manual_ring.nodes["n2"].components.row_handover.view() == [], (
         "a write replica's rows are not orphans"
     )
 
 
 def test_handover_tolerates_lost_and_duplicated_messages(monkeypatch):
     """A third of the messages are lost, and the rest arrive twice."""
-    hand = small(monkeypatch)
+    manual_ring = small(monkeypatch)
     rng = random.Random(3)
-    keys = hand.fill(30)
-    hand.twice = True
-    hand.lose = lambda src, dst, message: rng.random() < 0.33
-    hand.give(*NEW)
+    keys = manual_ring.fill(30)
+    manual_ring.twice = True
+    manual_ring.lose = lambda src, dst, message: rng.random() < 0.33
+    manual_ring.give(*NEW)
     for _ in range(60):
-        hand.run(RESEND_MS // 4)
-        if hand.holders(keys) == list(NEW):
+        manual_ring.run(RESEND_MS // 4)
+        if manual_ring.holders(keys) == list(NEW):
             break
-    hand.heal()
-    hand.run(2 * RESEND_MS)
-    assert hand.holders(keys) == list(NEW)
-    assert [hand.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
-    assert sum(hand.nodes[name].stats["offers_unanswered"] for name in OLD) > 3
+    manual_ring.heal()
+    manual_ring.run(2 * RESEND_MS)
+    assert manual_ring.holders(keys) == list(NEW)
+    assert [manual_ring.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
+    assert sum(manual_ring.nodes[name].stats["offers_unanswered"] for name in OLD) > 3
 
 
-def test_rows_are_kept_while_a_replica_is_down(hand):
+def test_rows_are_kept_while_a_replica_is_down(manual_ring):
     """O1: every replica must confirm, not just the reachable ones."""
-    keys = hand.fill()
-    hand.kill("n6")
-    hand.run(400)
-    hand.give(*NEW)
-    hand.run(60)
-    assert hand.holders(keys) == [*OLD, "n4", "n5"], "reachable replicas get the rows at once"
-    assert hand.why("n1") == "n6 is down"
-    assert hand.nodes["n1"].components.row_handover.view()[0]["to"] == "", "nothing was sent to n6"
-    hand.run(FRESH_MS)
-    hand.start("n6")
-    hand.teach("n6")
-    hand.run(150)
-    assert hand.holders(keys) == list(NEW)
+    keys = manual_ring.fill()
+    manual_ring.kill("n6")
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == [*OLD, "n4", "n5"], (
+        "reachable replicas get the rows at once"
+    )
+    assert manual_ring.why("n1") == "n6 is down"
+    assert manual_ring.nodes["n1"].components.row_handover.view()[0]["to"] == "", (
+        "nothing was sent to n6"
+    )
+    manual_ring.run(FRESH_MS)
+    manual_ring.start("n6")
+    manual_ring.teach("n6")
+    manual_ring.run(150)
+    assert manual_ring.holders(keys) == list(NEW)
 
 
-def test_checker_detects_a_drop_before_confirmation(hand, monkeypatch):
+def test_checker_detects_a_drop_before_confirmation(manual_ring, monkeypatch):
     """With an injected bug, this file's check of O1 must fail."""
 
     def believe(self, handover, name, walk, now_ms, may_send):
         walk.done_ms = now_ms
 
     monkeypatch.setattr(RowHandover, "_step", believe)
-    hand.fill()
-    hand.give(*NEW)
+    manual_ring.fill()
+    manual_ring.give(*NEW)
     with pytest.raises(AssertionError, match="O1"):
-        hand.run(60)
+        manual_ring.run(60)
 
 
 @pytest.mark.parametrize("interruption", ["crash", "new row", "partition returns"])
-def test_a_drop_in_several_steps_can_be_interrupted(hand, monkeypatch, interruption):
+def test_a_drop_in_several_steps_can_be_interrupted(manual_ring, monkeypatch, interruption):
     monkeypatch.setattr("dynamo.core.rebalancing.row_handover.DROP_ROWS", 2)
-    keys, replica = hand.fill(), hand.nodes["n1"].replica
+    keys, replica = manual_ring.fill(), manual_ring.nodes["n1"].replica
     prefix = replica.identity.prefix(0)
-    hand.give(*NEW)
+    manual_ring.give(*NEW)
     while replica.keys == len(keys):
-        hand.run(1)
+        manual_ring.run(1)
     assert replica.keys == len(keys) - 2
     assert replica.identity.prefix(0) != prefix
     assert not replica.trust.synced(0)
     if interruption == "crash":
-        hand.kill("n1")
-        hand.start("n1")
+        manual_ring.kill("n1")
+        manual_ring.start("n1")
     elif interruption == "new row":
         obj = dvv.encode([(b"a" * 12, 1, [(b"p" * 16, 0, 1, 0, b"late")])])
-        replica.merge(0, hand.storage_key("late"), obj)
+        replica.merge(0, manual_ring.storage_key("late"), obj)
         keys.append("late")
     else:
-        hand.give(*OLD)
-    hand.run(400)
-    assert hand.holders(keys) == list(OLD if interruption == "partition returns" else NEW)
-    hand.nodes["n1"].check_rows()
+        manual_ring.give(*OLD)
+    manual_ring.run(400)
+    assert manual_ring.holders(keys) == list(OLD if interruption == "partition returns" else NEW)
+    manual_ring.nodes["n1"].check_rows()
 
 
 def test_handover_restarts_after_the_holder_crashes(monkeypatch):
-    hand = small(monkeypatch)
-    keys = hand.fill(30)
+    manual_ring = small(monkeypatch)
+    keys = manual_ring.fill(30)
     for name in ("n2", "n3"):
-        hand.kill(name)
-    hand.run(400)
-    hand.give(*NEW)
-    hand.run(8)
-    view = hand.nodes["n1"].components.row_handover.view()[0]
+        manual_ring.kill(name)
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    manual_ring.run(8)
+    view = manual_ring.nodes["n1"].components.row_handover.view()[0]
     assert 0 < view["rows"] < 30
-    hand.kill("n1")
-    hand.run(50)
-    hand.start("n1")
-    hand.run(200)
-    assert hand.holders(keys) == list(NEW)
-    assert hand.nodes["n1"].replica.keys == 0
+    manual_ring.kill("n1")
+    manual_ring.run(50)
+    manual_ring.start("n1")
+    manual_ring.run(200)
+    assert manual_ring.holders(keys) == list(NEW)
+    assert manual_ring.nodes["n1"].replica.keys == 0
 
 
-def test_crash_before_the_drop_is_committed_keeps_all_rows(hand):
+def test_crash_before_the_drop_is_committed_keeps_all_rows(manual_ring):
     """Rows, root hashes and the key count change in one atomic batch."""
-    keys = hand.fill()
-    hand.kill("n2")
-    hand.kill("n3")
-    hand.run(400)
-    hand.give(*NEW)
-    store = hand.stores["n1"]
-    while hand.nodes["n1"].replica.keys:
+    keys = manual_ring.fill()
+    manual_ring.kill("n2")
+    manual_ring.kill("n3")
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    store = manual_ring.stores["n1"]
+    while manual_ring.nodes["n1"].replica.keys:
         store.disk_fails = False
-        hand.now += 1
-        inbox = [(src, msg, hand.now) for src, dst, msg in hand.flying if dst == "n1"]
-        hand.flying = [entry for entry in hand.flying if entry[1] != "n1"]
-        hand.nodes["n1"].turn.now_ms = hand.now
-        hand.nodes["n1"].router.handle(inbox, hand.now)
-        hand.nodes["n1"]._background.run(hand.now)
-        if not hand.nodes["n1"].replica.keys:
+        manual_ring.now += 1
+        inbox = [(src, msg, manual_ring.now) for src, dst, msg in manual_ring.flying if dst == "n1"]
+        manual_ring.flying = [entry for entry in manual_ring.flying if entry[1] != "n1"]
+        manual_ring.nodes["n1"].turn.now_ms = manual_ring.now
+        manual_ring.nodes["n1"].router.handle(inbox, manual_ring.now)
+        manual_ring.nodes["n1"]._background.run(manual_ring.now)
+        if not manual_ring.nodes["n1"].replica.keys:
             break
         store.commit()
-        for dst, message in hand.nodes["n1"]._outbox:
-            hand._send("n1", dst, message)
-        hand.nodes["n1"]._outbox.clear()
-        hand.nodes["n1"]._now_ms = hand.now
-        n1 = hand.nodes.pop("n1")
-        hand.run(1)
-        hand.nodes = {"n1": n1, **hand.nodes}
-    hand.kill("n1")  # before the step is committed
-    assert len(hand.rows("n1")) == 10
-    hand.start("n1").check_rows()
-    hand.run(200)
-    assert hand.holders(keys) == list(NEW)
+        for dst, message in manual_ring.nodes["n1"]._outbox:
+            manual_ring._send("n1", dst, message)
+        manual_ring.nodes["n1"]._outbox.clear()
+        manual_ring.nodes["n1"]._now_ms = manual_ring.now
+        n1 = manual_ring.nodes.pop("n1")
+        manual_ring.run(1)
+        manual_ring.nodes = {"n1": n1, **manual_ring.nodes}
+    manual_ring.kill("n1")  # before the step is committed
+    assert len(manual_ring.rows("n1")) == 10
+    manual_ring.start("n1").check_rows()
+    manual_ring.run(200)
+    assert manual_ring.holders(keys) == list(NEW)
 
 
 # --- Events during a handover ---------------------------------------------------------------------
 
 
-def alone(hand: HandoverManualRing, keys: int = 30) -> list[str]:
+def alone(manual_ring: HandoverManualRing, keys: int = 30) -> list[str]:
     """Write keys and leave n1 as the only node that holds them."""
-    names = hand.fill(keys)
+    names = manual_ring.fill(keys)
     for name in ("n2", "n3"):
-        hand.kill(name)
-        hand.wipe(name)
-    hand.run(400)
+        manual_ring.kill(name)
+        manual_ring.wipe(name)
+    manual_ring.run(400)
     return names
 
 
 def test_replica_wiped_between_pages_receives_all_pages_again(monkeypatch):
     """O4: it takes the first pages, restarts with an empty disk, and takes the last ones."""
-    hand = small(monkeypatch)
-    keys = alone(hand)
-    hand.give(*NEW)
-    hand.run(8)
-    assert 0 < len(hand.rows("n5")) < 30
-    hand.kill("n5")
-    hand.wipe("n5")
-    hand.start("n5")
-    hand.teach("n5")
-    hand.run(RESEND_MS + 100)
-    assert hand.nodes["n1"].stats["offers_forgotten"] == 1
-    assert hand.holders(keys) == list(NEW)
+    manual_ring = small(monkeypatch)
+    keys = alone(manual_ring)
+    manual_ring.give(*NEW)
+    manual_ring.run(8)
+    assert 0 < len(manual_ring.rows("n5")) < 30
+    manual_ring.kill("n5")
+    manual_ring.wipe("n5")
+    manual_ring.start("n5")
+    manual_ring.teach("n5")
+    manual_ring.run(RESEND_MS + 100)
+    assert manual_ring.nodes["n1"].stats["offers_forgotten"] == 1
+    assert manual_ring.holders(keys) == list(NEW)
 
 
 def test_replica_wiped_after_the_last_page_is_detected(monkeypatch):
     """O4: a confirmation that grew old while waiting for another replica is requested again."""
-    hand = small(monkeypatch)
-    keys = alone(hand)
-    hand.kill("n6")
-    hand.run(400)
-    hand.give(*NEW)
-    hand.run(100)
-    assert len(hand.rows("n5")) == 30
-    hand.kill("n5")
-    hand.wipe("n5")
-    hand.start("n5")
-    hand.run(FRESH_MS)
-    hand.start("n6")
-    hand.teach("n5", "n6")
-    hand.run(RESEND_MS + 200)
-    assert hand.nodes["n1"].stats["offers_forgotten"] == 1
-    assert hand.holders(keys) == list(NEW)
+    manual_ring = small(monkeypatch)
+    keys = alone(manual_ring)
+    manual_ring.kill("n6")
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    manual_ring.run(100)
+    assert len(manual_ring.rows("n5")) == 30
+    manual_ring.kill("n5")
+    manual_ring.wipe("n5")
+    manual_ring.start("n5")
+    manual_ring.run(FRESH_MS)
+    manual_ring.start("n6")
+    manual_ring.teach("n5", "n6")
+    manual_ring.run(RESEND_MS + 200)
+    assert manual_ring.nodes["n1"].stats["offers_forgotten"] == 1
+    assert manual_ring.holders(keys) == list(NEW)
 
 
 def test_ownership_change_restarts_the_handover_with_the_new_replicas(monkeypatch):
     """O1: confirmations from (n4, n5, n6) are void once (n4, n5, n2) own the partition."""
-    hand = small(monkeypatch)
-    keys = alone(hand)
-    hand.start("n2")
-    hand.teach("n2")
-    hand.run(100)
-    hand.give(*NEW)
-    hand.run(8)
-    assert hand.count(m.Offer, "n1", "n6") > 2
-    hand.give("n4", "n5", "n2")
-    hand.run(100)
-    assert hand.holders(keys) == ["n2", "n4", "n5"]
-    assert hand.nodes["n1"].replica.keys == 0
-    assert hand.nodes["n6"].replica.keys == 0, "n6 handed over the rows that it had received"
+    manual_ring = small(monkeypatch)
+    keys = alone(manual_ring)
+    manual_ring.start("n2")
+    manual_ring.teach("n2")
+    manual_ring.run(100)
+    manual_ring.give(*NEW)
+    manual_ring.run(8)
+    assert manual_ring.count(m.Offer, "n1", "n6") > 2
+    manual_ring.give("n4", "n5", "n2")
+    manual_ring.run(100)
+    assert manual_ring.holders(keys) == ["n2", "n4", "n5"]
+    assert manual_ring.nodes["n1"].replica.keys == 0
+    assert manual_ring.nodes["n6"].replica.keys == 0, "n6 handed over the rows that it had received"
 
 
-def test_holder_learns_a_newer_register_from_a_refusal(hand):
-    keys = alone(hand, 10)
-    hand.give(*NEW)
-    hand.give("n4", "n5", "n6", only=NEW)
+def test_holder_learns_a_newer_register_from_a_refusal(manual_ring):
+    keys = alone(manual_ring, 10)
+    manual_ring.give(*NEW)
+    manual_ring.give("n4", "n5", "n6", only=NEW)
     later = ring.proposal(9, ring.DONE, ("n6", "n5", "n4"), ())
     for name in NEW:
-        hand.nodes[name].cluster.adopt(0, later)
-    hand.run(60)
-    assert hand.count(m.Refused) >= 3
-    assert hand.nodes["n1"].table.ownerships[0] == later
-    assert hand.holders(keys) == list(NEW)
+        manual_ring.nodes[name].cluster.adopt(0, later)
+    manual_ring.run(60)
+    assert manual_ring.count(m.Refused) >= 3
+    assert manual_ring.nodes["n1"].table.ownerships[0] == later
+    assert manual_ring.holders(keys) == list(NEW)
 
 
-def test_replica_with_an_older_register_does_not_confirm(hand):
-    keys = alone(hand, 10)
-    hand.lose = lambda src, dst, message: type(message) in TELLING
-    hand.give(*NEW, only=("n1", "n4", "n5"))
-    hand.run(60)
-    assert hand.holders(keys) == ["n1", "n4", "n5"]
-    hand.teach("n6")
-    hand.run(RESEND_MS + 100)
-    assert hand.holders(keys) == list(NEW)
+def test_replica_with_an_older_register_does_not_confirm(manual_ring):
+    keys = alone(manual_ring, 10)
+    manual_ring.lose = lambda src, dst, message: type(message) in TELLING
+    manual_ring.give(*NEW, only=("n1", "n4", "n5"))
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == ["n1", "n4", "n5"]
+    manual_ring.teach("n6")
+    manual_ring.run(RESEND_MS + 100)
+    assert manual_ring.holders(keys) == list(NEW)
 
 
 def test_row_changed_during_handover_is_offered_again(monkeypatch):
     """O2: a row changes after its page was confirmed."""
-    hand = small(monkeypatch)
-    keys = alone(hand)
-    hand.give(*NEW)
-    hand.run(6)
-    first = min(hand.rows("n1"))
+    manual_ring = small(monkeypatch)
+    keys = alone(manual_ring)
+    manual_ring.give(*NEW)
+    manual_ring.run(6)
+    first = min(manual_ring.rows("n1"))
     value = (b"another put.....", 0, 0, 0, b"late")
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, value)[0])
-    hand.nodes["n1"].replica.merge(0, first, obj)
-    hand.run(100)
-    assert hand.nodes["n1"].stats["orphans_changed"] == 1
-    assert hand.holders(keys) == list(NEW)
-    assert {b"late"} <= {v[4] for v in dvv.values_of(dvv.decode(hand.rows("n6")[first]))}
+    manual_ring.nodes["n1"].replica.merge(0, first, obj)
+    manual_ring.run(100)
+    assert manual_ring.nodes["n1"].stats["orphans_changed"] == 1
+    assert manual_ring.holders(keys) == list(NEW)
+    assert {b"late"} <= {v[4] for v in dvv.values_of(dvv.decode(manual_ring.rows("n6")[first]))}
 
 
 def test_corrupt_row_is_skipped_and_the_rest_are_handed_over(monkeypatch):
-    hand = small(monkeypatch)
-    alone(hand)
-    store, rotten = hand.stores["n1"], sorted(hand.rows("n1"))[17]
+    manual_ring = small(monkeypatch)
+    alone(manual_ring)
+    store, rotten = manual_ring.stores["n1"], sorted(manual_ring.rows("n1"))[17]
     record = store.get(OBJECTS, rotten)
-    hand.give(*NEW)
+    manual_ring.give(*NEW)
     store.put(OBJECTS, rotten, record[:-1] + b"?")
     store.commit()
-    hand.run(200)
-    assert [len(hand.rows(name)) for name in NEW] == [29] * 3
-    assert hand.nodes["n1"].replica.keys == 0
+    manual_ring.run(200)
+    assert [len(manual_ring.rows(name)) for name in NEW] == [29] * 3
+    assert manual_ring.nodes["n1"].replica.keys == 0
     assert list(store.scan(CORRUPT)) == []
-    hand.nodes["n1"].check_rows()
+    manual_ring.nodes["n1"].check_rows()
 
 
-def test_handover_restores_a_row_that_is_corrupt_on_the_replicas(hand):
+def test_handover_restores_a_row_that_is_corrupt_on_the_replicas(manual_ring):
     """The last intact version is on a node that no longer owns the partition."""
-    keys = hand.fill(5)
+    keys = manual_ring.fill(5)
     for name in ("n2", "n3"):
-        store = hand.stores[name]
-        store.put(OBJECTS, hand.storage_key(keys[2]), hand.record(name, keys[2])[:-1] + b"?")
+        store = manual_ring.stores[name]
+        store.put(
+            OBJECTS, manual_ring.storage_key(keys[2]), manual_ring.record(name, keys[2])[:-1] + b"?"
+        )
         store.commit()
-    hand.give("n2", "n3")
-    hand.run(60)
-    assert hand.holders(keys) == ["n2", "n3"]
-    assert hand.nodes["n2"].stats["records_corrupt"] == 1
+    manual_ring.give("n2", "n3")
+    manual_ring.run(60)
+    assert manual_ring.holders(keys) == ["n2", "n3"]
+    assert manual_ring.nodes["n2"].stats["records_corrupt"] == 1
 
 
-def test_rows_are_kept_while_a_put_is_in_flight(hand):
+def test_rows_are_kept_while_a_put_is_in_flight(manual_ring):
     """O3: the coordinator may need its local row to issue the put again."""
-    hand.fill(3)
-    hand.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == "n1"
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate) and src == "n1"
-    hand.put("n1", "late", key="v1", mode=m.BLIND, timeout_ms=1000, ms=3, again=False)
-    hand.give("n4", "n5", "n6")
-    hand.run(60)
-    assert hand.nodes["n1"].operations.pending
-    assert hand.nodes["n1"].replica.keys == 3
-    assert hand.why("n1") == "an operation on the partition is in flight"
-    hand.release()
-    hand.heal()
-    hand.run(1500)
-    assert not hand.nodes["n1"].operations.pending
-    hand.run(300)
-    assert hand.nodes["n1"].replica.keys == 0
-    assert "late" in hand.values("n6", "v1")
+    manual_ring.fill(3)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.ReplicateOk) and dst == "n1"
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate) and src == "n1"
+    manual_ring.put("n1", "late", key="v1", mode=m.BLIND, timeout_ms=1000, ms=3, again=False)
+    manual_ring.give("n4", "n5", "n6")
+    manual_ring.run(60)
+    assert manual_ring.nodes["n1"].operations.pending
+    assert manual_ring.nodes["n1"].replica.keys == 3
+    assert manual_ring.why("n1") == "an operation on the partition is in flight"
+    manual_ring.release()
+    manual_ring.heal()
+    manual_ring.run(1500)
+    assert not manual_ring.nodes["n1"].operations.pending
+    manual_ring.run(300)
+    assert manual_ring.nodes["n1"].replica.keys == 0
+    assert "late" in manual_ring.values("n6", "v1")
 
 
-def test_rows_are_kept_until_the_partitions_hints_are_delivered(hand):
+def test_rows_are_kept_until_the_partitions_hints_are_delivered(manual_ring):
     """Hints carry superseded put ids, and may refer to these rows (`add_own`)."""
-    hand.fill(3)
-    hand.kill("n6")
-    hand.run(400)
-    hand.give(*NEW)
-    hand.nodes["n1"].hints.add_own(hand.storage_key("v1"), "n6", 0)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Replicate)
-    hand.run(20)
-    hand.start("n6")
-    hand.teach("n6")
-    hand.run(100)
-    assert hand.nodes["n1"].replica.keys == 3
-    assert hand.why("n1") == "the partition's hints must be delivered first"
-    hand.heal()
-    hand.run(2 * RESEND_MS)
-    assert hand.nodes["n1"].replica.keys == 0
-    assert hand.hints("n1") == 0
+    manual_ring.fill(3)
+    manual_ring.kill("n6")
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    manual_ring.nodes["n1"].hints.add_own(manual_ring.storage_key("v1"), "n6", 0)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate)
+    manual_ring.run(20)
+    manual_ring.start("n6")
+    manual_ring.teach("n6")
+    manual_ring.run(100)
+    assert manual_ring.nodes["n1"].replica.keys == 3
+    assert manual_ring.why("n1") == "the partition's hints must be delivered first"
+    manual_ring.heal()
+    manual_ring.run(2 * RESEND_MS)
+    assert manual_ring.nodes["n1"].replica.keys == 0
+    assert manual_ring.hints("n1") == 0
 
 
 # --- Senders and recipients -----------------------------------------------------------------------
 
 
-def test_losing_side_of_a_split_brain_keeps_its_acknowledged_writes(hand):
+def test_losing_side_of_a_split_brain_keeps_its_acknowledged_writes(manual_ring):
     """O1: each side reassigned the partition and accepted writes under its own register."""
-    hand.fill(3, value="before")
-    hand.isolate("n1", "n2", "n3")
-    hand.run(400)
-    hand.give("n1", "n2", only=("n1", "n2", "n3"))
-    mine = hand.fill(3, via="n1", value="mine")
-    hand.give("n4", "n5", "n6", only=("n4", "n5", "n6"))
-    hand.sync(*NEW)
-    theirs = hand.fill(3, via="n4", value="theirs")
-    hand.heal()
-    hand.teach(*hand.names)  # as gossip would; the later register wins
-    hand.run(600)
-    assert set(hand.holders([*mine, *theirs])) == set(NEW)
-    assert hand.holders([f"before{i}" for i in range(3)]) == list(NEW)
-    assert [hand.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
+    manual_ring.fill(3, value="before")
+    manual_ring.isolate("n1", "n2", "n3")
+    manual_ring.run(400)
+    manual_ring.give("n1", "n2", only=("n1", "n2", "n3"))
+    mine = manual_ring.fill(3, via="n1", value="mine")
+    manual_ring.give("n4", "n5", "n6", only=("n4", "n5", "n6"))
+    manual_ring.sync(*NEW)
+    theirs = manual_ring.fill(3, via="n4", value="theirs")
+    manual_ring.heal()
+    manual_ring.teach(*manual_ring.names)  # as gossip would; the later register wins
+    manual_ring.run(600)
+    assert set(manual_ring.holders([*mine, *theirs])) == set(NEW)
+    assert manual_ring.holders([f"before{i}" for i in range(3)]) == list(NEW)
+    assert [manual_ring.nodes[name].replica.keys for name in OLD] == [0, 0, 0]
 
 
-def test_removed_node_offers_nothing_and_keeps_its_rows_and_hints(hand):
+def test_removed_node_offers_nothing_and_keeps_its_rows_and_hints(manual_ring):
     """Invariant Y6."""
-    hand.fill(3)
+    manual_ring.fill(3)
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, (b"another put.....", 0, 0, 0, b"hinted"))[0])
-    hand.nodes["n1"].hints.add(hand.storage_key("h"), "n2", obj, True, 0)
-    hand.desired_status("n1", REMOVED, FORCED)
-    hand.give("n4", "n5", "n6")
-    hand.run(SCAN_MS + 200)
-    assert hand.count(m.Offer, "n1") == 0
-    assert hand.holders(["h"]) == ["n1"]
-    assert len(hand.rows("n1")) == 4
-    hand.nodes["n1"].check_rows()
+    manual_ring.nodes["n1"].hints.add(manual_ring.storage_key("h"), "n2", obj, True, 0)
+    manual_ring.desired_status("n1", REMOVED, FORCED)
+    manual_ring.give("n4", "n5", "n6")
+    manual_ring.run(SCAN_MS + 200)
+    assert manual_ring.count(m.Offer, "n1") == 0
+    assert manual_ring.holders(["h"]) == ["n1"]
+    assert len(manual_ring.rows("n1")) == 4
+    manual_ring.nodes["n1"].check_rows()
 
 
-def test_removed_replica_blocks_the_drop_until_replaced(hand):
-    keys = hand.fill(3)
-    hand.give("n4", "n5", "n6")
-    hand.desired_status("n6", REMOVED)
-    hand.run(100)
-    assert hand.holders(keys) == [*OLD, "n4", "n5"]
-    assert hand.why("n2") == "n6 is out of the ring, and not replaced yet"
-    hand.give("n4", "n5")
-    hand.run(200)
-    assert hand.holders(keys) == ["n4", "n5"]
+def test_removed_replica_blocks_the_drop_until_replaced(manual_ring):
+    keys = manual_ring.fill(3)
+    manual_ring.give("n4", "n5", "n6")
+    manual_ring.desired_status("n6", REMOVED)
+    manual_ring.run(100)
+    assert manual_ring.holders(keys) == [*OLD, "n4", "n5"]
+    assert manual_ring.why("n2") == "n6 is out of the ring, and not replaced yet"
+    manual_ring.give("n4", "n5")
+    manual_ring.run(200)
+    assert manual_ring.holders(keys) == ["n4", "n5"]
 
 
-def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(hand):
+def test_rows_of_a_node_removed_with_discard_are_refused_and_purged(manual_ring):
     """O5: replicas refuse the rows, and the node purges them once it learns of the removal."""
-    hand.fill(3)
-    hand.nodes["n1"].hints.add(
-        hand.storage_key("h"), "n6", hand.nodes["n1"].replica.obj(hand.storage_key("v1")), True, 0
+    manual_ring.fill(3)
+    manual_ring.nodes["n1"].hints.add(
+        manual_ring.storage_key("h"),
+        "n6",
+        manual_ring.nodes["n1"].replica.obj(manual_ring.storage_key("v1")),
+        True,
+        0,
     )
-    hand.give("n4", "n5", "n6")
-    hand.desired_status("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
+    manual_ring.give("n4", "n5", "n6")
+    manual_ring.desired_status("n1", REMOVED, DISCARD, only=("n2", "n3", *NEW))
     lost = (m.Replicate, *TELLING)
-    hand.lose = lambda src, dst, message: src in ("n2", "n3") or type(message) in lost
-    hand.run(60)
-    assert hand.count(m.Offer, "n1") >= 3
-    assert [len(hand.rows(name)) for name in NEW] == [0, 0, 0]
-    assert hand.nodes["n4"].stats["offers_refused"] >= 1
-    hand.desired_status("n1", REMOVED, DISCARD, only=("n1",))
-    hand.run(2)
-    assert hand.rows("n1") == {}
-    assert hand.hints("n1") == 0
-    assert hand.nodes["n1"].stats["rows_discarded"] == 4, "the count includes the hint"
-    hand.nodes["n1"].check_rows()
+    manual_ring.lose = lambda src, dst, message: src in ("n2", "n3") or type(message) in lost
+    manual_ring.run(60)
+    assert manual_ring.count(m.Offer, "n1") >= 3
+    assert [len(manual_ring.rows(name)) for name in NEW] == [0, 0, 0]
+    assert manual_ring.nodes["n4"].stats["offers_refused"] >= 1
+    manual_ring.desired_status("n1", REMOVED, DISCARD, only=("n1",))
+    manual_ring.run(2)
+    assert manual_ring.rows("n1") == {}
+    assert manual_ring.hints("n1") == 0
+    assert manual_ring.nodes["n1"].stats["rows_discarded"] == 4, "the count includes the hint"
+    manual_ring.nodes["n1"].check_rows()
 
 
-def test_a_node_removed_with_discard_keeps_no_hint_index_entry_or_sync_state(hand):
-    hand.put("n1", "v", ttl_ms=60_000)
-    hand.isolate("n1")
-    node, store = hand.nodes["n1"], hand.stores["n1"]
-    obj = node.replica.obj(hand.storage_key())
+def test_a_node_removed_with_discard_keeps_no_hint_index_entry_or_sync_state(manual_ring):
+    manual_ring.put("n1", "v", ttl_ms=60_000)
+    manual_ring.isolate("n1")
+    node, store = manual_ring.nodes["n1"], manual_ring.stores["n1"]
+    obj = node.replica.obj(manual_ring.storage_key())
     for number in range(3 * REROUTE_ROWS):  # more than the node converts to rows in two steps
-        node.hints.add(hand.storage_key(f"h{number}"), "n2", obj, True, 0)
-    hand.run(2)
+        node.hints.add(manual_ring.storage_key(f"h{number}"), "n2", obj, True, 0)
+    manual_ring.run(2)
     assert all(list(store.scan(space)) for space in (OBJECTS, HINTS, DUE))
-    hand.desired_status("n1", REMOVED, DISCARD, only=("n1",))
-    hand.run(2)
+    manual_ring.desired_status("n1", REMOVED, DISCARD, only=("n1",))
+    manual_ring.run(2)
     assert [list(store.scan(space)) for space in (OBJECTS, HINTS, DUE)] == [[], [], []]
     assert node.replica.keys == 0
-    hand.kill("n1")
-    assert not hand.start("n1").replica.trust.synced(0)
+    manual_ring.kill("n1")
+    assert not manual_ring.start("n1").replica.trust.synced(0)
 
 
-def test_offer_from_an_unknown_node_is_ignored(hand):
+def test_offer_from_an_unknown_node_is_ignored(manual_ring):
     """Invariant O5."""
-    hand.flying.append(
+    manual_ring.flying.append(
         (
             "somebody",
             "n1",
-            m.Offer(7, 1000, 0, *hand.ownership[:2], [], [[hand.storage_key(), b"x"]], 0, 0, []),
+            m.Offer(
+                7,
+                1000,
+                0,
+                *manual_ring.ownership[:2],
+                [],
+                [[manual_ring.storage_key(), b"x"]],
+                0,
+                0,
+                [],
+            ),
         )
     )
-    hand.run(3)
-    assert hand.count(m.Offered) == 0
-    assert hand.rows("n1") == {}
-    assert hand.nodes["n1"].stats["offers_refused"] == 1
+    manual_ring.run(3)
+    assert manual_ring.count(m.Offered) == 0
+    assert manual_ring.rows("n1") == {}
+    assert manual_ring.nodes["n1"].stats["offers_refused"] == 1
 
 
-def test_removed_node_converts_its_hints_without_scanning_the_deleted_ones_again(hand, monkeypatch):
+def test_removed_node_converts_its_hints_without_scanning_the_deleted_ones_again(
+    manual_ring, monkeypatch
+):
     monkeypatch.setattr("dynamo.core.hints.hint_delivery.REROUTE_ROWS", 2)
-    hand.run(100)
-    hints, starts = hand.nodes["n6"].hints, []
+    manual_ring.run(100)
+    hints, starts = manual_ring.nodes["n6"].hints, []
     obj = dvv.encode(dvv.put([], {}, b"A" * 12, (b"another put.....", 0, 0, 0, b"hinted"))[0])
     for key in "abcdef":
-        hints.add(hand.storage_key(key), "n1", obj, True, 0)
+        hints.add(manual_ring.storage_key(key), "n1", obj, True, 0)
     page = hints.page
     monkeypatch.setattr(hints, "page", lambda at, *rest: starts.append(at) or page(at, *rest))
-    hand.desired_status("n6", REMOVED, FORCED)
-    hand.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
-    hand.run(100)
+    manual_ring.desired_status("n6", REMOVED, FORCED)
+    manual_ring.lose = lambda src, dst, message: src == "n6" and isinstance(message, m.Replicate)
+    manual_ring.run(100)
     assert hints.empty
     assert starts.count(b"") == 1
 
 
-def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(hand):
-    keys = hand.fill(3)
-    hand.kill("n3")
-    hand.run(400)
-    hand.nodes["n1"].hints.add_own(hand.storage_key("v1"), "n3", 0)
-    hand.desired_status("n1", LEAVING)
-    hand.run(300)
-    assert hand.nodes["n1"].cluster.status("n1") == LEAVING
-    hand.give("n2", "n3", "n4")
-    hand.run(300)
-    assert hand.nodes["n1"].cluster.status("n1") == LEAVING
-    assert hand.why("n1") == "n3 is down"
-    hand.start("n3")
-    hand.teach("n3")
-    hand.run(FRESH_MS + 700)
-    assert hand.holders(keys) == ["n2", "n3", "n4"]
-    hand.run(1_500)
-    assert hand.nodes["n1"].cluster.status("n1") == LEFT
-    assert hand.nodes["n1"].cluster.closed is not None
-    assert hand.nodes["n1"].cluster.desired_statuses["n1"] == DesiredStatus(3, LEFT, 1, 0)
+def test_leave_completes_once_the_node_has_no_partitions_rows_or_hints(manual_ring):
+    keys = manual_ring.fill(3)
+    manual_ring.kill("n3")
+    manual_ring.run(400)
+    manual_ring.nodes["n1"].hints.add_own(manual_ring.storage_key("v1"), "n3", 0)
+    manual_ring.desired_status("n1", LEAVING)
+    manual_ring.run(300)
+    assert manual_ring.nodes["n1"].cluster.status("n1") == LEAVING
+    manual_ring.give("n2", "n3", "n4")
+    manual_ring.run(300)
+    assert manual_ring.nodes["n1"].cluster.status("n1") == LEAVING
+    assert manual_ring.why("n1") == "n3 is down"
+    manual_ring.start("n3")
+    manual_ring.teach("n3")
+    manual_ring.run(FRESH_MS + 700)
+    assert manual_ring.holders(keys) == ["n2", "n3", "n4"]
+    manual_ring.run(1_500)
+    assert manual_ring.nodes["n1"].cluster.status("n1") == LEFT
+    assert manual_ring.nodes["n1"].cluster.closed is not None
+    assert manual_ring.nodes["n1"].cluster.desired_statuses["n1"] == DesiredStatus(3, LEFT, 1, 0)
 
 
-def test_member_without_partitions_stays_in_the_ring(hand):
-    hand.run(500)
-    assert hand.nodes["n6"].cluster.status("n6") == IN
+def test_member_without_partitions_stays_in_the_ring(manual_ring):
+    manual_ring.run(500)
+    assert manual_ring.nodes["n6"].cluster.status("n6") == IN
 
 
 def test_dropped_partitions_are_logged_in_one_event(monkeypatch):
-    hand = HandoverManualRing(monkeypatch, partitions=16)
-    hand.fill(100)
-    hand.give(*NEW, partition_ids=tuple(range(9)))
-    hand.run(SCAN_MS // 2)
-    hand.give(*NEW)
-    hand.run(SCAN_MS + 200)
-    events = [event for event in hand.nodes["n1"].events if event[0] == "dropped"]
+    manual_ring = HandoverManualRing(monkeypatch, partitions=16)
+    manual_ring.fill(100)
+    manual_ring.give(*NEW, partition_ids=tuple(range(9)))
+    manual_ring.run(SCAN_MS // 2)
+    manual_ring.give(*NEW)
+    manual_ring.run(SCAN_MS + 200)
+    events = [event for event in manual_ring.nodes["n1"].events if event[0] == "dropped"]
     assert events == [("dropped", "16 partitions with 100 rows")]
 
 
 def test_transfer_view_names_the_receiving_node(monkeypatch):
-    hand = HandoverManualRing(monkeypatch)
-    alone(hand, 5)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Offered) and src != "n5"
-    hand.give("n4")
-    hand.run(3)
-    hand.release()
-    hand.hold = lambda src, dst, message: isinstance(message, m.Offered)
-    hand.run(3)
-    assert hand.nodes["n1"].components.row_handover.view()[0]["to"] == "n4"
+    manual_ring = HandoverManualRing(monkeypatch)
+    alone(manual_ring, 5)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Offered) and src != "n5"
+    manual_ring.give("n4")
+    manual_ring.run(3)
+    manual_ring.release()
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Offered)
+    manual_ring.run(3)
+    assert manual_ring.nodes["n1"].components.row_handover.view()[0]["to"] == "n4"
 
 
 # --- Superseded put ids ---------------------------------------------------------------------------
 
 
-def test_superseded_put_ids_are_handed_over_with_the_rows(hand):
+def test_superseded_put_ids_are_handed_over_with_the_rows(manual_ring):
     """O6: the put is retried on a replica that never saw it."""
-    hand.put("n1", "old", mode=m.BLIND)
-    context = hand.get("n1").context
-    hand.put("n1", "new", mode=m.CAUSAL, context=context)
-    hand.give(*NEW)
-    hand.run(60)
-    hand.sync(*NEW)
-    assert hand.holders(["k"]) == list(NEW)
-    hand.put("n4", "old", mode=m.BLIND, attempt=1)
-    assert hand.read("n4") == ["new"]
+    manual_ring.put("n1", "old", mode=m.BLIND)
+    context = manual_ring.get("n1").context
+    manual_ring.put("n1", "new", mode=m.CAUSAL, context=context)
+    manual_ring.give(*NEW)
+    manual_ring.run(60)
+    manual_ring.sync(*NEW)
+    assert manual_ring.holders(["k"]) == list(NEW)
+    manual_ring.put("n4", "old", mode=m.BLIND, attempt=1)
+    assert manual_ring.read("n4") == ["new"]
 
 
-def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(hand):
+def test_superseded_put_ids_are_ignored_by_a_replica_that_lost_the_rows(manual_ring):
     """O6: it would hide the superseded value without having its successor."""
-    hand.put("n1", "old", mode=m.BLIND)
-    hand.put("n1", "new", mode=m.CAUSAL, context=hand.get("n1").context)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Offer) and bool(message.dead)
-    hand.give(*NEW)
-    hand.run(20)
-    assert {dst for _, dst, _ in hand.held} == {*NEW}
-    hand.kill("n5")
-    hand.wipe("n5")
-    hand.start("n5")
-    hand.teach("n5")
-    hand.release()
-    hand.run(1)
-    assert not hand.nodes["n5"].replica.superseded_ids
-    assert hand.nodes["n4"].replica.superseded_ids
-    hand.run(RESEND_MS + 200)
-    assert hand.holders(["k"]) == list(NEW)
-    assert hand.nodes["n5"].replica.superseded_ids
+    manual_ring.put("n1", "old", mode=m.BLIND)
+    manual_ring.put("n1", "new", mode=m.CAUSAL, context=manual_ring.get("n1").context)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Offer) and bool(message.dead)
+    manual_ring.give(*NEW)
+    manual_ring.run(20)
+    assert {dst for _, dst, _ in manual_ring.held} == {*NEW}
+    manual_ring.kill("n5")
+    manual_ring.wipe("n5")
+    manual_ring.start("n5")
+    manual_ring.teach("n5")
+    manual_ring.release()
+    manual_ring.run(1)
+    assert not manual_ring.nodes["n5"].replica.superseded_ids
+    assert manual_ring.nodes["n4"].replica.superseded_ids
+    manual_ring.run(RESEND_MS + 200)
+    assert manual_ring.holders(["k"]) == list(NEW)
+    assert manual_ring.nodes["n5"].replica.superseded_ids
 
 
 # --- Bounds ---------------------------------------------------------------------------------------
 
 
 def test_offers_of_large_objects_are_bounded_in_bytes(monkeypatch):
-    hand = HandoverManualRing(monkeypatch)
+    manual_ring = HandoverManualRing(monkeypatch)
     big = "x" * (300 << 10)
     for i in range(8):
-        hand.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
-    hand.give(*NEW)
-    hand.run(400)
+        manual_ring.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
+    manual_ring.give(*NEW)
+    manual_ring.run(400)
     sizes = [
-        sum(len(obj) for _, obj in msg.objs) for _, _, msg in hand.sent if isinstance(msg, m.Offer)
+        sum(len(obj) for _, obj in msg.objs)
+        for _, _, msg in manual_ring.sent
+        if isinstance(msg, m.Offer)
     ]
     assert sum(sizes) > 3 * 8 * len(big), "each of the three replicas needed every object"
     assert max(sizes) <= 1 << 20
-    pages = [len(msg.rows) for _, _, msg in hand.sent if isinstance(msg, m.Offer)]
+    pages = [len(msg.rows) for _, _, msg in manual_ring.sent if isinstance(msg, m.Offer)]
     assert max(pages) <= 4, "the bytes read per page are also bounded"
-    assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 8, 8, 8]
+    assert [manual_ring.nodes[name].replica.keys for name in manual_ring.names] == [
+        0,
+        0,
+        0,
+        8,
+        8,
+        8,
+    ]
 
 
 def test_handover_obeys_the_transfer_rate_limit(monkeypatch):
-    hand = HandoverManualRing(monkeypatch, transfer_bytes_per_s=1 << 20)
+    manual_ring = HandoverManualRing(monkeypatch, transfer_bytes_per_s=1 << 20)
     big = "x" * (300 << 10)
     for i in range(8):
-        hand.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
+        manual_ring.put("n1", big, key=f"big{i}", put_id=f"id{i}", ms=4)
     for name in ("n2", "n3"):
-        hand.kill(name)
-    hand.run(400)
-    hand.give(*NEW)
-    hand.run(3000)
-    sent = hand.nodes["n1"].components.row_handover.view()[0]["bytes"]
+        manual_ring.kill(name)
+    manual_ring.run(400)
+    manual_ring.give(*NEW)
+    manual_ring.run(3000)
+    sent = manual_ring.nodes["n1"].components.row_handover.view()[0]["bytes"]
     assert 3 << 20 < sent <= 4 << 20
-    assert "transfer_bytes_per_s" in hand.why("n1")
-    hand.run(5000)
-    assert hand.nodes["n1"].replica.keys == 0
+    assert "transfer_bytes_per_s" in manual_ring.why("n1")
+    manual_ring.run(5000)
+    assert manual_ring.nodes["n1"].replica.keys == 0
 
 
 def test_handover_limits_concurrent_partitions_and_pages(monkeypatch):
-    hand = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
-    hand.fill(100)
-    hand.give(*NEW)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Offered)
-    hand.run(50)
-    offers = [msg for src, _, msg in hand.sent if src == "n1" and isinstance(msg, m.Offer)]
+    manual_ring = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
+    manual_ring.fill(100)
+    manual_ring.give(*NEW)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Offered)
+    manual_ring.run(50)
+    offers = [msg for src, _, msg in manual_ring.sent if src == "n1" and isinstance(msg, m.Offer)]
     assert len(offers) == 2 * 3
     assert len({msg.arc for msg in offers}) == 2
-    view = hand.nodes["n1"].components.row_handover.view()
+    view = manual_ring.nodes["n1"].components.row_handover.view()
     assert len(view) == 16
     assert view[-1]["why"] == "queued behind other partitions"
-    hand.release()
-    hand.run(300)
-    assert [hand.nodes[name].replica.keys for name in hand.names] == [0, 0, 0, 100, 100, 100]
+    manual_ring.release()
+    manual_ring.run(300)
+    assert [manual_ring.nodes[name].replica.keys for name in manual_ring.names] == [
+        0,
+        0,
+        0,
+        100,
+        100,
+        100,
+    ]
 
 
 def test_down_replica_does_not_block_handover_of_other_partitions(monkeypatch):
     """Otherwise a few waiting partitions would hold every slot for as long as it is down."""
-    hand = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
-    hand.fill(100)
-    hand.kill("n6")
-    hand.run(400)
-    hand.give(*NEW, partition_ids=tuple(range(12)))
-    hand.give("n4", "n5", partition_ids=tuple(range(12, 16)))
-    hand.run(400)
-    assert {entry["arc"] for entry in hand.nodes["n1"].components.row_handover.view()} <= set(
-        range(12)
-    )
-    left = {storage_key[1] for storage_key in hand.rows("n1")}
+    manual_ring = HandoverManualRing(monkeypatch, partitions=16, transfer_arcs=2)
+    manual_ring.fill(100)
+    manual_ring.kill("n6")
+    manual_ring.run(400)
+    manual_ring.give(*NEW, partition_ids=tuple(range(12)))
+    manual_ring.give("n4", "n5", partition_ids=tuple(range(12, 16)))
+    manual_ring.run(400)
+    assert {
+        entry["arc"] for entry in manual_ring.nodes["n1"].components.row_handover.view()
+    } <= set(range(12))
+    left = {storage_key[1] for storage_key in manual_ring.rows("n1")}
     assert left
     assert left <= set(range(12))
 
 
-def test_handover_to_a_full_disk_is_retried(hand):
-    keys = alone(hand, 5)
-    hand.stores["n5"].disk_full = True
-    hand.give(*NEW)
-    hand.run(50)
-    assert hand.holders(keys) == ["n1", "n4", "n6"]
-    assert hand.why("n1") == "n5 is low on disk space"
-    hand.stores["n5"].disk_full = False
-    hand.run(RESEND_MS + 100)
-    assert hand.holders(keys) == list(NEW)
+def test_handover_to_a_full_disk_is_retried(manual_ring):
+    keys = alone(manual_ring, 5)
+    manual_ring.stores["n5"].disk_full = True
+    manual_ring.give(*NEW)
+    manual_ring.run(50)
+    assert manual_ring.holders(keys) == ["n1", "n4", "n6"]
+    assert manual_ring.why("n1") == "n5 is low on disk space"
+    manual_ring.stores["n5"].disk_full = False
+    manual_ring.run(RESEND_MS + 100)
+    assert manual_ring.holders(keys) == list(NEW)
 
 
-def test_offer_is_acknowledged_only_after_a_disk_sync(hand, monkeypatch):
+def test_offer_is_acknowledged_only_after_a_disk_sync(manual_ring, monkeypatch):
     """O1: with durability "interval", the replica could lose power before its next sync."""
     synced = []
-    commit = hand.stores["n5"].commit
+    commit = manual_ring.stores["n5"].commit
     monkeypatch.setattr(
-        hand.stores["n5"], "commit", lambda sync=False: (synced.append(sync), commit(sync))
+        manual_ring.stores["n5"], "commit", lambda sync=False: (synced.append(sync), commit(sync))
     )
-    hand.fill(3)
-    hand.run(2)
+    manual_ring.fill(3)
+    manual_ring.run(2)
     synced.clear()
-    hand.give(*NEW)
+    manual_ring.give(*NEW)
     for _ in range(40):
-        before = hand.count(m.Offered, "n5")
-        hand.run(1)
-        assert synced == [hand.count(m.Offered, "n5") > before]
+        before = manual_ring.count(m.Offered, "n5")
+        manual_ring.run(1)
+        assert synced == [manual_ring.count(m.Offered, "n5") > before]
         synced.clear()
-    assert hand.count(m.Offered, "n5") >= 6
+    assert manual_ring.count(m.Offered, "n5") >= 6
 
 
 @pytest.mark.parametrize(
@@ -794,24 +839,26 @@ def test_offer_is_acknowledged_only_after_a_disk_sync(hand, monkeypatch):
         (0, 1, 3, [], [], 0, 0, [b"an id of any length"]),
     ],
 )
-def test_malformed_offer_is_dropped(hand, fields):
+def test_malformed_offer_is_dropped(manual_ring, fields):
     rest = () if len(fields) > 5 else (0, 0, [])
-    hand.flying.append(("n4", "n1", m.Offer(7, 1000, *fields, *rest)))
-    hand.run(3)
-    assert hand.nodes["n1"].stats["malformed"] == 1
-    assert hand.count(m.Offered) == 0
+    manual_ring.flying.append(("n4", "n1", m.Offer(7, 1000, *fields, *rest)))
+    manual_ring.run(3)
+    assert manual_ring.nodes["n1"].stats["malformed"] == 1
+    assert manual_ring.count(m.Offered) == 0
 
 
-def test_response_requesting_unoffered_keys_is_dropped(hand):
-    hand.fill(3)
-    hand.lose = lambda src, dst, message: isinstance(message, m.Offered)
-    hand.give(*NEW)
-    hand.run(5)
-    req = next(msg.req for src, dst, msg in hand.sent if isinstance(msg, m.Offer) and dst == "n4")
-    hand.flying.append(("n5", "n1", m.Offered(req, 1, [])))
-    hand.flying.append(("n4", "n1", m.Offered(req, 1, [b"another"])))
-    hand.run(3)
-    assert hand.nodes["n1"].stats["malformed"] == 1
-    hand.heal()
-    hand.run(RESEND_MS)
-    assert hand.nodes["n1"].replica.keys == 0
+def test_response_requesting_unoffered_keys_is_dropped(manual_ring):
+    manual_ring.fill(3)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, m.Offered)
+    manual_ring.give(*NEW)
+    manual_ring.run(5)
+    req = next(
+        msg.req for src, dst, msg in manual_ring.sent if isinstance(msg, m.Offer) and dst == "n4"
+    )
+    manual_ring.flying.append(("n5", "n1", m.Offered(req, 1, [])))
+    manual_ring.flying.append(("n4", "n1", m.Offered(req, 1, [b"another"])))
+    manual_ring.run(3)
+    assert manual_ring.nodes["n1"].stats["malformed"] == 1
+    manual_ring.heal()
+    manual_ring.run(RESEND_MS)
+    assert manual_ring.nodes["n1"].replica.keys == 0

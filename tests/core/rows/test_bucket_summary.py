@@ -119,8 +119,8 @@ class OneNode:
     """A node whose rows are written directly, and whose reads are counted."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, partitions: int = 1) -> None:
-        self.hand = ManualRing(nodes=1, partitions=partitions)
-        self.node, self.store = self.hand.nodes["n1"], self.hand.stores["n1"]
+        self.manual_ring = ManualRing(nodes=1, partitions=partitions)
+        self.node, self.store = self.manual_ring.nodes["n1"], self.manual_ring.stores["n1"]
         self.node.components.scrub.paused = True
         self.rows_read = self.bytes_read = 0
         real = MemoryStore.scan
@@ -137,7 +137,7 @@ class OneNode:
     def write(self, keys: list[bytes], value_bytes: int = 4) -> None:
         obj = dvv.encode([(b"a" * 12, 1, [(bytes(16), 0, 1, 0, b"v" * value_bytes)])])
         for full in keys:
-            storage_key = ring.storage_key(full, self.hand.config.partitions)
+            storage_key = ring.storage_key(full, self.manual_ring.config.partitions)
             record = encode_record(storage_key, obj)
             self.store.put(OBJECTS, storage_key, record)
             self.node.replica.trees.change(storage_key, tree_hash(record), 1)
@@ -145,20 +145,22 @@ class OneNode:
 
     def start(self) -> None:
         self.rows_read = self.bytes_read = 0
-        self.node = self.hand.start("n1")
+        self.node = self.manual_ring.start("n1")
         self.node.components.scrub.paused = True
 
     def scan(self, match: bytes, limit: int = 256) -> list[bytes]:
-        hand, keys = self.hand, []
+        manual_ring, keys = self.manual_ring, []
         self.rows_read = self.bytes_read = 0
-        for partition in range(hand.config.partitions):
+        for partition in range(manual_ring.config.partitions):
             page = None
             while page is None or page.upto:
-                assert hand._req < 1_000, "the cursor must pass a whole range with each page"
-                hand._req += 1
+                assert manual_ring._req < 1_000, "the cursor must pass a whole range with each page"
+                manual_ring._req += 1
                 start = page.upto if page else b""
-                request = m.Scan(hand._req, 1_000, partition, 1, 0, match, start, limit, groups=1)
-                page = hand._ask("n1", request, 1)
+                request = m.Scan(
+                    manual_ring._req, 1_000, partition, 1, 0, match, start, limit, groups=1
+                )
+                page = manual_ring._ask("n1", request, 1)
                 assert not page.upto or page.upto > start
                 keys += page.keys
         return sorted(keys)
@@ -257,7 +259,7 @@ def test_scan_reads_rows_until_an_unusable_summary_is_rebuilt(one, fault):
     assert one.node.replica.trees.buckets(0) is None
     one.write([SMALL + b"meanwhile%d" % number for number in range(9)])
     assert len(one.scan(SMALL)) == 30
-    one.hand.run(200)
+    one.manual_ring.run(200)
     assert len(one.scan(SMALL)) == one.rows_read == 30
     assert not one.node.stats["trees_wrong"]
 
@@ -265,7 +267,7 @@ def test_scan_reads_rows_until_an_unusable_summary_is_rebuilt(one, fault):
 def test_node_that_only_runs_briefly_gains_all_trees_and_summaries(monkeypatch):
     one = OneNode(monkeypatch, partitions=8)
     one.write(plain(b"small", 20) + plain(b"other", 2_000))
-    one.hand.kill("n1")
+    one.manual_ring.kill("n1")
     for _ in range(8):
         one.start()
         one.node.check_rows()
@@ -284,7 +286,7 @@ def test_scrub_counts_and_replaces_a_wrong_summary(one):
     with pytest.raises(AssertionError, match="M4"):
         one.node.check_rows()
     one.node.components.scrub.read_all()
-    one.hand.run(200)
+    one.manual_ring.run(200)
     assert one.node.stats["trees_wrong"] == 1
     assert len(one.scan(SMALL)) == 20
 
@@ -294,11 +296,11 @@ def test_startup_and_rebuild_slices_are_bounded_in_bytes(monkeypatch):
     monkeypatch.setattr(tree_rebuild, "PROBE_BYTES", 50_000)
     one = OneNode(monkeypatch, partitions=32)
     one.write(plain(b"large", 200), value_bytes=10_000)
-    one.hand.kill("n1")
+    one.manual_ring.kill("n1")
     one.start()
     while one.node.replica.trees.unknown:
         assert one.bytes_read < 120_000
         one.bytes_read = 0
-        one.hand.run(1)
+        one.manual_ring.run(1)
     assert one.node.replica.keys == 200
     one.node.check_rows()

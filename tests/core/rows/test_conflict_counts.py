@@ -82,26 +82,30 @@ def conflicting_reads(node: Node) -> int:
 
 
 @pytest.fixture
-def hand() -> ManualRing:
+def manual_ring() -> ManualRing:
     return ManualRing(1, partitions=PARTITIONS)
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_only_siblings_that_a_read_reports_are_counted_and_listed(hand, name):
-    node, (values, now, later) = hand.nodes["n1"], ROWS[name]
-    write(node, hand.full(), values)
+def test_only_siblings_that_a_read_reports_are_counted_and_listed(manual_ring, name):
+    node, (values, now, later) = manual_ring.nodes["n1"], ROWS[name]
+    write(node, manual_ring.full(), values)
     assert counted(node) == conflicting_reads(node) == now
     usage = Usage(
-        node.cluster, hand.stores["n1"], node.replica, node.components.visibility, node.read_ahead
+        node.cluster,
+        manual_ring.stores["n1"],
+        node.replica,
+        node.components.visibility,
+        node.read_ahead,
     )
     assert [key["conflict"] for key in usage.top(" 0000,0001")["keys"]] == [now]
-    hand.now += 2_000
-    hand.run(2)
+    manual_ring.now += 2_000
+    manual_ring.run(2)
     assert counted(node) == conflicting_reads(node) == later
 
 
-def test_the_count_follows_the_properties_of_a_bucket(hand):
-    node = hand.nodes["n1"]
+def test_the_count_follows_the_properties_of_a_bucket(manual_ring):
+    node = manual_ring.nodes["n1"]
     grouped = groups.prefix(b"a", b"group") + sort_keys.encode("k")
     for full in ring.full_key(b"a", b"k"), grouped, ring.full_key(b"b", b"k"):
         write(node, full, TWO)
@@ -110,38 +114,38 @@ def test_the_count_follows_the_properties_of_a_bucket(hand):
         assert counted(node) == conflicting_reads(node) == expected
 
 
-def test_a_hidden_dot_of_a_superseded_put_is_not_counted(hand):
-    node, storage_key = hand.nodes["n1"], hand.storage_key()
+def test_a_hidden_dot_of_a_superseded_put_is_not_counted(manual_ring):
+    node, storage_key = manual_ring.nodes["n1"], manual_ring.storage_key()
     retried = value("retried")
     obj = dvv.encode([(b"A" * dvv.ACTOR_BYTES, 2, [retried, value("current")])])
-    node.replica.merge(hand.partition(), storage_key, obj, [retried[dvv.PUT_ID]])
-    assert len(dvv.values_of(hand.row("n1"))) == 2
+    node.replica.merge(manual_ring.partition(), storage_key, obj, [retried[dvv.PUT_ID]])
+    assert len(dvv.values_of(manual_ring.row("n1"))) == 2
     assert counted(node) == conflicting_reads(node) == 0
 
 
 @pytest.mark.parametrize("last_run", ["clean", "crash", "saved by 0.6.0"])
-def test_the_count_is_right_after_a_restart_with_writes_during_the_recount(hand, last_run):
-    node, store, rng = hand.nodes["n1"], hand.stores["n1"], random.Random(1)
+def test_the_count_is_right_after_a_restart_with_writes_during_the_recount(manual_ring, last_run):
+    node, store, rng = manual_ring.nodes["n1"], manual_ring.stores["n1"], random.Random(1)
     names = [f"k{number}" for number in range(3 * LONG_SLICE_FACTOR * SLICE_ROWS)]
     for name in names:
-        write(node, hand.full(name), TWO)
+        write(node, manual_ring.full(name), TWO)
     store.commit()
     if last_run != "crash":
         node.close()
     if last_run == "saved by 0.6.0":
         store.delete_range(TREES, CONFLICTS_PREFIX, None)
         store.commit()
-    hand.kill("n1")
+    manual_ring.kill("n1")
     store.fresh = store.unclean = False
-    node = hand.start("n1")
+    node = manual_ring.start("n1")
     assert bool(node.replica.trees.rebuilding) == (last_run != "clean")
     assert bool(node.components.inspection.status()["conflicts_uncounted"]) == (last_run != "clean")
     resolved = dvv.encode([(b"\1" * 12, 2, [value("resolved")]), (b"\2" * 12, 1, [])])
     for number, name in enumerate(rng.sample(names, 100)):
-        node.replica.merge(hand.partition(name), hand.storage_key(name), resolved)
+        node.replica.merge(manual_ring.partition(name), manual_ring.storage_key(name), resolved)
         if number % 2:
-            write(node, hand.full(f"new {name}"), [value("c"), value("d")])
-        hand.run(2)
+            write(node, manual_ring.full(f"new {name}"), [value("c"), value("d")])
+        manual_ring.run(2)
     assert not node.components.inspection.status()["conflicts_uncounted"]
     assert counted(node) == conflicting_reads(node) == len(names) - 50
 
@@ -159,17 +163,17 @@ def test_the_shortcut_for_permanent_siblings_changes_no_result(monkeypatch):
     assert [conflict_counts.conflict_end_s(values) for values in rows] == expected
 
 
-def test_counting_reads_no_row(hand, monkeypatch):
-    write(hand.nodes["n1"], hand.full(), TWO)
+def test_counting_reads_no_row(manual_ring, monkeypatch):
+    write(manual_ring.nodes["n1"], manual_ring.full(), TWO)
     for method in "get", "scan", "keys":
-        real = getattr(hand.stores["n1"], method)
+        real = getattr(manual_ring.stores["n1"], method)
 
         def read(space, *arguments, real=real):
             assert space != OBJECTS
             return real(space, *arguments)
 
-        monkeypatch.setattr(hand.stores["n1"], method, read)
-    assert counted(hand.nodes["n1"]) == 1
+        monkeypatch.setattr(manual_ring.stores["n1"], method, read)
+    assert counted(manual_ring.nodes["n1"]) == 1
 
 
 @pytest.mark.parametrize("seed", slow_after(2, range(100)))

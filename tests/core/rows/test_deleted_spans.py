@@ -64,11 +64,11 @@ def test_only_the_span_that_covers_a_key_is_forgotten(key, kept):
 
 @pytest.mark.parametrize("space", [OBJECTS, HINTS])
 def test_the_row_check_fails_if_a_span_has_a_value(space):
-    hand = ManualRing()
-    node, storage_key = hand.nodes["n1"], hand.storage_key()
+    manual_ring = ManualRing()
+    node, storage_key = manual_ring.nodes["n1"], manual_ring.storage_key()
     obj = dvv.encode([(b"a" * dvv.ACTOR_BYTES, 1, [(value_id("v"), 0, 1, 0, b"v")])])
     if space == OBJECTS:
-        node.replica.merge(hand.partition(), storage_key, obj)
+        node.replica.merge(manual_ring.partition(), storage_key, obj)
     else:
         node.hints.add(storage_key, "n2", obj, True, 0)
     node.check_rows()

@@ -23,21 +23,21 @@ QUIET_MS = 310
 HOUR_MS = 3_600_000
 
 
-def obj(hand, name: str, ttl_ms: int) -> bytes:
-    wall_ms = hand.epoch_ms + hand.now
+def obj(manual_ring, name: str, ttl_ms: int) -> bytes:
+    wall_ms = manual_ring.epoch_ms + manual_ring.now
     value = (name.encode().ljust(16), 0, wall_ms, ttl_ms and wall_ms + ttl_ms, b"v")
     return dvv.encode([(b"A" * dvv.ACTOR_BYTES, 1, [value])])
 
 
-def fill(hand, prefix: str, count: int, ttl_ms: int) -> None:
+def fill(manual_ring, prefix: str, count: int, ttl_ms: int) -> None:
     """Write rows directly to all nodes."""
-    for name, node in hand.nodes.items():
+    for name, node in manual_ring.nodes.items():
         for n in range(count):
-            key = hand.storage_key(f"{prefix}{n}")
+            key = manual_ring.storage_key(f"{prefix}{n}")
             node.replica.merge(
-                partition_of_storage_key(key), key, obj(hand, f"{prefix}{n}", ttl_ms)
+                partition_of_storage_key(key), key, obj(manual_ring, f"{prefix}{n}", ttl_ms)
             )
-        hand.stores[name].commit()
+        manual_ring.stores[name].commit()
 
 
 def count_reads(store, monkeypatch) -> Counter[int]:
@@ -60,101 +60,104 @@ def count_reads(store, monkeypatch) -> Counter[int]:
 
 
 def test_a_purge_reads_only_the_rows_that_are_due(monkeypatch):
-    hand = collecting_ring(1, partitions=1)
-    fill(hand, "session", 2_000, HOUR_MS)
-    hand.run(50)
-    reads = count_reads(hand.stores["n1"], monkeypatch)
-    fill(hand, "page", 5, 10)
-    hand.run(6 * QUIET_MS)
-    assert hand.nodes["n1"].replica.keys == 2_000
+    manual_ring = collecting_ring(1, partitions=1)
+    fill(manual_ring, "session", 2_000, HOUR_MS)
+    manual_ring.run(50)
+    reads = count_reads(manual_ring.stores["n1"], monkeypatch)
+    fill(manual_ring, "page", 5, 10)
+    manual_ring.run(6 * QUIET_MS)
+    assert manual_ring.nodes["n1"].replica.keys == 2_000
     assert reads[OBJECTS] + reads[DUE] < 100
 
 
 @pytest.mark.parametrize("is_clean", [True, False])
 def test_startup_does_not_read_the_index(is_clean, monkeypatch):
-    hand = collecting_ring(1)
-    fill(hand, "session", 2_000, HOUR_MS)
+    manual_ring = collecting_ring(1)
+    fill(manual_ring, "session", 2_000, HOUR_MS)
     if is_clean:
-        hand.nodes["n1"].close()
-    hand.kill("n1")
-    hand.stores["n1"].fresh = hand.stores["n1"].unclean = False
-    reads = count_reads(hand.stores["n1"], monkeypatch)
-    node = hand.start("n1")
-    hand.run(QUIET_MS)
+        manual_ring.nodes["n1"].close()
+    manual_ring.kill("n1")
+    manual_ring.stores["n1"].fresh = manual_ring.stores["n1"].unclean = False
+    reads = count_reads(manual_ring.stores["n1"], monkeypatch)
+    node = manual_ring.start("n1")
+    manual_ring.run(QUIET_MS)
     assert not node.replica.expiry_index.incomplete
     assert reads[DUE] < 50
 
 
 def test_the_count_of_dead_rows_survives_a_restart():
-    hand = collecting_ring(2, n=2, w=1, r=1)
-    fill(hand, "session", 50, HOUR_MS)
-    fill(hand, "page", 30, 10)
-    hand.isolate("n2")
-    hand.run(20)
-    hand.kill("n1")
-    hand.start("n1")
-    hand.run(4_000)
-    assert sum(node.components.tombstone_gc.view()["keys"] for node in hand.nodes.values()) == 30
+    manual_ring = collecting_ring(2, n=2, w=1, r=1)
+    fill(manual_ring, "session", 50, HOUR_MS)
+    fill(manual_ring, "page", 30, 10)
+    manual_ring.isolate("n2")
+    manual_ring.run(20)
+    manual_ring.kill("n1")
+    manual_ring.start("n1")
+    manual_ring.run(4_000)
+    assert (
+        sum(node.components.tombstone_gc.view()["keys"] for node in manual_ring.nodes.values())
+        == 30
+    )
 
 
-def run_older_release(hand, name: str) -> None:
+def run_older_release(manual_ring, name: str) -> None:
     """Change a stopped node's store as 0.6.0 would: without the index, and in a boot of its own."""
-    store = hand.stores[name]
+    store = manual_ring.stores[name]
     store.put(META, b"boot", (int.from_bytes(store.get(META, b"boot")) + 1).to_bytes(8))
     store.put(META, INDEX_COMPLETE, b"")
     for n in range(3 * SLICE_ROWS):
-        key = hand.storage_key(f"old{n}")
-        store.put(OBJECTS, key, encode_record(key, obj(hand, f"old{n}", 10)))
+        key = manual_ring.storage_key(f"old{n}")
+        store.put(OBJECTS, key, encode_record(key, obj(manual_ring, f"old{n}", 10)))
         store.put(EXPIRY, key, bytes(32))
-    key = hand.storage_key("page0")
-    store.put(OBJECTS, key, encode_record(key, obj(hand, "permanent", 0)))
+    key = manual_ring.storage_key("page0")
+    store.put(OBJECTS, key, encode_record(key, obj(manual_ring, "permanent", 0)))
     store.commit()
 
 
 def test_rows_that_an_older_release_wrote_are_indexed_in_the_background():
-    hand = collecting_ring(1)
-    fill(hand, "page", 2, 10)
-    hand.kill("n1")
-    run_older_release(hand, "n1")
-    store = hand.stores["n1"]
-    hand.start("n1")
-    hand.run(3)
+    manual_ring = collecting_ring(1)
+    fill(manual_ring, "page", 2, 10)
+    manual_ring.kill("n1")
+    run_older_release(manual_ring, "n1")
+    store = manual_ring.stores["n1"]
+    manual_ring.start("n1")
+    manual_ring.run(3)
     assert store.get(META, INDEX_COMPLETE) is None, "so that a downgrade rebuilds the old index"
-    hand.kill("n1")
-    node = hand.start("n1")
+    manual_ring.kill("n1")
+    node = manual_ring.start("n1")
     assert node.components.tombstone_gc.view()["unindexed"], "an interrupted build continues"
-    hand.run(8 * QUIET_MS)
-    assert (rows(hand), hand.read("n1", "page0")) == ({"n1": 1}, ["v"])
+    manual_ring.run(8 * QUIET_MS)
+    assert (rows(manual_ring), manual_ring.read("n1", "page0")) == ({"n1": 1}, ["v"])
     assert not node.components.tombstone_gc.view()["unindexed"]
     assert [*store.scan(EXPIRY), *store.scan(DUE)] == []
 
 
 def test_the_scrub_corrects_an_index_that_is_wrong():
-    hand = collecting_ring(3)
+    manual_ring = collecting_ring(3)
     for key in ("live", "deleted"):
-        hand.put("n1", key, key=key)
-    delete(hand, "deleted")
-    for name, node in hand.nodes.items():
-        hand.stores[name].delete_range(DUE, b"", None)
-        expired = dvv.decode(obj(hand, "stale", 1))
-        node.replica.expiry_index.update(hand.storage_key("live"), [], expired, (), 0)
-    hand.run(8 * QUIET_MS)
-    assert set(rows(hand).values()) == {2}
-    for node in hand.nodes.values():
+        manual_ring.put("n1", key, key=key)
+    delete(manual_ring, "deleted")
+    for name, node in manual_ring.nodes.items():
+        manual_ring.stores[name].delete_range(DUE, b"", None)
+        expired = dvv.decode(obj(manual_ring, "stale", 1))
+        node.replica.expiry_index.update(manual_ring.storage_key("live"), [], expired, (), 0)
+    manual_ring.run(8 * QUIET_MS)
+    assert set(rows(manual_ring).values()) == {2}
+    for node in manual_ring.nodes.values():
         node.components.scrub.read_all()
-    hand.run(8 * QUIET_MS)
-    assert (set(rows(hand).values()), hand.read("n1", "live")) == ({1}, ["live"])
-    for name, node in hand.nodes.items():
+    manual_ring.run(8 * QUIET_MS)
+    assert (set(rows(manual_ring).values()), manual_ring.read("n1", "live")) == ({1}, ["live"])
+    for name, node in manual_ring.nodes.items():
         assert node.stats["expiry_entries_corrected"]
-        assert list(hand.stores[name].scan(DUE)) == []
+        assert list(manual_ring.stores[name].scan(DUE)) == []
 
 
-def finish_scrub(hand) -> None:
+def finish_scrub(manual_ring) -> None:
     """Run until the current pass of n1, and the checks that follow it, have ended."""
-    node = hand.nodes["n1"]
+    node = manual_ring.nodes["n1"]
     passes, index = node.stats["scrubs"], node.replica.expiry_index
     for _ in range(5_000):
-        hand.run(1)
+        manual_ring.run(1)
         is_checking = index.rows_to_check or index.entries_to_check
         is_rebuilding = node.components.tree_rebuilder.next_due_ms() < NEVER_MS
         if node.stats["scrubs"] > passes and not is_checking and not is_rebuilding:
@@ -164,18 +167,18 @@ def finish_scrub(hand) -> None:
 
 def begin_scrub(rows: int = 500, partitions: int = 1):
     """Return a node with expiring rows that is about to read the first slice of a pass."""
-    hand = collecting_ring(1, partitions=partitions)
-    hand.nodes["n1"].components.scrub.read_all()
-    fill(hand, "session", rows, HOUR_MS)
-    hand.nodes["n1"].components.scrub.hurry()
-    return hand
+    manual_ring = collecting_ring(1, partitions=partitions)
+    manual_ring.nodes["n1"].components.scrub.read_all()
+    fill(manual_ring, "session", rows, HOUR_MS)
+    manual_ring.nodes["n1"].components.scrub.hurry()
+    return manual_ring
 
 
-def read_one_slice(hand) -> list[bytes]:
+def read_one_slice(manual_ring) -> list[bytes]:
     """Return the storage keys, of which the scrub has then read the first but not the last."""
-    while not hand.nodes["n1"].components.scrub.rows:
-        hand.run(1)
-    return [storage_key for storage_key, _ in hand.stores["n1"].scan(OBJECTS)]
+    while not manual_ring.nodes["n1"].components.scrub.rows:
+        manual_ring.run(1)
+    return [storage_key for storage_key, _ in manual_ring.stores["n1"].scan(OBJECTS)]
 
 
 @pytest.mark.parametrize(("verified_max", "read_again"), [(500, 0), (200, 300)])
@@ -183,26 +186,26 @@ def test_a_scrub_reads_each_row_once_if_its_entry_fits_in_memory(
     verified_max, read_again, monkeypatch
 ):
     monkeypatch.setattr(expiry_index, "VERIFIED_MAX", verified_max)
-    hand = begin_scrub()
-    reads = count_reads(hand.stores["n1"], monkeypatch)
+    manual_ring = begin_scrub()
+    reads = count_reads(manual_ring.stores["n1"], monkeypatch)
     for passes in (1, 2):
-        finish_scrub(hand)
+        finish_scrub(manual_ring)
         assert reads[OBJECTS] == passes * (500 + read_again)
-        hand.nodes["n1"].components.scrub.hurry()
+        manual_ring.nodes["n1"].components.scrub.hurry()
 
 
 def test_one_read_of_each_row_corrects_the_trees_and_the_index(monkeypatch):
-    hand = begin_scrub(partitions=4)
-    node, store = hand.nodes["n1"], hand.stores["n1"]
+    manual_ring = begin_scrub(partitions=4)
+    node, store = manual_ring.nodes["n1"], manual_ring.stores["n1"]
     entries = [key for key, _ in store.scan(DUE)]
     store.delete(DUE, entries[0])
-    later = dvv.decode(obj(hand, "stale", 2 * HOUR_MS))
+    later = dvv.decode(obj(manual_ring, "stale", 2 * HOUR_MS))
     for key in ("session1", "absent"):
-        node.replica.expiry_index.update(hand.storage_key(key), [], later, (), 0)
+        node.replica.expiry_index.update(manual_ring.storage_key(key), [], later, (), 0)
     for partition in range(4):
         node.replica.trees.change(bytes([0, partition, 0, 0]), 1, 0)
     reads = count_reads(store, monkeypatch)
-    finish_scrub(hand)
+    finish_scrub(manual_ring)
     assert reads[OBJECTS] == 500 + 2, "and the rows of the stale entries"
     assert (node.stats["trees_wrong"], node.stats["expiry_entries_corrected"]) == (4, 3)
     assert [key for key, _ in store.scan(DUE)] == entries
@@ -210,15 +213,17 @@ def test_one_read_of_each_row_corrects_the_trees_and_the_index(monkeypatch):
 
 
 def test_writes_on_both_sides_of_the_scrub_need_no_correction():
-    hand = begin_scrub()
-    node, storage_keys = hand.nodes["n1"], read_one_slice(hand)
+    manual_ring = begin_scrub()
+    node, storage_keys = manual_ring.nodes["n1"], read_one_slice(manual_ring)
     for storage_key in (storage_keys[0], storage_keys[-1]):
         node.replica.purge(storage_key, node.replica.record(storage_key))
     for number in range(20):
-        hand.put("n1", f"v{number}", key=f"session{number}", ttl_ms=number % 2 * HOUR_MS, ms=1)
-        hand.put("n1", f"w{number}", key=f"new{number}", ttl_ms=HOUR_MS, ms=1)
+        manual_ring.put(
+            "n1", f"v{number}", key=f"session{number}", ttl_ms=number % 2 * HOUR_MS, ms=1
+        )
+        manual_ring.put("n1", f"w{number}", key=f"new{number}", ttl_ms=HOUR_MS, ms=1)
     assert node.components.scrub.hurried
-    finish_scrub(hand)
+    finish_scrub(manual_ring)
     assert (node.stats["trees_wrong"], node.stats["expiry_entries_corrected"]) == (0, 0)
     node.check_rows()
     node.replica.expiry_index.check()
@@ -226,8 +231,12 @@ def test_writes_on_both_sides_of_the_scrub_need_no_correction():
 
 @pytest.mark.parametrize("damage", ["corrupt", "vanished"])
 def test_the_entry_of_a_row_that_is_lost_behind_the_scrub_is_removed(damage):
-    hand = begin_scrub()
-    node, store, first = hand.nodes["n1"], hand.stores["n1"], read_one_slice(hand)[0]
+    manual_ring = begin_scrub()
+    node, store, first = (
+        manual_ring.nodes["n1"],
+        manual_ring.stores["n1"],
+        read_one_slice(manual_ring)[0],
+    )
     if damage == "corrupt":
         store.put(OBJECTS, first, b"corrupt record")
         node.replica.record(first)
@@ -235,62 +244,64 @@ def test_the_entry_of_a_row_that_is_lost_behind_the_scrub_is_removed(damage):
     else:
         store.delete(OBJECTS, first)
         node.components.scrub.read_all()
-    hand.run(50)
+    manual_ring.run(50)
     assert len(list(store.scan(DUE))) == 499
 
 
 def test_a_tree_is_verified_after_a_restart_within_its_partition():
-    hand = begin_scrub()
-    read_one_slice(hand)
-    hand.nodes["n1"].components.scrub._save_position()  # as an embedded node does
-    hand.nodes["n1"].replica.trees.change(bytes(4), 1, 0)
-    hand.nodes["n1"].close()
-    hand.kill("n1")
-    hand.stores["n1"].fresh = hand.stores["n1"].unclean = False
-    node = hand.start("n1")
+    manual_ring = begin_scrub()
+    read_one_slice(manual_ring)
+    manual_ring.nodes["n1"].components.scrub._save_position()  # as an embedded node does
+    manual_ring.nodes["n1"].replica.trees.change(bytes(4), 1, 0)
+    manual_ring.nodes["n1"].close()
+    manual_ring.kill("n1")
+    manual_ring.stores["n1"].fresh = manual_ring.stores["n1"].unclean = False
+    node = manual_ring.start("n1")
     node.components.scrub.hurry()
     while not node.stats["scrubs"]:
-        hand.run(1)
+        manual_ring.run(1)
     node.components.scrub.paused = True
-    hand.run(50)
+    manual_ring.run(50)
     assert (node.stats["trees_wrong"], node.replica.keys) == (1, 500)
     node.check_rows()
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_index_matches_the_rows_after_any_writes(seed):
-    rng, hand = random.Random(seed), collecting_ring(3, partitions=2, exchange_rows=3)
+    rng, manual_ring = random.Random(seed), collecting_ring(3, partitions=2, exchange_rows=3)
     for step in range(150):
-        via, key = rng.choice(hand.names), f"k{rng.randrange(12)}"
+        via, key = rng.choice(manual_ring.names), f"k{rng.randrange(12)}"
         options = {"key": key, "mode": rng.choice([m.AUTO, m.AUTO, m.BLIND])}
         if rng.random() < 0.05:
-            hand.kill(via)
-            hand.start(via)
+            manual_ring.kill(via)
+            manual_ring.start(via)
         elif rng.random() < 0.3:
-            hand.delete(via, f"d{step}", **options)
+            manual_ring.delete(via, f"d{step}", **options)
         else:
-            hand.put(via, f"v{step}", ttl_ms=rng.choice([0, 5, 100, 900, (1 << 62) - 1]), **options)
-        for node in hand.nodes.values():
+            manual_ring.put(
+                via, f"v{step}", ttl_ms=rng.choice([0, 5, 100, 900, (1 << 62) - 1]), **options
+            )
+        for node in manual_ring.nodes.values():
             node.replica.expiry_index.check()
 
 
 def test_pages_of_many_partitions_are_in_flight_at_once():
-    hand = collecting_ring(3, partitions=64)
-    fill(hand, "page", 300, 10)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Buried)
-    while not hand.held:
-        hand.run(1)
-    hand.run(30)
-    assert len({message.req for _, _, message in hand.held}) > 32
-    hand.settle(6 * QUIET_MS)
-    assert not any(rows(hand).values())
+    manual_ring = collecting_ring(3, partitions=64)
+    fill(manual_ring, "page", 300, 10)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Buried)
+    while not manual_ring.held:
+        manual_ring.run(1)
+    manual_ring.run(30)
+    assert len({message.req for _, _, message in manual_ring.held}) > 32
+    manual_ring.settle(6 * QUIET_MS)
+    assert not any(rows(manual_ring).values())
 
 
 def test_the_purge_keeps_up_with_steps_that_store_more_than_a_page():
-    hand = collecting_ring(1, partitions=1, exchange_rows=2)
+    manual_ring = collecting_ring(1, partitions=1, exchange_rows=2)
     backlog = []
     for step in range(8 * QUIET_MS):
-        fill(hand, f"{step}-", 3, 1)
-        hand.run(1)
-        backlog.append(hand.nodes["n1"].replica.keys)
+        fill(manual_ring, f"{step}-", 3, 1)
+        manual_ring.run(1)
+        backlog.append(manual_ring.nodes["n1"].replica.keys)
     assert max(backlog) < 3 * 4 * QUIET_MS

@@ -16,9 +16,9 @@ from tests.support.rings.manual.base import ManualRing
 
 def history(seed: int) -> list[Any]:
     """Return every state of a key under changing coordinators, stale contexts and lost messages."""
-    hand, rng = ManualRing(3), random.Random(seed)
-    replicas = [node.replica for node in hand.nodes.values()]
-    partition, storage_key = hand.partition(), hand.storage_key()
+    manual_ring, rng = ManualRing(3), random.Random(seed)
+    replicas = [node.replica for node in manual_ring.nodes.values()]
+    partition, storage_key = manual_ring.partition(), manual_ring.storage_key()
     contexts: list[dvv.Context] = []
     states, shares_actor = [], seed % 2 == 1
     for number in range(100):
@@ -60,11 +60,11 @@ def test_the_shortcuts_change_no_result(seed: int, monkeypatch: pytest.MonkeyPat
 def test_a_key_with_earlier_coordinators_needs_no_full_merge(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    hand = ManualRing(3)
-    for name in hand.names:
-        hand.put(name, name, context=hand.context(name))
-    context = hand.context("n3")
+    manual_ring = ManualRing(3)
+    for name in manual_ring.names:
+        manual_ring.put(name, name, context=manual_ring.context(name))
+    context = manual_ring.context("n3")
     monkeypatch.delattr(dvv, "merge")
-    hand.put("n3", "last", context=context)
-    assert len(hand.row("n1")) == 3
-    assert [hand.values(name) for name in hand.names] == [["last"]] * 3
+    manual_ring.put("n3", "last", context=context)
+    assert len(manual_ring.row("n1")) == 3
+    assert [manual_ring.values(name) for name in manual_ring.names] == [["last"]] * 3

@@ -31,14 +31,14 @@ def test_each_partition_has_its_own_sync_flag(partition):
 
 
 def test_a_restart_keeps_an_inherited_loss_unless_it_was_resolved():
-    hand = ManualRing()
-    ledger = hand.nodes["n1"].replica.ledger
+    manual_ring = ManualRing()
+    ledger = manual_ring.nodes["n1"].replica.ledger
     for partition in (1, 2):
         ledger.mark_empty(partition)
         lost = Coverage(LOST, (partition_range(partition),), "n2")
         ledger.record_sync(partition, "n2", lost, peer_synced=True)
     (resolved,), (unresolved,) = ledger.losses[1], ledger.losses[2]
     ledger.remove(1, resolved)
-    hand.stores["n1"].commit()
-    hand.kill("n1")
-    assert hand.start("n1").replica.ledger.losses == {2: [unresolved]}
+    manual_ring.stores["n1"].commit()
+    manual_ring.kill("n1")
+    assert manual_ring.start("n1").replica.ledger.losses == {2: [unresolved]}

@@ -15,145 +15,153 @@ from tests.support.rings.manual.base import ManualRing, value_id
 
 def test_value_is_visible_again_after_its_successor_is_lost_everywhere():
     """D5: an id marked superseded by a replicated write is valid only while that row exists."""
-    hand = ManualRing()
-    a, b, c = hand.owners()
-    hand.put(a, "acked")
-    seen = hand.get(a).context
-    hand.put(b, "other", mode=m.BLIND)
-    old = hand.record(a)
-    hand.lose = lambda src, dst, message: dst == b or (src, dst) == (c, a)
-    hand.put(a, "newer", mode=m.CAUSAL, context=seen, w=2, ms=3)
-    assert hand.values(c) == ["newer", "other"]
-    hand.kill(a)
-    hand.kill(c)
+    manual_ring = ManualRing()
+    a, b, c = manual_ring.owners()
+    manual_ring.put(a, "acked")
+    seen = manual_ring.get(a).context
+    manual_ring.put(b, "other", mode=m.BLIND)
+    old = manual_ring.record(a)
+    manual_ring.lose = lambda src, dst, message: dst == b or (src, dst) == (c, a)
+    manual_ring.put(a, "newer", mode=m.CAUSAL, context=seen, w=2, ms=3)
+    assert manual_ring.values(c) == ["newer", "other"]
+    manual_ring.kill(a)
+    manual_ring.kill(c)
     # As if a power failure lost unsynced writes.
-    hand.stores[a].put(OBJECTS, hand.storage_key(), old)
-    hand.stores[a].commit()
-    hand.stores[c].delete(OBJECTS, hand.storage_key())
-    hand.stores[c].commit()
-    hand.start(a)
-    hand.start(c)
-    hand.settle(2_000)
-    assert hand.read(b) == ["acked", "other"]
+    manual_ring.stores[a].put(OBJECTS, manual_ring.storage_key(), old)
+    manual_ring.stores[a].commit()
+    manual_ring.stores[c].delete(OBJECTS, manual_ring.storage_key())
+    manual_ring.stores[c].commit()
+    manual_ring.start(a)
+    manual_ring.start(c)
+    manual_ring.settle(2_000)
+    assert manual_ring.read(b) == ["acked", "other"]
 
 
 def test_an_id_is_not_applied_after_the_peer_has_lost_the_row_that_superseded_it():
     """D5: the peer sent the id before it found that row corrupt, and became unsynced."""
-    hand = ManualRing(2, n=2)
-    (a, b), partition = hand.owners(), hand.partition()
-    hand.put(a, "acked")
+    manual_ring = ManualRing(2, n=2)
+    (a, b), partition = manual_ring.owners(), manual_ring.partition()
+    manual_ring.put(a, "acked")
     for name in a, b:
-        hand.nodes[name].trust.report_corruption(partition)
-    hand.lose = lambda src, dst, message: True
-    hand.run()
-    hand.nodes[b].components.exchange.sync_status.buffer_ids(
+        manual_ring.nodes[name].trust.report_corruption(partition)
+    manual_ring.lose = lambda src, dst, message: True
+    manual_ring.run()
+    manual_ring.nodes[b].components.exchange.sync_status.buffer_ids(
         a, [[partition, [value_id("acked")]]], {}
     )
-    hand.lose = lambda src, dst, message: src == b and type(message) is m.RootsAre
-    hand.run(2_000)
-    hand.heal()
-    hand.settle(2_000)
-    hand.put(b, "other", mode=m.BLIND)
-    assert hand.read(b) == ["acked", "other"]
+    manual_ring.lose = lambda src, dst, message: src == b and type(message) is m.RootsAre
+    manual_ring.run(2_000)
+    manual_ring.heal()
+    manual_ring.settle(2_000)
+    manual_ring.put(b, "other", mode=m.BLIND)
+    assert manual_ring.read(b) == ["acked", "other"]
 
 
 def test_duplicate_of_a_superseded_put_stays_hidden_after_a_restart():
     """D5: a node must remember a superseded id for as long as the row holds its value."""
-    hand = ManualRing(timeout_ms_max=200)
-    a, b, c = hand.owners()
-    hand.isolate(a)
-    hand.run(400)
-    hand.put(a, "old", mode=m.BLIND, w=1)
-    hand.put(a, "first", mode=m.BLIND, w=1)
-    hand.put(a, "y", mode=m.BLIND, w=1)
-    hand.put(b, "first", attempt=1, mode=m.BLIND)
-    hand.put(b, "next", mode=m.CAUSAL, context=hand.context(b))
-    hand.settle()
-    assert hand.read(b) == ["next", "old", "y"]
-    for name in hand.names:
-        hand.kill(name)
-        hand.start(name)
-        hand.run(300)
-    hand.run(2_500)  # longer than ids are kept
-    assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
+    manual_ring = ManualRing(timeout_ms_max=200)
+    a, b, c = manual_ring.owners()
+    manual_ring.isolate(a)
+    manual_ring.run(400)
+    manual_ring.put(a, "old", mode=m.BLIND, w=1)
+    manual_ring.put(a, "first", mode=m.BLIND, w=1)
+    manual_ring.put(a, "y", mode=m.BLIND, w=1)
+    manual_ring.put(b, "first", attempt=1, mode=m.BLIND)
+    manual_ring.put(b, "next", mode=m.CAUSAL, context=manual_ring.context(b))
+    manual_ring.settle()
+    assert manual_ring.read(b) == ["next", "old", "y"]
+    for name in manual_ring.names:
+        manual_ring.kill(name)
+        manual_ring.start(name)
+        manual_ring.run(300)
+    manual_ring.run(2_500)  # longer than ids are kept
+    assert [manual_ring.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
 
 
 def test_superseded_id_arriving_after_its_row_hides_the_duplicate():
-    hand = ManualRing(timeout_ms_max=200)
-    a, b, c = hand.owners()
-    hand.isolate(a)
-    hand.run(400)
+    manual_ring = ManualRing(timeout_ms_max=200)
+    a, b, c = manual_ring.owners()
+    manual_ring.isolate(a)
+    manual_ring.run(400)
     for value in ("old", "first", "y"):
-        hand.put(a, value, mode=m.BLIND, w=1)
-    hand.put(b, "first", attempt=1, mode=m.BLIND)
-    hand.put(b, "next", mode=m.CAUSAL, context=hand.context(b))
-    hand.lose = lambda src, dst, message: (
+        manual_ring.put(a, value, mode=m.BLIND, w=1)
+    manual_ring.put(b, "first", attempt=1, mode=m.BLIND)
+    manual_ring.put(b, "next", mode=m.CAUSAL, context=manual_ring.context(b))
+    manual_ring.lose = lambda src, dst, message: (
         isinstance(message, m.Replicate) and message.req and dst == a
     )
-    for node in hand.nodes.values():
+    for node in manual_ring.nodes.values():
         node.components.exchange.hurry_all()
-    hand.run(400)  # anti-entropy delivers the rows before the hints arrive
-    hand.settle()
-    hand.run(3_000)  # longer than ids are kept
-    assert [hand.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
+    manual_ring.run(400)  # anti-entropy delivers the rows before the hints arrive
+    manual_ring.settle()
+    manual_ring.run(3_000)  # longer than ids are kept
+    assert [manual_ring.read(name) for name in (a, b, c)] == [["next", "old", "y"]] * 3
 
 
 def test_a_refilled_replica_hides_a_duplicate_for_longer_than_ids_are_kept():
-    hand = ManualRing(2, n=2, timeout_ms_max=200, background_timeout_ms=100, exchange_ms=200)
+    manual_ring = ManualRing(2, n=2, timeout_ms_max=200, background_timeout_ms=100, exchange_ms=200)
     old, resent, newer = [(value_id(x), 0, 0, 0, x.encode()) for x in ("old", "resent", "newer")]
     clock = [(b"A" * dvv.ACTOR_BYTES, 2, [resent, old]), (b"B" * dvv.ACTOR_BYTES, 2, [newer])]
-    replica = hand.nodes["n1"].replica
-    replica.merge(hand.partition(), hand.storage_key(), dvv.encode(clock), [value_id("resent")])
-    hand.kill("n2")
-    hand.wipe("n2")
-    hand.start("n2")
-    hand.settle(5 * hand.config.id_memory_ms)
-    hand.kill("n1")
-    assert hand.read("n2", r=1) == ["newer", "old"]
+    replica = manual_ring.nodes["n1"].replica
+    replica.merge(
+        manual_ring.partition(), manual_ring.storage_key(), dvv.encode(clock), [value_id("resent")]
+    )
+    manual_ring.kill("n2")
+    manual_ring.wipe("n2")
+    manual_ring.start("n2")
+    manual_ring.settle(5 * manual_ring.config.id_memory_ms)
+    manual_ring.kill("n1")
+    assert manual_ring.read("n2", r=1) == ["newer", "old"]
 
 
 @pytest.mark.parametrize("scope", [(), (3,)], ids=["all partitions", "one partition"])
 def test_the_id_history_is_complete_only_after_the_millisecond_of_a_loss(scope):
     """An update that was sent in that millisecond may have been applied before the loss."""
-    hand = ManualRing(1)
-    ids = hand.nodes["n1"].replica.ids
+    manual_ring = ManualRing(1)
+    ids = manual_ring.nodes["n1"].replica.ids
     ids.mark_incomplete(*scope)
-    assert not ids.is_complete_since(3, hand.now)
-    assert ids.is_complete_since(3, hand.now + 1)
-    assert ids.is_complete_since(4, hand.now) == bool(scope)
+    assert not ids.is_complete_since(3, manual_ring.now)
+    assert ids.is_complete_since(3, manual_ring.now + 1)
+    assert ids.is_complete_since(4, manual_ring.now) == bool(scope)
 
 
 def test_a_future_replica_returns_the_successor_of_a_value_that_it_hides():
     """I6: the successor arrived during the get, as a row that this node serves no reads of."""
-    hand = ManualRing(nodes=4)
-    a, b, c = hand.owners()
-    (future,) = set(hand.names) - {a, b, c}
-    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.State))  # stops the move
-    for node in hand.nodes.values():
+    manual_ring = ManualRing(nodes=4)
+    a, b, c = manual_ring.owners()
+    (future,) = set(manual_ring.names) - {a, b, c}
+    manual_ring.lose = lambda src, dst, message: isinstance(
+        message, (m.Roots, m.State)
+    )  # stops the move
+    for node in manual_ring.nodes.values():
         moving = ring.proposal(1, ring.COPYING, (a, b, c), (a, b, future))
-        node.cluster.adopt(hand.partition(), moving)
-    hand.put(a, "old")
-    context = hand.context(a)
-    hand.hold = lambda src, dst, message: isinstance(message, m.Fetched)
-    get = m.Get(999, 1_000, hand.full(), 1, 0, 0, 0, 0)
-    hand.nodes[future].components.reads.start(b"client", get, hand.now + 1_000, forwarded=True)
-    hand.run(3)
-    hand.put(a, "new", mode=m.CAUSAL, context=context, ms=4)
-    hand.release()
-    hand.run(3)
-    assert [value[1] for value in hand.answer(999).values] == [b"new"]
+        node.cluster.adopt(manual_ring.partition(), moving)
+    manual_ring.put(a, "old")
+    context = manual_ring.context(a)
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.Fetched)
+    get = m.Get(999, 1_000, manual_ring.full(), 1, 0, 0, 0, 0)
+    manual_ring.nodes[future].components.reads.start(
+        b"client", get, manual_ring.now + 1_000, forwarded=True
+    )
+    manual_ring.run(3)
+    manual_ring.put(a, "new", mode=m.CAUSAL, context=context, ms=4)
+    manual_ring.release()
+    manual_ring.run(3)
+    assert [value[1] for value in manual_ring.answer(999).values] == [b"new"]
 
 
 @pytest.fixture
 def many_ids() -> ManualRing:
     """A ring whose stopped node n1 has many ids that the row of "k" superseded."""
-    hand = ManualRing()
-    hand.put("n1", "v")
+    manual_ring = ManualRing()
+    manual_ring.put("n1", "v")
     put_ids = [b"%16d" % number for number in range(3 * CHECKED_IDS_MAX)]
-    hand.nodes["n1"].replica.ids.remember_all(put_ids, hand.partition(), hand.storage_key())
-    hand.run(1)
-    hand.kill("n1")
-    return hand
+    manual_ring.nodes["n1"].replica.ids.remember_all(
+        put_ids, manual_ring.partition(), manual_ring.storage_key()
+    )
+    manual_ring.run(1)
+    manual_ring.kill("n1")
+    return manual_ring
 
 
 def record_spaces(monkeypatch, store, method: str) -> list[int]:
@@ -195,11 +203,11 @@ def test_a_corrupt_row_reads_only_the_ids_of_its_partition(many_ids, monkeypatch
 
 def test_late_dot_of_a_superseded_put_hides_its_other_dot():
     """D5: a row can supersede a dot before it has seen the put id, which arrives with the value."""
-    hand = ManualRing()
-    a, *_ = hand.owners()
+    manual_ring = ManualRing()
+    a, *_ = manual_ring.owners()
     resent, newer = [(bytes([n]) * 16, 0, 0, 0, b"\0%d" % n) for n in (1, 2)]
     first, second, third = (bytes([n]) * 12 for n in (1, 2, 3))
-    replica, storage_key = hand.nodes[a].replica, hand.storage_key()
+    replica, storage_key = manual_ring.nodes[a].replica, manual_ring.storage_key()
     for clock in (
         [(first, 1, [resent])],
         [(second, 1, []), (third, 1, [newer])],

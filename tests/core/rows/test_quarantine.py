@@ -35,12 +35,14 @@ def test_the_part_in_service_supersedes_only_what_the_whole_row_superseded():
 @pytest.mark.parametrize(("kept", "outdated"), [([RECENT], []), ([RECENT], [OLD]), ([], [OLD])])
 def test_a_hint_keeps_its_recent_values_and_is_counted_if_others_are_quarantined(kept, outdated):
     """Without the count, the node would not report the quarantined keys."""
-    hand = ManualRing()
-    hints, storage_key = hand.nodes["n1"].hints, hand.storage_key()
+    manual_ring = ManualRing()
+    hints, storage_key = manual_ring.nodes["n1"].hints, manual_ring.storage_key()
     hints.add(storage_key, "n2", dvv.encode(outdated + kept), True, 0)
     assert hints.quarantine(storage_key, is_of_b) == len(outdated)
     assert dvv.decode(hints.peek(storage_key)) == kept
-    assert clock_of(storage_key, hand.stores["n1"].get(ASIDE, storage_key) or b"") == outdated
+    assert (
+        clock_of(storage_key, manual_ring.stores["n1"].get(ASIDE, storage_key) or b"") == outdated
+    )
 
 
 def test_a_row_is_not_quarantined_for_an_entry_without_values():
@@ -49,11 +51,15 @@ def test_a_row_is_not_quarantined_for_an_entry_without_values():
 
 
 def test_every_outdated_hint_of_a_partition_is_quarantined_and_no_other():
-    hand = ManualRing(partitions=2)
-    node = hand.nodes["n1"]
-    keys = sorted(hand.storage_key(f"k{n}") for n in range(30) if hand.partition(f"k{n}") == 0)
+    manual_ring = ManualRing(partitions=2)
+    node = manual_ring.nodes["n1"]
+    keys = sorted(
+        manual_ring.storage_key(f"k{n}") for n in range(30) if manual_ring.partition(f"k{n}") == 0
+    )
     marker, recent, with_row, marker_without_row, old = keys[:5]
-    elsewhere = next(hand.storage_key(f"k{n}") for n in range(30) if hand.partition(f"k{n}"))
+    elsewhere = next(
+        manual_ring.storage_key(f"k{n}") for n in range(30) if manual_ring.partition(f"k{n}")
+    )
     for key in marker, with_row:
         node.replica.merge(0, key, dvv.encode([RECENT]))
     for key in marker, marker_without_row:
@@ -64,15 +70,15 @@ def test_every_outdated_hint_of_a_partition_is_quarantined_and_no_other():
     node.components.marks._outdated.add(0, is_of_b)
     assert node.components.marks._outdated.advance() == [0]
     assert node.events[-1] == ("set aside", 0, 0, 3)
-    assert [key for key, _ in hand.stores["n1"].scan(HINTS)] == [marker, recent, elsewhere]
-    assert [key for key, _ in hand.stores["n1"].scan(ASIDE)] == [with_row, old]
+    assert [key for key, _ in manual_ring.stores["n1"].scan(HINTS)] == [marker, recent, elsewhere]
+    assert [key for key, _ in manual_ring.stores["n1"].scan(ASIDE)] == [with_row, old]
 
 
 def test_a_corrupt_row_is_quarantined_and_has_no_record():
-    hand = ManualRing(1)
-    hand.put("n1")
-    store, storage_key = hand.stores["n1"], hand.storage_key()
-    corrupt = hand.record("n1")[:-1] + b"?"
+    manual_ring = ManualRing(1)
+    manual_ring.put("n1")
+    store, storage_key = manual_ring.stores["n1"], manual_ring.storage_key()
+    corrupt = manual_ring.record("n1")[:-1] + b"?"
     store.put(OBJECTS, storage_key, corrupt)
-    assert hand.nodes["n1"].replica.record(storage_key) == b""
+    assert manual_ring.nodes["n1"].replica.record(storage_key) == b""
     assert store.get(CORRUPT, storage_key) == corrupt

@@ -149,27 +149,27 @@ def test_tree_takes_at_most_forty_kilobytes():
 
 
 def filled(rows: int = 300) -> ManualRing:
-    hand = ManualRing(nodes=1, partitions=PARTITIONS)
+    manual_ring = ManualRing(nodes=1, partitions=PARTITIONS)
     for i in range(rows):
-        hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
-    hand.run(10)
-    return hand
+        manual_ring.put("n1", f"v{i}", key=f"key{i}", ms=1)
+    manual_ring.run(10)
+    return manual_ring
 
 
 def packed(node: Node) -> dict[int, bytes]:
     return node.replica.trees.pack()
 
 
-def again(hand: ManualRing) -> Node:
+def again(manual_ring: ManualRing) -> Node:
     """Start a new node on the same store."""
     return Node(
-        hand.config,
-        hand.members[0],
-        hand.members,
+        manual_ring.config,
+        manual_ring.members[0],
+        manual_ring.members,
         CLUSTER,
-        hand.stores["n1"],
+        manual_ring.stores["n1"],
         random.Random(9),
-        hand.now,
+        manual_ring.now,
     )
 
 
@@ -187,78 +187,78 @@ def count_scans(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 
 def test_trees_saved_at_clean_shutdown_are_loaded_only_once(monkeypatch):
-    hand = filled()
-    before = packed(hand.nodes["n1"])
-    hand.nodes["n1"].close()
+    manual_ring = filled()
+    before = packed(manual_ring.nodes["n1"])
+    manual_ring.nodes["n1"].close()
     scanned = count_scans(monkeypatch)
-    second = again(hand)
+    second = again(manual_ring)
     assert packed(second) == before
     assert OBJECTS not in scanned
-    assert list(hand.stores["n1"].scan(TREES)) == []
-    hand.stores["n1"].crash()
+    assert list(manual_ring.stores["n1"].scan(TREES)) == []
+    manual_ring.stores["n1"].crash()
     scanned.clear()
-    assert packed(again(hand)) == before
+    assert packed(again(manual_ring)) == before
     assert OBJECTS in scanned, "the second run crashed without saving its trees"
 
 
 def test_tree_saved_by_an_earlier_boot_is_ignored():
     """M2, riak_kv#473: a stale tree would permanently hide later writes."""
-    hand = filled(20)
-    hand.nodes["n1"].close()
-    store = hand.stores["n1"]
+    manual_ring = filled(20)
+    manual_ring.nodes["n1"].close()
+    store = manual_ring.stores["n1"]
     old = list(store.scan(TREES))
-    hand.start("n1")
-    hand.put("n1", "later", key="key3")
+    manual_ring.start("n1")
+    manual_ring.put("n1", "later", key="key3")
     for name, row in old:
         store.put(TREES, name, row)  # as if the batch that deleted them had been lost
     store.commit()
     store.crash()
-    third = again(hand)
+    third = again(manual_ring)
     third.check_rows()
-    hand.nodes["n1"].components.tree_rebuilder.save()
+    manual_ring.nodes["n1"].components.tree_rebuilder.save()
 
 
 def test_corrupt_saved_tree_is_ignored():
-    hand = filled(20)
-    before = packed(hand.nodes["n1"])
-    hand.nodes["n1"].close()
-    store = hand.stores["n1"]
+    manual_ring = filled(20)
+    before = packed(manual_ring.nodes["n1"])
+    manual_ring.nodes["n1"].close()
+    store = manual_ring.stores["n1"]
     name, row = next(iter(store.scan(TREES)))
     store.put(TREES, name, row[:-1] + bytes([row[-1] ^ 1]))
     store.commit()
-    assert packed(again(hand)) == before
+    assert packed(again(manual_ring)) == before
 
 
 def test_trees_are_rebuilt_incrementally_while_the_node_serves(monkeypatch):
     """M3: until its tree is rebuilt, a partition is reported as unknown."""
-    hand = filled()
-    before = packed(hand.nodes["n1"])
-    hand.kill("n1")
+    manual_ring = filled()
+    before = packed(manual_ring.nodes["n1"])
+    manual_ring.kill("n1")
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 40)
-    node = hand.start("n1")
+    node = manual_ring.start("n1")
     trees = node.replica.trees
     assert trees.unknown
-    assert hand.read("n1", "key7") == ["v7"]
+    assert manual_ring.read("n1", "key7") == ["v7"]
     answer = node.components.inspection.roots()
     assert answer["unknown"] == sorted(trees.unknown)
     assert not set(answer["roots"]) & set(map(str, trees.unknown))
     node.check_rows()
-    hand.run(200)
+    manual_ring.run(200)
     assert not trees.unknown
     assert packed(node) == before
 
 
 def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
     """riak_kv#689: tree rebuilds took a third of a ring's capacity and could not be stopped."""
-    hand = filled()
-    hand.kill("n1")
+    manual_ring = filled()
+    manual_ring.kill("n1")
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
-    node = hand.start("n1")
+    node = manual_ring.start("n1")
     trees = node.replica.trees
 
     def grown(ms: int) -> int:
         before = trees.rows
-        hand.run(ms)
+        manual_ring.run(ms)
         return trees.rows - before
 
     def set_rate(bytes_per_s: int) -> None:
@@ -274,18 +274,20 @@ def test_tree_rebuild_follows_the_repair_rate(monkeypatch):
 
 def slice_times(monkeypatch, every_ms: int, sender: str = "client", wait_ms: int = 0) -> list[int]:
     """Return when a rebuild reads rows within 100 ms, beside requests that begin at time 0."""
-    hand = ManualRing(nodes=2, n=2, partitions=1)
+    manual_ring = ManualRing(nodes=2, n=2, partitions=1)
     for i in range(150):
-        hand.put("n1", f"v{i}", key=f"key{i}", ms=1)
-    hand.kill("n1")
+        manual_ring.put("n1", f"v{i}", key=f"key{i}", ms=1)
+    manual_ring.kill("n1")
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
-    node, times = hand.start("n1"), []
-    hand.run(1)
+    node, times = manual_ring.start("n1"), []
+    manual_ring.run(1)
     for _ in range(100):
-        node.components.throttle.record_queue_delay(wait_ms if sender == "client" else -1, hand.now)
+        node.components.throttle.record_queue_delay(
+            wait_ms if sender == "client" else -1, manual_ring.now
+        )
     request = m.Status(1, 1_000, "roots") if sender == "client" else m.Ping(1)
     for elapsed_ms in range(100):
-        now_ms, rows = hand.now + 1 + elapsed_ms, node.replica.keys
+        now_ms, rows = manual_ring.now + 1 + elapsed_ms, node.replica.keys
         inbox = [(b"client" if sender == "client" else sender, request, now_ms - wait_ms)]
         if elapsed_ms % every_ms == 0 or node.next_due_ms() <= now_ms:
             node.step(now_ms, [] if elapsed_ms % every_ms else inbox)
@@ -320,13 +322,13 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
     """Regression: all replicas were unsynced, and client load throttled their rebuilds."""
     grown = []
     for others_too in (False, True):
-        hand = ManualRing(partitions=2)
+        manual_ring = ManualRing(partitions=2)
         for i in range(40):
-            hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
-        hand.kill("n1")
+            manual_ring.put("n1", f"v{i}", key=f"key{i}", ms=4)
+        manual_ring.kill("n1")
         monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
-        node = hand.start("n1")
-        hand.isolate("n1")  # so that it cannot sync
+        node = manual_ring.start("n1")
+        manual_ring.isolate("n1")  # so that it cannot sync
         for partition in range(node.config.partitions):
             node.trust.report_partition(WRITES_MISSED, partition)
             node.components.exchange.on_unsynced(partition)
@@ -335,54 +337,54 @@ def test_tree_rebuild_is_faster_when_other_replicas_are_unsynced_too(monkeypatch
             node.components.exchange.peer_progress.peers["n2"].unsynced[0] = None
         before = node.replica.trees.rows
         for _ in range(60):
-            node.components.throttle.record_queue_delay(0, hand.now)
-            hand.run(1)
+            node.components.throttle.record_queue_delay(0, manual_ring.now)
+            manual_ring.run(1)
         grown.append(node.replica.trees.rows - before)
     assert 3 * grown[0] <= grown[1] >= 15
 
 
 def test_partition_does_not_become_synced_until_its_tree_is_rebuilt(monkeypatch):
     """M3: an incomplete tree proves nothing, either to its own node or to a peer."""
-    hand = ManualRing(partitions=1)
+    manual_ring = ManualRing(partitions=1)
     for i in range(30):
-        hand.put("n1", f"v{i}", key=f"key{i}", ms=4)
+        manual_ring.put("n1", f"v{i}", key=f"key{i}", ms=4)
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 1)
-    for name in hand.names:
-        hand.kill(name)
-        hand.start(name)
+    for name in manual_ring.names:
+        manual_ring.kill(name)
+        manual_ring.start(name)
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
-    node = hand.nodes["n1"]
+    node = manual_ring.nodes["n1"]
     assert node.replica.trees.unknown
     node.trust.report_partition(WRITES_MISSED, 0)
     node.components.exchange.on_unsynced(0)
-    hand.run(3_000)
+    manual_ring.run(3_000)
     assert not node.trust.synced(0)
     monkeypatch.undo()
-    hand.run(3_000)
+    manual_ring.run(3_000)
     assert node.trust.synced(0)
 
 
 def test_response_does_not_sync_a_partition_that_was_not_in_the_request(monkeypatch):
     """M3: the partition's tree is completed while a request without it is in flight."""
-    hand = ManualRing(partitions=1)
-    hand.put("n1", "here")
-    hand.isolate("n1")
-    hand.put("n2", "not at n1", key="other", ms=900)
-    hand.kill("n1")
+    manual_ring = ManualRing(partitions=1)
+    manual_ring.put("n1", "here")
+    manual_ring.isolate("n1")
+    manual_ring.put("n2", "not at n1", key="other", ms=900)
+    manual_ring.kill("n1")
     monkeypatch.setattr(tree_rebuild, "SLICE_ROWS", 0)
-    node = hand.start("n1")
+    node = manual_ring.start("n1")
     node.trust.report_partition(WRITES_MISSED, 0)
     node.components.exchange.on_unsynced(0)
     let = (m.Ping, m.Pong, m.Gossip, m.Buckets, m.Items, m.Roots, m.RootsAre)
-    hand.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
-    hand.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
-    hand.run(700)
+    manual_ring.lose = lambda src, dst, message: "n1" in (src, dst) and type(message) not in let
+    manual_ring.hold = lambda src, dst, message: isinstance(message, m.RootsAre)
+    manual_ring.run(700)
     assert node.replica.trees.unknown
     monkeypatch.undo()
-    hand.run(20)
+    manual_ring.run(20)
     assert not node.replica.trees.unknown
-    hand.release()
-    hand.run(2)
+    manual_ring.release()
+    manual_ring.run(2)
     assert not node.trust.synced(0)
 
 

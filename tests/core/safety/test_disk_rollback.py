@@ -20,52 +20,52 @@ def old_copy(starts: int = 1) -> tuple[ManualRing, str]:
     Peers hold (a,3), and the restored disk continues from (a,1). With `starts` 0, only the
     heartbeat reveals the rollback.
     """
-    hand = ManualRing(gossip_ms=20)
-    a, b, c = hand.owners()
-    hand.put(a, "v0")
-    copy = hand.stores[a].snapshot()
-    hand.put(a, "v1", mode=m.CAUSAL, context=hand.context(a))
-    hand.put(a, "v2", mode=m.CAUSAL, context=hand.context(a))
-    hand.run(BEAT_ROUNDS * hand.config.gossip_ms + 50)
+    manual_ring = ManualRing(gossip_ms=20)
+    a, b, c = manual_ring.owners()
+    manual_ring.put(a, "v0")
+    copy = manual_ring.stores[a].snapshot()
+    manual_ring.put(a, "v1", mode=m.CAUSAL, context=manual_ring.context(a))
+    manual_ring.put(a, "v2", mode=m.CAUSAL, context=manual_ring.context(a))
+    manual_ring.run(BEAT_ROUNDS * manual_ring.config.gossip_ms + 50)
     for _ in range(starts):
-        hand.kill(a)
-        hand.start(a)
-        hand.run(20)
-    hand.kill(a)
-    hand.stores[a].restore(copy)
-    hand.stores[a].unclean = False
-    return hand, a
+        manual_ring.kill(a)
+        manual_ring.start(a)
+        manual_ring.run(20)
+    manual_ring.kill(a)
+    manual_ring.stores[a].restore(copy)
+    manual_ring.stores[a].unclean = False
+    return manual_ring, a
 
 
-def written_after(hand: ManualRing, a: str) -> list[str]:
+def written_after(manual_ring: ManualRing, a: str) -> list[str]:
     """Write v3 blindly through a and read it from another replica. It should supersede nothing."""
-    answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
+    answer = manual_ring.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
     for _ in range(5):
         if answer is not None and isinstance(answer, m.PutOk):
             break
-        answer = hand.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
+        answer = manual_ring.put(a, "v3", mode=m.BLIND, timeout_ms=400, ms=40)
     assert isinstance(answer, m.PutOk)
-    hand.settle()
-    return hand.read(hand.owners()[1])
+    manual_ring.settle()
+    return manual_ring.read(manual_ring.owners()[1])
 
 
 @pytest.mark.parametrize("starts", [0, 1, 3])
 def test_rollback_is_detected_before_the_node_accepts_writes(starts):
     """Invariant D3."""
-    hand, a = old_copy(starts)
-    before = hand.stores[a].get(3, b"incarnation")
-    node = hand.start(a)
+    manual_ring, a = old_copy(starts)
+    before = manual_ring.stores[a].get(3, b"incarnation")
+    node = manual_ring.start(a)
     assert node.cluster.closed[0] == m.NOT_READY
-    assert not node.trust.counts_toward_r(hand.partition())
-    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
-    hand.run(5)
+    assert not node.trust.counts_toward_r(manual_ring.partition())
+    manual_ring.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    manual_ring.run(5)
     assert node.cluster.closed is None, "it serves after a round trip"
     assert node.stats["rolled_back"] == 1
     assert node.replica.identity.incarnation != before
     assert not node.ready, "X1: it must not count toward reads until it has synced"
-    assert written_after(hand, a) == ["v2", "v3"]
+    assert written_after(manual_ring, a) == ["v2", "v3"]
     assert node.ready
-    assert hand.nodes[a].components.rollback.lost_boot.number >= 2 + starts
+    assert manual_ring.nodes[a].components.rollback.lost_boot.number >= 2 + starts
 
 
 def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
@@ -75,71 +75,71 @@ def test_without_rollback_detection_an_acknowledged_write_is_lost(monkeypatch):
     monkeypatch.setattr(
         Replica, "retire_if_peer_ahead", lambda self, partition, mine, theirs: False
     )
-    hand, a = old_copy()
-    hand.start(a)
-    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
-    hand.run(5)
-    assert written_after(hand, a) != ["v2", "v3"]
+    manual_ring, a = old_copy()
+    manual_ring.start(a)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    manual_ring.run(5)
+    assert written_after(manual_ring, a) != ["v2", "v3"]
 
 
 def test_plain_restart_keeps_its_actors_and_stays_synced():
-    hand = ManualRing()
-    a = hand.owners()[0]
-    hand.put(a, "v1")
-    before = hand.nodes[a].replica.identity.incarnation
-    hand.kill(a)
-    node = hand.start(a)
-    hand.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
-    hand.run(5)
+    manual_ring = ManualRing()
+    a = manual_ring.owners()[0]
+    manual_ring.put(a, "v1")
+    before = manual_ring.nodes[a].replica.identity.incarnation
+    manual_ring.kill(a)
+    node = manual_ring.start(a)
+    manual_ring.lose = lambda src, dst, message: isinstance(message, (m.Roots, m.Keys))
+    manual_ring.run(5)
     assert node.ready
     assert (node.replica.identity.incarnation, node.stats["rolled_back"]) == (before, 0)
 
 
 def test_wiped_node_continues_its_previous_boot_counter():
-    hand = ManualRing()
-    a = hand.owners()[0]
+    manual_ring = ManualRing()
+    a = manual_ring.owners()[0]
     for _ in range(3):
-        hand.kill(a)
-        hand.start(a)
-        hand.run(10)
-    hand.run(60)
-    before = hand.nodes[a].replica.identity.boot
-    hand.kill(a)
-    hand.wipe(a)
-    node = hand.start(a)
+        manual_ring.kill(a)
+        manual_ring.start(a)
+        manual_ring.run(10)
+    manual_ring.run(60)
+    before = manual_ring.nodes[a].replica.identity.boot
+    manual_ring.kill(a)
+    manual_ring.wipe(a)
+    node = manual_ring.start(a)
     assert node.replica.identity.boot == 1
-    hand.run(60)
+    manual_ring.run(60)
     assert node.replica.identity.boot > before
     assert node.stats["rolled_back"] == 0, "an empty store is not a rollback"
 
 
 def test_isolated_node_serves_after_a_timeout_and_detects_rollback_later():
     """Availability comes first; the rollback is detected when the network partition heals."""
-    hand, a = old_copy()
-    hand.isolate(a)
-    node = hand.start(a)
-    wait_ms = min(WAIT_MS, hand.config.suspicion_ms)
-    hand.run(wait_ms - 5)
+    manual_ring, a = old_copy()
+    manual_ring.isolate(a)
+    node = manual_ring.start(a)
+    wait_ms = min(WAIT_MS, manual_ring.config.suspicion_ms)
+    manual_ring.run(wait_ms - 5)
     assert node.cluster.closed[0] == m.NOT_READY
-    hand.run(10)
+    manual_ring.run(10)
     assert node.cluster.closed is None
     assert node.stats["rolled_back"] == 0
-    hand.settle()
+    manual_ring.settle()
     assert node.stats["rolled_back"] == 1
     assert node.ready
 
 
 def test_isolated_rolled_back_node_does_not_reuse_dots():
     """D1 regression: v3 got the dot (a,2), like v1, and one of the two was lost."""
-    hand, a = old_copy()
-    hand.isolate(a)
-    hand.start(a)
-    hand.run(min(WAIT_MS, hand.config.suspicion_ms) + 5)
-    hand.put(a, "v3", mode=m.BLIND, w=1)
-    clock = dvv.decode(hand.record(a)[CHECKSUM_BYTES:])
+    manual_ring, a = old_copy()
+    manual_ring.isolate(a)
+    manual_ring.start(a)
+    manual_ring.run(min(WAIT_MS, manual_ring.config.suspicion_ms) + 5)
+    manual_ring.put(a, "v3", mode=m.BLIND, w=1)
+    clock = dvv.decode(manual_ring.record(a)[CHECKSUM_BYTES:])
     assert [n for _, n, _ in clock] == [1, 1], "v0 and v3 have different actors"
-    hand.settle()
-    assert hand.read(a) == ["v2", "v3"]
+    manual_ring.settle()
+    assert manual_ring.read(a) == ["v2", "v3"]
 
 
 def test_boot_records_merge_in_any_order_and_equal_numbers_become_contested():
@@ -155,28 +155,28 @@ def test_boot_records_merge_in_any_order_and_equal_numbers_become_contested():
 
 
 def test_wiped_node_learns_boot_records_from_its_peers():
-    hand = ManualRing()
-    hand.kill("n2")
-    hand.wipe("n2")
-    node = hand.start("n2")
-    hand.run(60)
-    assert node.cluster.boots["n1"] == hand.nodes["n1"].cluster.boots["n1"]
+    manual_ring = ManualRing()
+    manual_ring.kill("n2")
+    manual_ring.wipe("n2")
+    node = manual_ring.start("n2")
+    manual_ring.run(60)
+    assert node.cluster.boots["n1"] == manual_ring.nodes["n1"].cluster.boots["n1"]
 
 
 @pytest.mark.thorough
 @pytest.mark.parametrize("how", ["starts", "writes"])
 def test_rollback_is_detected_after_restarts_or_writes_in_isolation(how):
     """Regression: its counter advanced in isolation, past the value that its peers remembered."""
-    hand, a = old_copy()
-    hand.isolate(a)
-    hand.start(a)
+    manual_ring, a = old_copy()
+    manual_ring.isolate(a)
+    manual_ring.start(a)
     for i in range(6):
-        hand.run(BEAT_ROUNDS * hand.config.gossip_ms + 400)
+        manual_ring.run(BEAT_ROUNDS * manual_ring.config.gossip_ms + 400)
         if how == "writes":
-            hand.put(a, f"alone{i}", key="alone", mode=m.BLIND, w=1)
+            manual_ring.put(a, f"alone{i}", key="alone", mode=m.BLIND, w=1)
         else:
-            hand.kill(a)
-            hand.start(a)
-    hand.settle()
-    assert hand.nodes[a].stats["rolled_back"] == 1
-    assert hand.nodes[a].ready
+            manual_ring.kill(a)
+            manual_ring.start(a)
+    manual_ring.settle()
+    assert manual_ring.nodes[a].stats["rolled_back"] == 1
+    assert manual_ring.nodes[a].ready

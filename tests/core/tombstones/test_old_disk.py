@@ -23,147 +23,147 @@ from tests.support.rings.manual.removed_node import BRIEF
 from tests.support.rings.manual.tombstones import collecting_ring, rows
 
 
-def assert_ring_holds(hand: ManualRing, **values: list[str]) -> None:
+def assert_ring_holds(manual_ring: ManualRing, **values: list[str]) -> None:
     """Heal the network, and check that all replicas end up with only these and the live key."""
-    hand.settle(1_500)
+    manual_ring.settle(1_500)
     expected = {key: [] for key in KEYS} | {"live": ["old live"]} | values
-    for name in hand.owners():
-        assert {key: hand.values(name, key) for key in expected} == expected, name
-    assert not any(node.row_gate.is_comparing for node in hand.nodes.values())
-    assert not any(store.get(META, row_gate.SINCE) for store in hand.stores.values())
+    for name in manual_ring.owners():
+        assert {key: manual_ring.values(name, key) for key in expected} == expected, name
+    assert not any(node.row_gate.is_comparing for node in manual_ring.nodes.values())
+    assert not any(store.get(META, row_gate.SINCE) for store in manual_ring.stores.values())
 
 
 @pytest.mark.parametrize("has_purged", [True, False])
 @pytest.mark.parametrize("peers_restart", [True, False])
 def test_old_disk_that_starts_alone_quarantines_its_rows(has_purged, peers_restart):
-    hand = outdated_ring("n1", has_purged=has_purged)
-    start_apart(hand, "n1")
+    manual_ring = outdated_ring("n1", has_purged=has_purged)
+    start_apart(manual_ring, "n1")
     for name in ("n2", "n3") if peers_restart else ():
-        hand.kill(name)
-        hand.start(name)
-    assert_ring_holds(hand)
-    assert hand.stores["n1"].get(ASIDE, hand.storage_key("k"))
+        manual_ring.kill(name)
+        manual_ring.start(name)
+    assert_ring_holds(manual_ring)
+    assert manual_ring.stores["n1"].get(ASIDE, manual_ring.storage_key("k"))
 
 
 def test_no_row_passes_while_gossip_is_lost():
-    hand = outdated_ring("n1")
-    start_apart(hand, "n1")
-    write(hand, "n1", "new", "k")
-    hand.lose = lambda source, target, x: "n1" in (source, target) and isinstance(x, m.Items)
-    hand.run(300)
-    hand.put("n1", "newer", key="other", mode=m.BLIND, w=1, timeout_ms=200)
-    for via in hand.names:
-        hand.get(via, "other", r=3, timeout_ms=200, ms=100)
-    assert rows(hand) == {"n1": 3, "n2": 1, "n3": 1}
-    assert_ring_holds(hand, k=["new"], other=["newer"])
+    manual_ring = outdated_ring("n1")
+    start_apart(manual_ring, "n1")
+    write(manual_ring, "n1", "new", "k")
+    manual_ring.lose = lambda source, target, x: "n1" in (source, target) and isinstance(x, m.Items)
+    manual_ring.run(300)
+    manual_ring.put("n1", "newer", key="other", mode=m.BLIND, w=1, timeout_ms=200)
+    for via in manual_ring.names:
+        manual_ring.get(via, "other", r=3, timeout_ms=200, ms=100)
+    assert rows(manual_ring) == {"n1": 3, "n2": 1, "n3": 1}
+    assert_ring_holds(manual_ring, k=["new"], other=["newer"])
 
 
 @pytest.mark.parametrize("restarts", [0, 2])
 def test_writes_since_the_start_stay_in_service(restarts):
-    hand = outdated_ring("n1")
-    start_apart(hand, "n1")
+    manual_ring = outdated_ring("n1")
+    start_apart(manual_ring, "n1")
     for key in ("k", "live", "fresh"):
-        write(hand, "n1", f"new {key}", key)
+        write(manual_ring, "n1", f"new {key}", key)
     for _ in range(restarts):
-        hand.kill("n1")
-        start_apart(hand, "n1")
-    assert_ring_holds(hand, k=["new k"], live=["new live", "old live"], fresh=["new fresh"])
+        manual_ring.kill("n1")
+        start_apart(manual_ring, "n1")
+    assert_ring_holds(manual_ring, k=["new k"], live=["new live", "old live"], fresh=["new fresh"])
 
 
 def test_delete_since_the_start_stays_in_service():
-    hand = outdated_ring("n1")
-    start_apart(hand, "n1")
-    context = hand.get("n1", "live", r=1).context
-    answer = hand.delete("n1", "end", key="live", mode=m.CAUSAL, context=context, w=1)
+    manual_ring = outdated_ring("n1")
+    start_apart(manual_ring, "n1")
+    context = manual_ring.get("n1", "live", r=1).context
+    answer = manual_ring.delete("n1", "end", key="live", mode=m.CAUSAL, context=context, w=1)
     assert isinstance(answer, m.PutOk)
-    hand.settle()
-    assert hand.read("n2", "live", r=3) == []
+    manual_ring.settle()
+    assert manual_ring.read("n2", "live", r=3) == []
 
 
 @pytest.mark.parametrize("error_ms", [-500_000, 500_000])
 def test_wrong_clock_neither_revives_keys_nor_quarantines_new_writes(error_ms):
-    hand = outdated_ring("n1")
-    hand.ahead_ms["n1"] = error_ms
-    start_apart(hand, "n1")
-    write(hand, "n1", "new", "k")
-    assert_ring_holds(hand, k=["new"])
+    manual_ring = outdated_ring("n1")
+    manual_ring.ahead_ms["n1"] = error_ms
+    start_apart(manual_ring, "n1")
+    write(manual_ring, "n1", "new", "k")
+    assert_ring_holds(manual_ring, k=["new"])
 
 
 def test_image_of_a_node_that_was_still_comparing_revives_nothing():
-    hand = outdated_ring()
-    hand.kill("n1")
-    start_apart(hand, "n1")
-    write(hand, "n1", "alone", "k")
-    image = hand.stores["n1"].snapshot()
-    hand.settle()
-    purge(hand, "k")
-    restore(hand, "n1", image)
-    start_apart(hand, "n1")
-    assert_ring_holds(hand)
+    manual_ring = outdated_ring()
+    manual_ring.kill("n1")
+    start_apart(manual_ring, "n1")
+    write(manual_ring, "n1", "alone", "k")
+    image = manual_ring.stores["n1"].snapshot()
+    manual_ring.settle()
+    purge(manual_ring, "k")
+    restore(manual_ring, "n1", image)
+    start_apart(manual_ring, "n1")
+    assert_ring_holds(manual_ring)
 
 
 @pytest.mark.parametrize("second", ["old", "empty"])
 @pytest.mark.parametrize("informed_first", ["n1", "n2"])
 def test_two_uninformed_nodes_do_not_vouch_for_each_other(second, informed_first):
-    hand = outdated_ring("n1", "n2")
+    manual_ring = outdated_ring("n1", "n2")
     if second == "empty":
-        hand.wipe("n2")
-    start_apart(hand, "n1", "n2")
-    write(hand, "n1", "new", "k")
-    run_until(hand, lambda: hand.values("n2", "other") == ["old other"])
+        manual_ring.wipe("n2")
+    start_apart(manual_ring, "n1", "n2")
+    write(manual_ring, "n1", "new", "k")
+    run_until(manual_ring, lambda: manual_ring.values("n2", "other") == ["old other"])
     late = "n2" if informed_first == "n1" else "n1"
 
     def keeps_uninformed(source: str, target: str, message: m.Message) -> bool:
         return {source, target} == {late, "n3"} or (target == late and type(message) is m.Items)
 
-    hand.lose = keeps_uninformed
-    hand.run(600)
-    write(hand, late, "newer", "other")
-    hand.run(300)
-    assert hand.values("n3", "other") == []
-    assert_ring_holds(hand, k=["new"], other=["newer"])
+    manual_ring.lose = keeps_uninformed
+    manual_ring.run(600)
+    write(manual_ring, late, "newer", "other")
+    manual_ring.run(300)
+    assert manual_ring.values("n3", "other") == []
+    assert_ring_holds(manual_ring, k=["new"], other=["newer"])
 
 
 def test_sweeps_of_an_old_disk_do_not_hide_the_purge_that_it_missed():
-    hand = outdated_ring()
-    leader = hand.owners()[0]
-    hand.put(leader, "again")
-    image = hand.stores[leader].snapshot()
-    purge(hand, "k")
-    restore(hand, leader, image)
-    start_apart(hand, leader)
-    assert isinstance(hand.delete(leader, "end", key="unused", mode=m.BLIND, w=1), m.PutOk)
+    manual_ring = outdated_ring()
+    leader = manual_ring.owners()[0]
+    manual_ring.put(leader, "again")
+    image = manual_ring.stores[leader].snapshot()
+    purge(manual_ring, "k")
+    restore(manual_ring, leader, image)
+    start_apart(manual_ring, leader)
+    assert isinstance(manual_ring.delete(leader, "end", key="unused", mode=m.BLIND, w=1), m.PutOk)
     for _ in range(3):  # each run begins another sweep
-        hand.kill(leader)
-        start_apart(hand, leader)
-    assert_ring_holds(hand)
+        manual_ring.kill(leader)
+        start_apart(manual_ring, leader)
+    assert_ring_holds(manual_ring)
 
 
 def test_old_hints_are_quarantined_and_new_ones_delivered():
-    hand = collecting_ring(4, partitions=1, gossip_ms=100)
-    first, _, last = hand.owners()
-    fallback = next(name for name in hand.names if name not in hand.owners())
-    hand.put(first, "old live", key="live")
-    hand.isolate(last)
-    hand.run(ALONE_MS)
+    manual_ring = collecting_ring(4, partitions=1, gossip_ms=100)
+    first, _, last = manual_ring.owners()
+    fallback = next(name for name in manual_ring.names if name not in manual_ring.owners())
+    manual_ring.put(first, "old live", key="live")
+    manual_ring.isolate(last)
+    manual_ring.run(ALONE_MS)
     for key in KEYS:
-        hand.put(first, f"old {key}", key=key)
-    assert hand.hints(fallback) == len(KEYS)
-    image = hand.stores[fallback].snapshot()
-    hand.settle()
-    purge(hand, *KEYS)
-    restore(hand, fallback, image)
-    start_apart(hand, fallback)
-    write(hand, fallback, "new", "k")
-    assert_ring_holds(hand, k=["new"])
+        manual_ring.put(first, f"old {key}", key=key)
+    assert manual_ring.hints(fallback) == len(KEYS)
+    image = manual_ring.stores[fallback].snapshot()
+    manual_ring.settle()
+    purge(manual_ring, *KEYS)
+    restore(manual_ring, fallback, image)
+    start_apart(manual_ring, fallback)
+    write(manual_ring, fallback, "new", "k")
+    assert_ring_holds(manual_ring, k=["new"])
 
 
 def test_a_repaired_store_serves_its_rows_until_it_meets_a_peer():
-    hand = outdated_ring(has_purged=False)
-    hand.kill("n1")
-    hand.stores["n1"].undeleted = True
-    start_apart(hand, "n1")
-    assert hand.values("n1", "live") == ["old live"]
+    manual_ring = outdated_ring(has_purged=False)
+    manual_ring.kill("n1")
+    manual_ring.stores["n1"].undeleted = True
+    start_apart(manual_ring, "n1")
+    assert manual_ring.values("n1", "live") == ["old live"]
 
 
 @pytest.mark.parametrize(
@@ -177,30 +177,30 @@ def test_a_member_restores_or_purges_its_quarantined_keys_in_batches(
     action, limit, values, monkeypatch
 ):
     monkeypatch.setattr(f"dynamo.core.{limit}", 1)
-    hand = outdated_ring("n1", has_purged=False)
-    quarantined = hand.start("n1").components.quarantined_keys
-    run_until(hand, lambda: quarantined.count == len(KEYS))
+    manual_ring = outdated_ring("n1", has_purged=False)
+    quarantined = manual_ring.start("n1").components.quarantined_keys
+    run_until(manual_ring, lambda: quarantined.count == len(KEYS))
     assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": True}
     assert quarantined.change({"do": action}) == {"node": "n1", "keys": 1, "more": False}
     assert quarantined.page("")["rows"] == []
-    hand.settle(300)
-    assert [hand.values(name) for name in hand.names] == [values] * 3
-    assert hand.read("n2", "live") == ["old live"]
+    manual_ring.settle(300)
+    assert [manual_ring.values(name) for name in manual_ring.names] == [values] * 3
+    assert manual_ring.read("n2", "live") == ["old live"]
 
 
 def test_intact_node_serves_with_one_peer_and_quarantines_nothing():
-    hand = outdated_ring()
-    for name in hand.names:
-        hand.kill(name)
-    hand.start("n1")
-    hand.run(ALONE_MS)
-    assert hand.read("n1", "live", r=1) == ["old live"]
-    hand.start("n2")
-    hand.run(ALONE_MS)
-    assert isinstance(hand.put("n1", "new", mode=m.BLIND, pw=2), m.PutOk)
-    hand.start("n3")
-    assert_ring_holds(hand, k=["new"])
-    assert not any(node.stats["rows_set_aside"] for node in hand.nodes.values())
+    manual_ring = outdated_ring()
+    for name in manual_ring.names:
+        manual_ring.kill(name)
+    manual_ring.start("n1")
+    manual_ring.run(ALONE_MS)
+    assert manual_ring.read("n1", "live", r=1) == ["old live"]
+    manual_ring.start("n2")
+    manual_ring.run(ALONE_MS)
+    assert isinstance(manual_ring.put("n1", "new", mode=m.BLIND, pw=2), m.PutOk)
+    manual_ring.start("n3")
+    assert_ring_holds(manual_ring, k=["new"])
+    assert not any(node.stats["rows_set_aside"] for node in manual_ring.nodes.values())
 
 
 # --- whole rings ----------------------------------------------------------------------------------

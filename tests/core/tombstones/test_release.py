@@ -18,138 +18,144 @@ HOUR_MS = 3_600_000
 
 
 def test_rows_and_hints_lose_expired_values_while_a_member_is_down():
-    hand = ClockedManualRing()
-    first, second, away = hand.owners()
-    hand.put(first, "old")
-    hand.stop(away)
-    hand.put_large(first, ttl_ms=500)
-    context = hand.context(first)
-    hand.run(450)
-    assert len(hand.payload_holders()) == 3, "two replicas and the fallback node"
-    hand.run(5 * QUIET_MS + 100)
-    assert hand.payload_holders() == []
-    assert hand.row(first) == hand.row(second)
-    assert hand.context(first) == context
+    manual_ring = ClockedManualRing()
+    first, second, away = manual_ring.owners()
+    manual_ring.put(first, "old")
+    manual_ring.stop(away)
+    manual_ring.put_large(first, ttl_ms=500)
+    context = manual_ring.context(first)
+    manual_ring.run(450)
+    assert len(manual_ring.payload_holders()) == 3, "two replicas and the fallback node"
+    manual_ring.run(5 * QUIET_MS + 100)
+    assert manual_ring.payload_holders() == []
+    assert manual_ring.row(first) == manual_ring.row(second)
+    assert manual_ring.context(first) == context
 
-    hand.lose = lambda src, dst, message: isinstance(message, m.Roots)  # only the hint is left
-    hand.start(away)
-    hand.run(QUIET_MS)
-    assert hand.row(away) == hand.row(first), "the hint's clock supersedes the old value"
-    hand.settle(8 * QUIET_MS)
-    assert not any(rows(hand).values())
-    assert not any(list(store.scan(DUE)) for store in hand.stores.values())
+    manual_ring.lose = lambda src, dst, message: isinstance(
+        message, m.Roots
+    )  # only the hint is left
+    manual_ring.start(away)
+    manual_ring.run(QUIET_MS)
+    assert manual_ring.row(away) == manual_ring.row(first), (
+        "the hint's clock supersedes the old value"
+    )
+    manual_ring.settle(8 * QUIET_MS)
+    assert not any(rows(manual_ring).values())
+    assert not any(list(store.scan(DUE)) for store in manual_ring.stores.values())
 
 
 def test_a_healthy_ring_purges_without_releasing():
-    hand = ClockedManualRing()
-    hand.put_large(hand.owners()[0], ttl_ms=100)
-    hand.run(8 * QUIET_MS)
-    assert not any(rows(hand).values())
-    assert not any(node.stats["rows_released"] for node in hand.nodes.values())
+    manual_ring = ClockedManualRing()
+    manual_ring.put_large(manual_ring.owners()[0], ttl_ms=100)
+    manual_ring.run(8 * QUIET_MS)
+    assert not any(rows(manual_ring).values())
+    assert not any(node.stats["rows_released"] for node in manual_ring.nodes.values())
 
 
 def test_an_expired_sibling_of_a_permanent_value_is_released():
-    hand = ClockedManualRing()
-    first = hand.owners()[0]
-    hand.put(first, "stays")
-    hand.put_large(first, mode=m.BLIND, ttl_ms=100)
-    hand.run(8 * QUIET_MS)
-    assert hand.payload_holders() == []
-    assert hand.read(first) == ["stays"]
-    assert not any(list(store.scan(DUE)) for store in hand.stores.values())
+    manual_ring = ClockedManualRing()
+    first = manual_ring.owners()[0]
+    manual_ring.put(first, "stays")
+    manual_ring.put_large(first, mode=m.BLIND, ttl_ms=100)
+    manual_ring.run(8 * QUIET_MS)
+    assert manual_ring.payload_holders() == []
+    assert manual_ring.read(first) == ["stays"]
+    assert not any(list(store.scan(DUE)) for store in manual_ring.stores.values())
 
 
 def test_a_hint_keeps_the_unexpired_sibling_of_a_released_value():
-    hand = ClockedManualRing()
-    first, _, away = hand.owners()
-    (fallback,) = set(hand.names) - set(hand.owners())
-    hand.stop(away)
-    hand.put(first, "stays", ttl_ms=HOUR_MS)
-    hand.put_large(first, mode=m.BLIND, ttl_ms=100)
-    hand.run(5 * QUIET_MS + 100)
-    assert hand.nodes[fallback].stats["hints_released"] == 1
+    manual_ring = ClockedManualRing()
+    first, _, away = manual_ring.owners()
+    (fallback,) = set(manual_ring.names) - set(manual_ring.owners())
+    manual_ring.stop(away)
+    manual_ring.put(first, "stays", ttl_ms=HOUR_MS)
+    manual_ring.put_large(first, mode=m.BLIND, ttl_ms=100)
+    manual_ring.run(5 * QUIET_MS + 100)
+    assert manual_ring.nodes[fallback].stats["hints_released"] == 1
 
-    hand.start(away)
-    hand.settle(QUIET_MS)
-    assert hand.hints(fallback) == 0
-    assert [hand.values(name) for name in hand.owners()] == [["", "stays"]] * 3
+    manual_ring.start(away)
+    manual_ring.settle(QUIET_MS)
+    assert manual_ring.hints(fallback) == 0
+    assert [manual_ring.values(name) for name in manual_ring.owners()] == [["", "stays"]] * 3
 
 
 def test_a_node_that_returns_with_the_value_adopts_the_tombstone():
-    hand = ClockedManualRing()
-    first, _, away = hand.owners()
-    hand.put_large(first, ttl_ms=300)
-    hand.stop(away)
-    hand.run(5 * QUIET_MS)
-    assert hand.payload_holders() == []
-    hand.ahead_ms[away] = -HOUR_MS
-    hand.start(away)
-    hand.run(QUIET_MS)
-    assert hand.payload_holders() == []
-    assert hand.read(away) == []
+    manual_ring = ClockedManualRing()
+    first, _, away = manual_ring.owners()
+    manual_ring.put_large(first, ttl_ms=300)
+    manual_ring.stop(away)
+    manual_ring.run(5 * QUIET_MS)
+    assert manual_ring.payload_holders() == []
+    manual_ring.ahead_ms[away] = -HOUR_MS
+    manual_ring.start(away)
+    manual_ring.run(QUIET_MS)
+    assert manual_ring.payload_holders() == []
+    assert manual_ring.read(away) == []
 
 
 @pytest.mark.parametrize("is_alone", [False, True])
 def test_one_wrong_clock_releases_nothing_early(is_alone):
-    hand = ClockedManualRing(3)
-    first, second, away = hand.owners()
-    hand.put_large(first, ttl_ms=HOUR_MS // 2)
-    hand.stop(away)
-    hand.kill(first)
-    hand.ahead_ms[first] = HOUR_MS
+    manual_ring = ClockedManualRing(3)
+    first, second, away = manual_ring.owners()
+    manual_ring.put_large(first, ttl_ms=HOUR_MS // 2)
+    manual_ring.stop(away)
+    manual_ring.kill(first)
+    manual_ring.ahead_ms[first] = HOUR_MS
     if is_alone:  # then ring time is this node's own clock
-        hand.isolate(first)
-    node = hand.start(first)
-    hand.run(4_000)
+        manual_ring.isolate(first)
+    node = manual_ring.start(first)
+    manual_ring.run(4_000)
     assert not node.trust.in_doubt
-    assert hand.payload_holders() == sorted([first, second])
+    assert manual_ring.payload_holders() == sorted([first, second])
     assert ("second node" in node.components.tombstone_gc.view()["release_blocked"]) == is_alone
 
 
 def test_nothing_is_released_while_a_member_is_too_old():
-    hand = ClockedManualRing(3, old="n3")
-    hand.run(300)
-    hand.stop("n3")
-    hand.put_large("n1", ttl_ms=100)
-    hand.run(8 * QUIET_MS)
-    assert hand.payload_holders() == ["n1", "n2"]
+    manual_ring = ClockedManualRing(3, old="n3")
+    manual_ring.run(300)
+    manual_ring.stop("n3")
+    manual_ring.put_large("n1", ttl_ms=100)
+    manual_ring.run(8 * QUIET_MS)
+    assert manual_ring.payload_holders() == ["n1", "n2"]
     assert (
         "n3 runs an older version"
-        in hand.nodes["n1"].components.tombstone_gc.view()["release_blocked"]
+        in manual_ring.nodes["n1"].components.tombstone_gc.view()["release_blocked"]
     )
 
 
 def test_full_disks_accept_the_hints_of_expired_and_deleted_values():
     """Otherwise the hints block the purge, which is needed to free the disks."""
-    hand = ClockedManualRing()
-    first, _, away = hand.owners()
-    (fallback,) = set(hand.names) - set(hand.owners())
-    other = next(key for n in range(99) if hand.owners(key := f"k{n}") == hand.owners())
-    hand.stop(away)
-    hand.put_large(first, ttl_ms=100)
-    hand.put_large(first, key=other)
-    hand.stop(fallback)  # its hint does not learn of the delete
-    delete(hand, other)
-    for store in hand.stores.values():
+    manual_ring = ClockedManualRing()
+    first, _, away = manual_ring.owners()
+    (fallback,) = set(manual_ring.names) - set(manual_ring.owners())
+    other = next(
+        key for n in range(99) if manual_ring.owners(key := f"k{n}") == manual_ring.owners()
+    )
+    manual_ring.stop(away)
+    manual_ring.put_large(first, ttl_ms=100)
+    manual_ring.put_large(first, key=other)
+    manual_ring.stop(fallback)  # its hint does not learn of the delete
+    delete(manual_ring, other)
+    for store in manual_ring.stores.values():
         store.disk_full = True
-    hand.start(away)
-    hand.run(QUIET_MS)
-    hand.start(fallback)
-    hand.run(12 * QUIET_MS)
-    assert hand.hints(fallback) == 0
-    assert not any(rows(hand).values())
+    manual_ring.start(away)
+    manual_ring.run(QUIET_MS)
+    manual_ring.start(fallback)
+    manual_ring.run(12 * QUIET_MS)
+    assert manual_ring.hints(fallback) == 0
+    assert not any(rows(manual_ring).values())
 
 
 def test_a_full_disk_refuses_only_objects_that_add_a_value():
-    hand = ClockedManualRing(1)
-    hand.put_large("n1")
-    hand.stores["n1"].disk_full = True
-    replica, stored = hand.nodes["n1"].replica, hand.row("n1")
+    manual_ring = ClockedManualRing(1)
+    manual_ring.put_large("n1")
+    manual_ring.stores["n1"].disk_full = True
+    replica, stored = manual_ring.nodes["n1"].replica, manual_ring.row("n1")
     (actor, n, (value,)) = stored[0]
     newer = dvv.encode([(actor, n + 1, [(bytes(16), *value[1:])])])
     siblings = [(actor, 40, [(bytes([i]) * 16, 0, 1, 2, b"v") for i in range(40)])]
-    assert replica.has_room(dvv.encode(stored), hand.storage_key())
-    assert not replica.has_room(newer, hand.storage_key())
+    assert replica.has_room(dvv.encode(stored), manual_ring.storage_key())
+    assert not replica.has_room(newer, manual_ring.storage_key())
     assert not replica.has_room(dvv.encode(siblings))
     assert replica.has_room(dvv.encode(dvv.release(siblings, 2)))
 

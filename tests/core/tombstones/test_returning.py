@@ -30,14 +30,14 @@ from tests.support.rings.manual.removed_node import (
 pytestmark = pytest.mark.thorough
 
 
-def present(hand: RemovalManualRing, keys: list[str]) -> list[str]:
-    return [key for key in keys if hand.read(hand.rest[-1], key)]
+def present(manual_ring: RemovalManualRing, keys: list[str]) -> list[str]:
+    return [key for key in keys if manual_ring.read(manual_ring.rest[-1], key)]
 
 
-def restart(hand: RemovalManualRing, *names: str) -> None:
+def restart(manual_ring: RemovalManualRing, *names: str) -> None:
     for name in names:
-        hand.kill(name)
-        hand.start(name)
+        manual_ring.kill(name)
+        manual_ring.start(name)
 
 
 # --- what is offered ------------------------------------------------------------------------------
@@ -45,111 +45,115 @@ def restart(hand: RemovalManualRing, *names: str) -> None:
 
 @pytest.mark.parametrize(("cut", "w"), [(("n5",), 1), (("n4", "n5"), 0)])
 def test_last_writes_are_quarantined_until_they_are_restored(cut: tuple[str, ...], w: int):
-    hand = ring_with_removed(cut, w)
-    hand.reunite()
-    assert present(hand, OLD + NEW) == []
-    assert {key for name in cut for key in hand.listed(name)} == {*NEW}
-    assert hand.restore(cut[0]) >= len(NEW) // len(cut)
+    manual_ring = ring_with_removed(cut, w)
+    manual_ring.reunite()
+    assert present(manual_ring, OLD + NEW) == []
+    assert {key for name in cut for key in manual_ring.listed(name)} == {*NEW}
+    assert manual_ring.restore(cut[0]) >= len(NEW) // len(cut)
     for name in cut[1:]:
-        hand.restore(name)
-    assert [hand.read("n1", key) for key in NEW] == [["new"]] * len(NEW)
-    assert present(hand, OLD) == []
-    assert [hand.listed(name) for name in cut] == [[]] * len(cut)
+        manual_ring.restore(name)
+    assert [manual_ring.read("n1", key) for key in NEW] == [["new"]] * len(NEW)
+    assert present(manual_ring, OLD) == []
+    assert [manual_ring.listed(name) for name in cut] == [[]] * len(cut)
 
 
 def test_outdated_keys_are_kept_and_restored_only_on_request():
-    hand = ring_with_removed(("n5",), 1)
-    held = hand.stored("n5", OLD)
-    hand.reunite()
-    assert hand.listed("n5", outdated=True) == sorted(held + NEW)
-    hand.nodes["n5"].components.quarantined_keys.change({"do": "forget"})
-    hand.run(300)
-    restart(hand, "n5")
-    hand.run(1_500)
-    assert (hand.listed("n5"), hand.listed("n5", outdated=True)) == ([], sorted(held))
-    assert hand.restore("n5") == 0
-    assert hand.restore("n5", all=True) == len(held) > 0
-    assert present(hand, OLD + NEW) == held
+    manual_ring = ring_with_removed(("n5",), 1)
+    held = manual_ring.stored("n5", OLD)
+    manual_ring.reunite()
+    assert manual_ring.listed("n5", outdated=True) == sorted(held + NEW)
+    manual_ring.nodes["n5"].components.quarantined_keys.change({"do": "forget"})
+    manual_ring.run(300)
+    restart(manual_ring, "n5")
+    manual_ring.run(1_500)
+    assert (manual_ring.listed("n5"), manual_ring.listed("n5", outdated=True)) == ([], sorted(held))
+    assert manual_ring.restore("n5") == 0
+    assert manual_ring.restore("n5", all=True) == len(held) > 0
+    assert present(manual_ring, OLD + NEW) == held
 
 
 def test_purging_all_keys_deletes_every_row():
-    hand = ring_with_removed(("n5",), 1)
-    hand.reunite()
-    keys = len(hand.listed("n5", outdated=True))
-    result = hand.nodes["n5"].components.quarantined_keys.change({"do": "forget", "all": True})
-    hand.run(50)
+    manual_ring = ring_with_removed(("n5",), 1)
+    manual_ring.reunite()
+    keys = len(manual_ring.listed("n5", outdated=True))
+    result = manual_ring.nodes["n5"].components.quarantined_keys.change(
+        {"do": "forget", "all": True}
+    )
+    manual_ring.run(50)
     assert (result["keys"], result["more"]) == (keys, False)
-    assert list(hand.stores["n5"].scan(OBJECTS)) == []
+    assert list(manual_ring.stores["n5"].scan(OBJECTS)) == []
 
 
 def test_last_contact_survives_restarts_and_ignores_nodes_that_were_removed_too():
-    hand = RemovalManualRing("n4", "n5")
-    old, new = [key for key in numbered("k", 99) if {"n4", "n5"} <= {*hand.owners(key)}][:2]
-    hand.write(old, "old")
-    hand.run(1_500)
-    hand.part()
-    hand.write(new, "new", via="n5")
-    hand.nodes["n5"].hints.discard()  # only the time of the write shows that it is recent
+    manual_ring = RemovalManualRing("n4", "n5")
+    old, new = [key for key in numbered("k", 99) if {"n4", "n5"} <= {*manual_ring.owners(key)}][:2]
+    manual_ring.write(old, "old")
+    manual_ring.run(1_500)
+    manual_ring.part()
+    manual_ring.write(new, "new", via="n5")
+    manual_ring.nodes["n5"].hints.discard()  # only the time of the write shows that it is recent
     for _ in range(3):
-        hand.run(1_000)
-        restart(hand, "n5")
-    hand.remove(force=True)
-    hand.end(old)
-    hand.collect()
-    hand.reunite()
-    assert hand.listed("n5") == [new]
+        manual_ring.run(1_000)
+        restart(manual_ring, "n5")
+    manual_ring.remove(force=True)
+    manual_ring.end(old)
+    manual_ring.collect()
+    manual_ring.reunite()
+    assert manual_ring.listed("n5") == [new]
 
 
 def test_contact_just_after_a_network_partition_does_not_count():
-    hand = RemovalManualRing("n5")
-    hand.run(1_500)
-    hand.part()
-    hand.write(key := hand.key_of("n5"), "new", via="n5", w=1)
-    hand.nodes["n5"].hints.discard()
-    hand.run(1_500)
-    hand.heal()
-    hand.lose = lambda src, dst, message: type(message) in m.ROW_MESSAGES
-    hand.run(250)
-    hand.part()
-    hand.remove()
-    hand.reunite()
-    assert hand.listed("n5") == [key]
+    manual_ring = RemovalManualRing("n5")
+    manual_ring.run(1_500)
+    manual_ring.part()
+    manual_ring.write(key := manual_ring.key_of("n5"), "new", via="n5", w=1)
+    manual_ring.nodes["n5"].hints.discard()
+    manual_ring.run(1_500)
+    manual_ring.heal()
+    manual_ring.lose = lambda src, dst, message: type(message) in m.ROW_MESSAGES
+    manual_ring.run(250)
+    manual_ring.part()
+    manual_ring.remove()
+    manual_ring.reunite()
+    assert manual_ring.listed("n5") == [key]
 
 
 def test_contact_does_not_hide_writes_while_hints_are_undelivered():
-    hand = RemovalManualRing("n5")
-    hand.lose = lambda src, dst, message: src == "n5" and isinstance(message, m.Replicate | m.Roots)
-    hand.hold = lambda src, dst, message: dst == "n5" and isinstance(message, m.Roots)
-    key = hand.key_of("n5")
-    hand.write(key, "new", via="n5", w=1)
-    node, target = hand.nodes["n5"], min(hand.owners(key))
-    node.hints.add_own(hand.storage_key(key), target, node.turn.wall_ms)
-    hand.run(2_500)
-    hand.part()
-    hand.remove()
-    hand.reunite()
-    assert present(hand, [key]) == []
-    assert hand.listed("n5") == [key]
+    manual_ring = RemovalManualRing("n5")
+    manual_ring.lose = lambda src, dst, message: (
+        src == "n5" and isinstance(message, m.Replicate | m.Roots)
+    )
+    manual_ring.hold = lambda src, dst, message: dst == "n5" and isinstance(message, m.Roots)
+    key = manual_ring.key_of("n5")
+    manual_ring.write(key, "new", via="n5", w=1)
+    node, target = manual_ring.nodes["n5"], min(manual_ring.owners(key))
+    node.hints.add_own(manual_ring.storage_key(key), target, node.turn.wall_ms)
+    manual_ring.run(2_500)
+    manual_ring.part()
+    manual_ring.remove()
+    manual_ring.reunite()
+    assert present(manual_ring, [key]) == []
+    assert manual_ring.listed("n5") == [key]
 
 
 @pytest.mark.parametrize("healthy_ms", [1_500, 0], ids=["after contacts", "before any contact"])
 def test_contact_does_not_hide_a_write_whose_other_replicas_are_unreachable(healthy_ms):
-    hand = RemovalManualRing("n5")
-    hand.run(healthy_ms)
-    key = hand.key_of("n5")
-    replicas = {*hand.owners(key)} - {"n5"}
-    hand.lose = lambda src, dst, message: (
+    manual_ring = RemovalManualRing("n5")
+    manual_ring.run(healthy_ms)
+    key = manual_ring.key_of("n5")
+    replicas = {*manual_ring.owners(key)} - {"n5"}
+    manual_ring.lose = lambda src, dst, message: (
         "n5" in (src, dst) and (bool(replicas & {src, dst}) or type(message) in m.ROW_MESSAGES)
     )
-    hand.write(key, "new", via="n5", w=1)
+    manual_ring.write(key, "new", via="n5", w=1)
     for _ in range(25):
-        hand.nodes["n5"].hints.discard()  # as if the put had timed out first
-        hand.run(100)
-    hand.part()
-    hand.remove()
-    hand.reunite()
-    assert present(hand, [key]) == []
-    assert hand.listed("n5") == [key]
+        manual_ring.nodes["n5"].hints.discard()  # as if the put had timed out first
+        manual_ring.run(100)
+    manual_ring.part()
+    manual_ring.remove()
+    manual_ring.reunite()
+    assert present(manual_ring, [key]) == []
+    assert manual_ring.listed("n5") == [key]
 
 
 def test_write_with_a_wall_clock_that_was_reset_is_offered():
@@ -172,132 +176,147 @@ def test_write_with_a_wall_clock_that_was_reset_is_offered():
 
 def test_node_without_a_record_of_its_contacts_offers_all_that_the_ring_lacks():
     """Its data is from an earlier release, which may have quarantined some rows already."""
-    hand = ring_with_removed(("n5",), 1)
-    held = hand.stored("n5", OLD)
-    hand.kill("n5")
-    store, storage_key = hand.stores["n5"], hand.storage_key(held[0])
+    manual_ring = ring_with_removed(("n5",), 1)
+    held = manual_ring.stored("n5", OLD)
+    manual_ring.kill("n5")
+    store, storage_key = manual_ring.stores["n5"], manual_ring.storage_key(held[0])
     store.delete_range(META, last_contact.PREFIX, last_contact.END)
     store.put(ASIDE, storage_key, store.get(OBJECTS, storage_key))
     store.delete(OBJECTS, storage_key)
     store.commit()
-    hand.start("n5")
-    hand.reunite()
-    assert hand.listed("n5") == sorted(held + NEW)
+    manual_ring.start("n5")
+    manual_ring.reunite()
+    assert manual_ring.listed("n5") == sorted(held + NEW)
 
 
 def test_idle_node_stops_storing_its_contacts():
-    hand = RemovalManualRing(nodes=3)
-    hand.write("k", "v")
-    hand.run(3_000)
-    before = list(hand.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END))
-    hand.run(1_000)
+    manual_ring = RemovalManualRing(nodes=3)
+    manual_ring.write("k", "v")
+    manual_ring.run(3_000)
+    before = list(manual_ring.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END))
+    manual_ring.run(1_000)
     assert len(before) == 2
-    assert list(hand.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END)) == before
+    assert (
+        list(manual_ring.stores["n1"].scan(META, last_contact.PREFIX, last_contact.END)) == before
+    )
 
 
 def test_put_that_the_ring_has_from_a_retry_is_not_offered():
-    hand = RemovalManualRing("n5")
-    hand.part()
+    manual_ring = RemovalManualRing("n5")
+    manual_ring.part()
     for via, w in ("n5", 1), ("n1", 0):
-        hand.write("k", "v", via=via, w=w, put_id="one put")
-    hand.remove()
-    hand.reunite()
-    assert hand.listed("n5", outdated=True) == []
+        manual_ring.write("k", "v", via=via, w=w, put_id="one put")
+    manual_ring.remove()
+    manual_ring.reunite()
+    assert manual_ring.listed("n5", outdated=True) == []
 
 
 def test_key_is_no_longer_offered_once_the_ring_has_it():
-    hand = ring_with_removed(("n4", "n5"), 0, partitions=1)
-    hand.reunite()
-    assert hand.listed("n5") == sorted(NEW)
-    hand.restore("n4")
-    hand.run(returning.REPORT_MS + 500)
-    assert hand.listed("n5") == []
-    assert hand.nodes["n1"].components.returned_nodes.quarantine_holders() == {}
+    manual_ring = ring_with_removed(("n4", "n5"), 0, partitions=1)
+    manual_ring.reunite()
+    assert manual_ring.listed("n5") == sorted(NEW)
+    manual_ring.restore("n4")
+    manual_ring.run(returning.REPORT_MS + 500)
+    assert manual_ring.listed("n5") == []
+    assert manual_ring.nodes["n1"].components.returned_nodes.quarantine_holders() == {}
 
 
 def test_comparison_resumes_after_restarts_and_lost_responses():
-    hand = ring_with_removed(("n5",), 1, exchange_rows=2)
+    manual_ring = ring_with_removed(("n5",), 1, exchange_rows=2)
     rng = random.Random(1)
-    hand.heal()
-    hand.lose = lambda src, dst, message: isinstance(message, m.DeletedAre) and rng.random() < 0.3
+    manual_ring.heal()
+    manual_ring.lose = lambda src, dst, message: (
+        isinstance(message, m.DeletedAre) and rng.random() < 0.3
+    )
     for _ in range(5):
-        hand.run(300)
-        restart(hand, "n5")
-    hand.run(6_000)
-    assert hand.listed("n5") == sorted(NEW)
-    assert hand.nodes["n1"].components.returned_nodes.report()["n5"]["keys"] == len(NEW)
+        manual_ring.run(300)
+        restart(manual_ring, "n5")
+    manual_ring.run(6_000)
+    assert manual_ring.listed("n5") == sorted(NEW)
+    assert manual_ring.nodes["n1"].components.returned_nodes.report()["n5"]["keys"] == len(NEW)
 
 
 def test_rows_are_compared_again_if_the_result_is_corrupt():
-    hand = ring_with_removed(("n5",), 1)
-    hand.reunite()
-    hand.stores["n5"].corrupt_range(COMPARED, b"", None)
-    hand.stores["n5"].compact()
-    hand.run(2_500)
-    assert hand.listed("n5") == sorted(NEW)
+    manual_ring = ring_with_removed(("n5",), 1)
+    manual_ring.reunite()
+    manual_ring.stores["n5"].corrupt_range(COMPARED, b"", None)
+    manual_ring.stores["n5"].compact()
+    manual_ring.run(2_500)
+    assert manual_ring.listed("n5") == sorted(NEW)
 
 
 # --- restoring ------------------------------------------------------------------------------------
 
 
 def test_restore_applies_deletes_and_keeps_newer_values():
-    hand = RemovalManualRing("n5", partitions=1)
-    hand.cut, hand.rest = (cut := hand.owners()[0],), [x for x in hand.names if x != cut]
+    manual_ring = RemovalManualRing("n5", partitions=1)
+    manual_ring.cut, manual_ring.rest = (
+        (cut := manual_ring.owners()[0],),
+        [x for x in manual_ring.names if x != cut],
+    )
     for key in ("deleted", "rewritten", "moot"):
-        hand.write(key, "old")
-    hand.part()
+        manual_ring.write(key, "old")
+    manual_ring.part()
     for key in ("deleted", "rewritten", "moot"):
-        context = hand.get(cut, key, r=1).context
-        hand.delete(cut, f"end {key}", key=key, mode=m.CAUSAL, context=context, w=1)
-    hand.remove()
-    hand.write("rewritten", "newer", mode=m.CAUSAL, context=hand.context(hand.rest[0], "rewritten"))
-    hand.end("moot")
-    hand.collect()
-    hand.reunite()
-    assert hand.listed(cut) == ["deleted"]
-    assert hand.read(hand.rest[0], "deleted") == ["old"]
-    assert hand.restore(cut) == 1
-    assert [hand.read(hand.rest[0], key) for key in ("deleted", "rewritten")] == [[], ["newer"]]
+        context = manual_ring.get(cut, key, r=1).context
+        manual_ring.delete(cut, f"end {key}", key=key, mode=m.CAUSAL, context=context, w=1)
+    manual_ring.remove()
+    manual_ring.write(
+        "rewritten",
+        "newer",
+        mode=m.CAUSAL,
+        context=manual_ring.context(manual_ring.rest[0], "rewritten"),
+    )
+    manual_ring.end("moot")
+    manual_ring.collect()
+    manual_ring.reunite()
+    assert manual_ring.listed(cut) == ["deleted"]
+    assert manual_ring.read(manual_ring.rest[0], "deleted") == ["old"]
+    assert manual_ring.restore(cut) == 1
+    assert [manual_ring.read(manual_ring.rest[0], key) for key in ("deleted", "rewritten")] == [
+        [],
+        ["newer"],
+    ]
 
 
 def test_delete_on_one_removed_node_applies_to_the_value_on_another():
-    hand = RemovalManualRing("n4", "n5")
-    key = hand.key_of("n4", "n5")
-    hand.part()
-    hand.write(key, "v", via="n4")
-    context = hand.context("n5", key)
-    hand.kill("n4")
-    hand.delete("n5", "end", key=key, mode=m.CAUSAL, context=context, w=1)
-    hand.remove(force=True)
-    hand.reunite()
-    hand.start("n4")
-    hand.run(2_500)
-    assert (hand.listed("n4"), hand.listed("n5")) == ([key], [])
-    hand.restore("n5")
-    hand.restore("n4")
-    assert present(hand, [key]) == []
+    manual_ring = RemovalManualRing("n4", "n5")
+    key = manual_ring.key_of("n4", "n5")
+    manual_ring.part()
+    manual_ring.write(key, "v", via="n4")
+    context = manual_ring.context("n5", key)
+    manual_ring.kill("n4")
+    manual_ring.delete("n5", "end", key=key, mode=m.CAUSAL, context=context, w=1)
+    manual_ring.remove(force=True)
+    manual_ring.reunite()
+    manual_ring.start("n4")
+    manual_ring.run(2_500)
+    assert (manual_ring.listed("n4"), manual_ring.listed("n5")) == ([key], [])
+    manual_ring.restore("n5")
+    manual_ring.restore("n4")
+    assert present(manual_ring, [key]) == []
 
 
 def test_restore_fails_and_keeps_the_keys_while_their_replicas_are_down():
-    hand = ring_with_removed(("n5",), 1, partitions=1)
-    hand.reunite()
-    down = hand.nodes["n1"].table.owners(0)[:2]
+    manual_ring = ring_with_removed(("n5",), 1, partitions=1)
+    manual_ring.reunite()
+    down = manual_ring.nodes["n1"].table.owners(0)[:2]
     for name in down:
-        hand.kill(name)
+        manual_ring.kill(name)
     with pytest.raises(Refusal, match="still has 24 of its quarantined keys"):
-        hand.restore("n5")
-    assert hand.listed("n5") == sorted(NEW)
+        manual_ring.restore("n5")
+    assert manual_ring.listed("n5") == sorted(NEW)
 
 
 def test_restore_stops_when_its_command_is_interrupted(monkeypatch):
     monkeypatch.setattr(returning, "RESTORE_MS", 400)
-    hand = ring_with_removed(("n5",), 1, exchange_rows=1)
-    hand.reunite(4_000)
-    hand.nodes["n5"].components.quarantined_keys.change({"do": "offer"})
-    hand.run(2_000)
-    assert 0 < len(present(hand, NEW)) < len(NEW)
-    hand.restore("n5")
-    assert present(hand, NEW) == NEW
+    manual_ring = ring_with_removed(("n5",), 1, exchange_rows=1)
+    manual_ring.reunite(4_000)
+    manual_ring.nodes["n5"].components.quarantined_keys.change({"do": "offer"})
+    manual_ring.run(2_000)
+    assert 0 < len(present(manual_ring, NEW)) < len(NEW)
+    manual_ring.restore("n5")
+    assert present(manual_ring, NEW) == NEW
 
 
 def test_writes_on_a_replica_and_a_fallback_node_are_restored_after_their_removal():
@@ -353,29 +372,36 @@ def test_removed_site_returns_without_changing_the_ring():
 
 
 def test_handover_of_an_earlier_release_is_refused_and_makes_it_quarantine_its_rows():
-    hand = ring_with_removed(("n5",), 1, partitions=1)
-    hand.kill("n5")
-    hand.heal()
-    replica, objs = hand.nodes["n1"].table.owners(0)[0], [[hand.storage_key(), b"x"]]
-    epoch = hand.nodes[replica].table.ownerships[0].epoch
+    manual_ring = ring_with_removed(("n5",), 1, partitions=1)
+    manual_ring.kill("n5")
+    manual_ring.heal()
+    replica, objs = manual_ring.nodes["n1"].table.owners(0)[0], [[manual_ring.storage_key(), b"x"]]
+    epoch = manual_ring.nodes[replica].table.ownerships[0].epoch
     for mark in (10**6, MARK_MAX - 1):
-        hand.flying.append(("n5", replica, m.Offer(7, 1_000, 0, *epoch, [], objs, mark, 0, [])))
-    hand.run(3)
-    responses = [x for _, dst, x in hand.sent if isinstance(x, m.Offered | m.DeletedAre)][-2:]
+        manual_ring.flying.append(
+            ("n5", replica, m.Offer(7, 1_000, 0, *epoch, [], objs, mark, 0, []))
+        )
+    manual_ring.run(3)
+    responses = [x for _, dst, x in manual_ring.sent if isinstance(x, m.Offered | m.DeletedAre)][
+        -2:
+    ]
     assert m.DeletedAre(7, 0, 0, MARK_MAX - 1, []) in responses
-    assert not [x for _, dst, x in hand.sent if dst == "n5" and isinstance(x, m.Offered)]
-    assert hand.nodes[replica].stats["offers_refused"] == 2
-    assert hand.nodes[replica].components.returned_nodes.report()["n5"]["state"] == "old release"
+    assert not [x for _, dst, x in manual_ring.sent if dst == "n5" and isinstance(x, m.Offered)]
+    assert manual_ring.nodes[replica].stats["offers_refused"] == 2
+    assert (
+        manual_ring.nodes[replica].components.returned_nodes.report()["n5"]["state"]
+        == "old release"
+    )
 
 
 def test_purge_log_of_an_earlier_release_is_deleted():
-    hand = RemovalManualRing(nodes=1)
-    hand.kill("n1")
+    manual_ring = RemovalManualRing(nodes=1)
+    manual_ring.kill("n1")
     for key in (b"removed/n5/", b"erased/\0\0"):
-        hand.stores["n1"].put(COMPARED, key, b"")
-    hand.stores["n1"].commit()
-    hand.start("n1")
-    assert list(hand.stores["n1"].scan(COMPARED)) == []
+        manual_ring.stores["n1"].put(COMPARED, key, b"")
+    manual_ring.stores["n1"].commit()
+    manual_ring.start("n1")
+    assert list(manual_ring.stores["n1"].scan(COMPARED)) == []
 
 
 # --- random histories -----------------------------------------------------------------------------
@@ -384,8 +410,8 @@ def test_purge_log_of_an_earlier_release_is_deleted():
 class Model:
     """Tracks which values clients wrote, overwrote and deleted."""
 
-    def __init__(self, hand: RemovalManualRing, rng: random.Random) -> None:
-        self.hand = hand
+    def __init__(self, manual_ring: RemovalManualRing, rng: random.Random) -> None:
+        self.manual_ring = manual_ring
         self.rng = rng
         self.acked: dict[str, str] = {}  # value -> key
         self.deleted: set[str] = set()
@@ -396,10 +422,10 @@ class Model:
 
     def act(self, via: str) -> None:
         """Write or delete a key, with a fresh context or an older one from any node."""
-        hand, rng = self.hand, self.rng
+        manual_ring, rng = self.manual_ring, self.rng
         key = f"k{rng.randrange(8)}"
         seen = self.contexts.setdefault(key, [(b"", [])])
-        answer = hand.get(via, key, r=1, ms=6)
+        answer = manual_ring.get(via, key, r=1, ms=6)
         if answer and isinstance(answer, m.GetOk):
             seen.append((answer.context, [value[1].decode() for value in answer.values]))
         context, values = rng.choice(seen) if rng.random() < 0.3 else seen[-1]
@@ -407,7 +433,9 @@ class Model:
         value = f"v{self.count}"
         how = {"key": key, "mode": m.CAUSAL, "context": context, "w": 1, "ms": 6}
         deletes = rng.random() < 0.5
-        answer = hand.delete(via, value, **how) if deletes else hand.put(via, value, **how)
+        answer = (
+            manual_ring.delete(via, value, **how) if deletes else manual_ring.put(via, value, **how)
+        )
         if answer and isinstance(answer, m.PutOk):
             (self.deleted if deletes else self.replaced).update(values)
             if not deletes:
@@ -416,11 +444,15 @@ class Model:
             self.doubtful.update(values)
 
     def shown(self) -> set[str]:
-        return {value for key in self.contexts for value in self.hand.read(self.hand.rest[0], key)}
+        return {
+            value
+            for key in self.contexts
+            for value in self.manual_ring.read(self.manual_ring.rest[0], key)
+        }
 
     def check_restore(self) -> None:
-        for name in self.hand.cut:
-            self.hand.restore(name)
+        for name in self.manual_ring.cut:
+            self.manual_ring.restore(name)
         over = self.shown() | self.deleted | self.replaced | self.doubtful
         assert not self.acked.keys() - over, "acknowledged values were not restored"
 
@@ -429,43 +461,45 @@ class Model:
 def test_random_histories_neither_resurrect_nor_lose_values(seed: int):
     rng = random.Random(seed)
     cut = rng.choice((("n5",), ("n4", "n5")))
-    hand = RemovalManualRing(
+    manual_ring = RemovalManualRing(
         *cut, partitions=rng.choice((1, 8)), exchange_rows=rng.choice((1, 1_000))
     )
-    model = Model(hand, rng)
+    model = Model(manual_ring, rng)
     for _ in range(10):
-        model.act(rng.choice(hand.names))
-    hand.run(rng.choice((0, 3_000)))
-    hand.part()
+        model.act(rng.choice(manual_ring.names))
+    manual_ring.run(rng.choice((0, 3_000)))
+    manual_ring.part()
     for _ in range(20):
-        model.act(rng.choice(hand.names))
-    hand.remove(force=True)
+        model.act(rng.choice(manual_ring.names))
+    manual_ring.remove(force=True)
     for _ in range(25):
-        model.act(rng.choice(hand.names))
-        hand.run(rng.choice((0, 0, 900)))
-    hand.run(rng.choice((0, 1_000, 3_500)))
+        model.act(rng.choice(manual_ring.names))
+        manual_ring.run(rng.choice((0, 0, 900)))
+    manual_ring.run(rng.choice((0, 1_000, 3_500)))
     before = model.shown()
-    hand.reunite()
+    manual_ring.reunite()
     assert model.shown() == before, "the return changed the ring"
     for _ in range(6):
-        model.act(rng.choice(hand.rest))
-        hand.run(rng.choice((1, 30, 900)))
+        model.act(rng.choice(manual_ring.rest))
+        manual_ring.run(rng.choice((1, 30, 900)))
     model.check_restore()
 
 
 def test_a_delete_that_the_ring_has_is_restored_if_it_also_covers_the_copy_of_a_resent_put():
     """Another removed node has restored the tombstone, beside a copy that it could not identify."""
-    hand = RemovalManualRing("n5")
-    key = hand.key_of("n5")
-    hand.part()
-    hand.remove()
-    wall_ms = hand.epoch_ms + hand.now
+    manual_ring = RemovalManualRing("n5")
+    key = manual_ring.key_of("n5")
+    manual_ring.part()
+    manual_ring.remove()
+    wall_ms = manual_ring.epoch_ms + manual_ring.now
     tombstone = b"b" * 12, 2, [(b"d" * 16, dvv.TOMBSTONE, wall_ms, 0, b"")]
-    for name in ("n5", *hand.owners(key)):
+    for name in ("n5", *manual_ring.owners(key)):
         copies = [] if name == "n5" else [(b"p" * 16, 0, wall_ms, 0, b"resent")]
         obj = dvv.encode([(b"a" * 12, 1, copies), tombstone])
-        hand.nodes[name].replica.merge(hand.partition(key), hand.storage_key(key), obj)
-    hand.reunite()
-    assert hand.read("n1", key) == ["resent"]
-    hand.restore("n5")
-    assert hand.read("n1", key) == []
+        manual_ring.nodes[name].replica.merge(
+            manual_ring.partition(key), manual_ring.storage_key(key), obj
+        )
+    manual_ring.reunite()
+    assert manual_ring.read("n1", key) == ["resent"]
+    manual_ring.restore("n5")
+    assert manual_ring.read("n1", key) == []

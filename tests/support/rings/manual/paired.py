@@ -261,8 +261,8 @@ class PairedManualRing(SiteManualRing):
 
 def one_partition(nodes: int = 3, **arguments: Any) -> PairedManualRing:
     """Return a ring whose only partition has the primary n1, and already has a row."""
-    hand = PairedManualRing(nodes, partitions=1, **arguments)
-    hand.adopt(0, ring.proposal(1, ring.DONE, REPLICAS, ()))
-    hand.until(lambda: all(node.ready for node in hand.nodes.values()))
-    hand.put("n1", "first", "first")
-    return hand
+    manual_ring = PairedManualRing(nodes, partitions=1, **arguments)
+    manual_ring.adopt(0, ring.proposal(1, ring.DONE, REPLICAS, ()))
+    manual_ring.until(lambda: all(node.ready for node in manual_ring.nodes.values()))
+    manual_ring.put("n1", "first", "first")
+    return manual_ring

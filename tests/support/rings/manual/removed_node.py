@@ -87,15 +87,15 @@ def ring_with_removed(cut: tuple[str, ...], w: int, **config) -> RemovalManualRi
 
     The remaining nodes have since deleted all the OLD keys and collected tombstones.
     """
-    hand = RemovalManualRing(*cut, **config)
+    manual_ring = RemovalManualRing(*cut, **config)
     for key in OLD:
-        hand.write(key, "old")
-    hand.run(1_500)  # so that they are not among the last writes
-    hand.part()
+        manual_ring.write(key, "old")
+    manual_ring.run(1_500)  # so that they are not among the last writes
+    manual_ring.part()
     for number, key in enumerate(NEW):
-        hand.write(key, "new", via=cut[number % len(cut)], w=w)
-    hand.remove(force=True)
+        manual_ring.write(key, "new", via=cut[number % len(cut)], w=w)
+    manual_ring.remove(force=True)
     for key in OLD:
-        hand.end(key)
-    hand.collect()
-    return hand
+        manual_ring.end(key)
+    manual_ring.collect()
+    return manual_ring

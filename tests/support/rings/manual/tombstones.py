@@ -12,16 +12,18 @@ def collecting_ring(nodes: int = 4, **config) -> ManualRing:
     return ManualRing(nodes, **config)
 
 
-def rows(hand: ManualRing) -> dict[str, int]:
+def rows(manual_ring: ManualRing) -> dict[str, int]:
     """Return the number of rows on each running node."""
-    return {name: len(list(hand.stores[name].scan(OBJECTS))) for name in hand.nodes}
+    return {name: len(list(manual_ring.stores[name].scan(OBJECTS))) for name in manual_ring.nodes}
 
 
-def delete(hand: ManualRing, key: str = "k", via: str = "") -> bytes:
+def delete(manual_ring: ManualRing, key: str = "k", via: str = "") -> bytes:
     """Delete the key's current values, and return the context of the deletion."""
-    via = via or hand.owners(key)[0]
-    context = hand.context(via, key)
-    answer = hand.delete(via, f"end {hand.now}", key=key, mode=m.CAUSAL, context=context)
+    via = via or manual_ring.owners(key)[0]
+    context = manual_ring.context(via, key)
+    answer = manual_ring.delete(
+        via, f"end {manual_ring.now}", key=key, mode=m.CAUSAL, context=context
+    )
     assert answer is not None
     assert isinstance(answer, m.PutOk)
     return answer.context

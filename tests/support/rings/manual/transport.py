@@ -34,17 +34,17 @@ def locked(function):
 class ManualTransport:
     """An `AdminTransport` that talks to the nodes of a `ManualRing` instead of using sockets."""
 
-    def __init__(self, hand: ManualRing) -> None:
-        self.hand = hand
+    def __init__(self, manual_ring: ManualRing) -> None:
+        self.manual_ring = manual_ring
 
     @locked
     def _ask(self, address: Address, kind: type[m.Message], *rest: Any) -> m.Message | None:
-        hand = self.hand
+        manual_ring = self.manual_ring
         name = f"n{address.port - 7000}"
-        if name not in hand.nodes:
+        if name not in manual_ring.nodes:
             return None
-        hand._req += 1
-        return hand._ask(name, kind(hand._req, 1_000, *rest), 3)
+        manual_ring._req += 1
+        return manual_ring._ask(name, kind(manual_ring._req, 1_000, *rest), 3)
 
     def ring(self, nodes: Mapping[str, Address], timeout: float) -> dict[str, m.Message]:
         replies = {name: self._ask(address, m.Ring, 0) for name, address in nodes.items()}
