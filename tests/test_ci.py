@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.plugins.passed_tests import VARIABLE
 
 pytestmark = pytest.mark.thorough
 
-ROOT = Path(__file__).resolve().parent.parent
 TESTS = """
 import pathlib, pytest
 

@@ -14,8 +14,8 @@ import pytest
 
 from bench.common import monitor
 from dynamo.server.monitoring import metrics
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parent.parent
 # Counters whose names are built at run time, other than from the reason of a `Malformed`.
 COMPUTED = {"refused_shape", "refused_keys_of_peers", "refused_keys_of_clients"}
 READ = re.compile(r"""stats(?:\[|\.get\()["'](\w+)["'](?:\](?! \+?= )|[,)])""")

@@ -22,7 +22,6 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
-from pathlib import Path
 
 import pytest
 
@@ -31,10 +30,10 @@ import dynamo.client
 import dynamo.core
 import dynamo.sim
 from dynamo.core.base.messages import KINDS
+from tests.support import ROOT
 
 pytestmark = pytest.mark.thorough
 
-ROOT = Path(__file__).resolve().parent.parent
 TOP_LEVEL = {
     *("setup.cfg", "pyproject.toml", "README.md", "dynamo", "tests", "bench"),
     *(".ci", ".gitignore"),

@@ -15,7 +15,7 @@ from dynamo.embedded.ring import Ring
 from tests.support.commands import run_json, run_text
 from tests.support.fakes.admin_ring import AdminFakeRing
 from tests.support.fakes.large_ring import admin_of
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 KEYS = [f"key:{number}" for number in range(400)]
 

@@ -15,13 +15,13 @@ from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.client.encoding.codec import AUTO
 from dynamo.server.security.keyring import new_pair, write_key
+from tests.support.commands import Out
 from tests.support.docs.pages import DOCS, blocks, commands
 from tests.support.docs.procedures import section
 from tests.support.fakes.faulty_ring import FaultyFakeRing, run_twice
 from tests.support.rings.manual.transport import (
     AddressedManualRing,
     ManualTransport,
-    Out,
     run_cli,
     use_transport,
 )

@@ -20,7 +20,7 @@ from dynamo.core.base.trust import Partition
 from dynamo.core.cluster.membership_ops import Refusal
 from dynamo.net.addresses import Address
 from dynamo.storage.runs import FAILURE_MARKER
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import errno
 import shutil
-import time
-from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -16,15 +14,11 @@ from dynamo.server.backups import download, space, writing
 from tests.backups.damage import files_in
 from tests.backups.nightly import NAMES, NightlyJob
 from tests.backups.nightly import job as job
+from tests.support.waiting import soon
 
 pytestmark = [pytest.mark.rocksdb, pytest.mark.thorough]
 TOTAL = 1 << 40
 KEPT = 3 << 29  # one and a half times the reserve of that disk
-
-
-def eventually(condition: Callable[[], bool]) -> bool:
-    """Wait for another thread, in real time."""
-    return any(condition() or time.sleep(0.01) for _ in range(3_000))
 
 
 class SharedDisk:
@@ -132,7 +126,7 @@ def test_a_node_removes_the_draft_of_its_previous_process(
     (job.saved / "1/n1").rename(draft)
     record.write_bytes(*at_the_crash)
     job.ring.start(["n1"])
-    assert eventually(lambda: not draft.exists())
+    assert soon(lambda: not draft.exists())
     assert not record.exists()
 
 
@@ -156,7 +150,7 @@ def test_a_node_gives_up_a_held_backup_only_if_that_frees_needed_space(
         machine = job.ring.machines["n1"]
         if should_compact:
             compaction = machine._store.compact()
-            assert eventually(lambda: not compaction.running)
+            assert soon(lambda: not compaction.running)
         disk.room = -1
         job.ring.run(1_000)
         disk.room = 1 << 30

@@ -35,10 +35,10 @@ from dynamo.client.errors import QuorumTimeout, QuorumUnavailable
 from dynamo.core.cluster.ring import full_key
 from dynamo.embedded.ring import Ring
 from dynamo.testing import Ring as SimRing
+from tests.support.commands import Out
 
 pytestmark = pytest.mark.thorough
 
-Out = pytest.CaptureFixture[str]
 
 # --- one line -------------------------------------------------------------------------------------
 

@@ -17,13 +17,14 @@ from dynamo.cli.gateway import _redis_buckets
 from dynamo.cli.main import main
 from dynamo.client.deadlines import SystemClock
 from dynamo.embedded.processes import free_ports
+from tests.bulk.importing import contents
 from tests.support.commands import run_json, run_text
 from tests.support.docs import json_fields
 from tests.support.rings.processes.operator_ring import run, succeed
 from tests.support.servers.authentication import secure as secure
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener
 from tests.support.servers.redis_server import redis_server
+from tests.support.waiting import until
 
 pytest.importorskip("redis", reason="needs the redis extra")
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
@@ -106,10 +107,6 @@ def before(command, action, monkeypatch, skip=0):
         return run(source, commands)
 
     monkeypatch.setattr(RedisSource, "run", intercept)
-
-
-def contents(kv):
-    return {entry.key: entry.value for entry in kv.scan()}
 
 
 def test_redis_clients_find_the_same_strings_and_ttls_in_the_same_database(

@@ -26,10 +26,10 @@ from dynamo.cli.common import exits
 from dynamo.cli.common.shared import Shell
 from dynamo.cli.main import main
 from dynamo.embedded.pidfile import until
+from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing, FakeNode
 from tests.support.plugins.ports import port_ranges
 
-Out = pytest.CaptureFixture[str]
 ZONES = {"n1": "", "n2": "", "n3": "", "n4": "", "n5": ""}
 JOIN = {"verb": "join", "node": "n5"}
 

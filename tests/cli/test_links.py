@@ -26,13 +26,12 @@ from dynamo.core.cluster.links import PACE_MS, PROBES, RESENT_MS, SAMPLES, Links
 from dynamo.embedded.ring import local
 from dynamo.net.tcp_probe import NO_RESPONSE, OPEN, REFUSED, REJECTED, UNRESOLVED
 from dynamo.server.monitoring.metrics import NAMED_MAX, _links
+from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing
 from tests.support.fakes.status_replies import Replies, healthy_replies, survey_of
 from tests.support.rings.manual.base import ManualRing
 
 pytestmark = pytest.mark.thorough
-
-Out = pytest.CaptureFixture[str]
 
 
 # --- probe statistics -----------------------------------------------------------------------------

@@ -13,10 +13,9 @@ from dynamo.cli.group import cli
 from dynamo.cli.main import main
 from dynamo.embedded.processes import free_ports
 from dynamo.embedded.ring import Ring, local
+from tests.support.commands import Out
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
-
-Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture(scope="module")

@@ -13,12 +13,11 @@ from dynamo.admin.transport import Denied
 from dynamo.cli.common import exits
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
+from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing
 from tests.support.fakes.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
 
 pytestmark = pytest.mark.thorough
-
-Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture

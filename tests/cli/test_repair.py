@@ -13,11 +13,10 @@ from dynamo.core.cluster import ring as rings
 from dynamo.embedded.ring import Ring, local
 from dynamo.server.config import load
 from dynamo.storage import open_store
-from tests.support.commands import run_json, run_text
+from tests.support.commands import Out, run_json, run_text
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 
-Out = pytest.CaptureFixture[str]
 PARTITIONS = 16
 
 

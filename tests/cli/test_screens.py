@@ -10,11 +10,11 @@ from rich.text import Text
 from dynamo.cli.common import exits, show
 from dynamo.cli.main import main
 from dynamo.core.version import VERSION
+from tests.support.commands import Out
 from tests.support.fakes.admin_ring import AdminFakeRing
 
 pytestmark = pytest.mark.thorough
 
-Out = pytest.CaptureFixture[str]
 
 LONG = [f"storage-eu-west-1{letter}" for letter in "abcd"]
 NAMES = [*(f"n{number}" for number in range(1, 11)), *LONG]

@@ -10,7 +10,7 @@ from dynamo.admin.survey import collect_survey
 from dynamo.cli.common import exits
 from dynamo.console.keys import list_keys
 from tests.support.commands import run_json, run_text
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.thorough]
 

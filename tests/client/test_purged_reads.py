@@ -9,7 +9,7 @@ import dynamo.sim
 from dynamo.client.calls.guarantees import ABSENT_ACTORS_MAX
 from dynamo.core.rows import retired_actors
 from dynamo.sim.hardware.network import NetworkConditions
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

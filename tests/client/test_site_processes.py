@@ -12,7 +12,8 @@ from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.commands import run_json, run_text
-from tests.support.servers.gateway import Api, gateway_for, running, until
+from tests.support.servers.gateway import Api, gateway_for, running
+from tests.support.waiting import until
 from tests.support.web_sessions import ADA, Request
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(300)]

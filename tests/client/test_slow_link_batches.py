@@ -7,7 +7,8 @@ import pytest
 import dynamo
 from dynamo.client.api.raw import Raw
 from dynamo.core.base import messages as m
-from tests.support.rings.simulated.slow_links import limit, quiet_ring, values_of
+from tests.support.rings.simulated.server_timers import server_ring
+from tests.support.rings.simulated.slow_links import limit, values_of
 
 SMALL, LARGE = [100] * 60, [20_000] * 20
 ORDERS = {
@@ -22,7 +23,7 @@ LINKS = ["client", pytest.param("shared", marks=THOROUGH)]
 
 @pytest.fixture
 def ring():
-    with quiet_ring() as ring:
+    with server_ring() as ring:
         yield ring
 
 
@@ -200,7 +201,7 @@ def test_an_outage_during_a_call_does_not_cost_one_timeout_per_key(ring, paused)
 
 
 def test_a_node_that_responds_without_a_ring_does_not_prolong_a_call():
-    with quiet_ring(sites={"eu": 3, "us": 1}) as ring:
+    with server_ring(sites={"eu": 3, "us": 1}) as ring:
         ring.wipe("n4")
         ring.cut_off("us")
         ring.start("n4")

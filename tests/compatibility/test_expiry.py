@@ -10,7 +10,7 @@ from dynamo.cli.main import main
 from dynamo.embedded import processes
 from tests.support import ROOT
 from tests.support.builds.releases import RELEASES, code_of, environment
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(300), pytest.mark.heavy]
 SETTINGS = {"partitions": 4, "timeout_ms_max": 600, "background_timeout_ms": 600}

@@ -13,7 +13,7 @@ import dynamo
 from tests.support.docs.pages import DOCS, blocks, commands, shell_environment, three_hosts
 from tests.support.docs.procedures import Terminal, section
 from tests.support.hosts.stand_in_hosts import on_loopback
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(900), pytest.mark.thorough]
 

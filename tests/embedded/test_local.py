@@ -10,7 +10,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -26,6 +25,7 @@ from dynamo.embedded.processes import NodeFailed, free_ports
 from dynamo.embedded.ring import Ring, local
 from dynamo.net.addresses import Address
 from tests.support.fakes.socket_ring import SocketFakeRing, failed
+from tests.support.waiting import soon
 
 pytestmark = pytest.mark.net
 
@@ -39,15 +39,6 @@ def alive(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    return True
-
-
-def soon(condition: Any, seconds: float = 30.0) -> bool:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.02)
     return True
 
 

@@ -13,7 +13,6 @@ import stat
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,17 +23,9 @@ from dynamo.embedded.pidfile import PidFile, until
 from dynamo.embedded.processes import NodeFailed
 from dynamo.embedded.ring import local
 from tests.embedded.other_process import User, node, one
+from tests.support.waiting import soon
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
-
-
-def soon(condition, seconds: float = 30.0) -> bool:
-    deadline = time.monotonic() + seconds
-    while not condition():
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(0.02)
-    return True
 
 
 @pytest.fixture

@@ -6,9 +6,10 @@ import pytest
 
 import dynamo
 from tests.support.rings.processes.lone_node import kill_all_but
-from tests.support.servers.gateway import Api, cause, gateway_for, running, until
+from tests.support.servers.gateway import Api, cause, gateway_for, running
 from tests.support.servers.http_client import fetch
 from tests.support.servers.serving import served
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

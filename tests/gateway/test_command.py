@@ -20,9 +20,10 @@ from dynamo.cli.gateway import _hosts
 from dynamo.cli.main import main
 from tests.support.servers.authentication import TOKENS, secret
 from tests.support.servers.authentication import secure as secure
-from tests.support.servers.gateway import Api, cause, until
+from tests.support.servers.gateway import Api, cause
 from tests.support.servers.http_client import fetch
 from tests.support.servers.serving import served, serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

@@ -11,8 +11,9 @@ import dynamo
 from dynamo.gateway import limits
 from dynamo.gateway.app import Gateway
 from dynamo.testing import FakeAsyncClient
-from tests.support.servers.gateway import Api, cause, running, until
+from tests.support.servers.gateway import Api, cause, running
 from tests.support.servers.http_client import Reply, fetch
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

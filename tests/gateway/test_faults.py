@@ -17,8 +17,9 @@ from dynamo.bench.engine.check import verify
 from dynamo.bench.engine.history import ACKED, FAILED, UNKNOWN, History, ReadLog, WriteLog
 from dynamo.client.encoding.codec import JSON
 from tests.support.rings.processes import stored_puts
-from tests.support.servers.gateway import Api, until
+from tests.support.servers.gateway import Api
 from tests.support.servers.serving import served
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.timeout(400), pytest.mark.heavy]
 

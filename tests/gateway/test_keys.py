@@ -13,8 +13,9 @@ import pytest
 from dynamo import PreconditionFailed
 from dynamo.gateway.values import BYTES, JSON, STORED
 from tests.gateway.unusual_keys import KEYS
-from tests.support.servers.gateway import Api, base64url, cause, key_path, until
+from tests.support.servers.gateway import Api, base64url, cause, key_path
 from tests.support.servers.http_client import fetch
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

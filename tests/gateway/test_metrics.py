@@ -15,9 +15,10 @@ from dynamo.gateway import metrics
 from dynamo.gateway.metrics import WorkerMetrics, families
 from dynamo.server.monitoring.exposition import format_metrics
 from tests.support.docs.pages import DOCS
-from tests.support.servers.gateway import Api, gateway_for, running, until
+from tests.support.servers.gateway import Api, gateway_for, running
 from tests.support.servers.http_client import fetch
 from tests.support.servers.redis_client import RedisClient, redis_listener
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

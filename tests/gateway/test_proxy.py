@@ -11,8 +11,9 @@ from dynamo.cli.gateway import KEEP_ALIVE_S
 from dynamo.gateway import limits
 from tests.gateway.unusual_keys import KEYS
 from tests.support.servers import nginx
-from tests.support.servers.gateway import Api, base64url, cause, gateway_for, running, until
+from tests.support.servers.gateway import Api, base64url, cause, gateway_for, running
 from tests.support.servers.http_client import fetch
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -13,7 +13,8 @@ import pytest
 
 from dynamo.gateway import limits
 from tests.support.servers import nginx
-from tests.support.servers.gateway import Api, cause, until
+from tests.support.servers.gateway import Api, cause
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -12,7 +12,8 @@ from dynamo.gateway.keys import Write, parse_context
 from dynamo.gateway.redis import commands
 from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.memory import Reservation
-from tests.support.rings.simulated.slow_links import limit, quiet_ring, values_of
+from tests.support.rings.simulated.server_timers import server_ring
+from tests.support.rings.simulated.slow_links import limit, values_of
 
 ORDERS = {"large": [20_000] * 40, "small then large": [100] * 70 + [20_000] * 30}
 
@@ -28,7 +29,7 @@ class Unchanged:
 
 
 def on_slow_link(function):
-    with quiet_ring() as ring:
+    with server_ring() as ring:
 
         async def run(kv):
             kv._calls.coder = Unchanged()

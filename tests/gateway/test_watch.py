@@ -9,7 +9,8 @@ import pytest
 from dynamo.client.protocol.outcomes import shown_key
 from dynamo.client.watching.watcher import Watcher
 from dynamo.gateway import limits, pages
-from tests.support.servers.gateway import Api, cause, gateway_for, running, until
+from tests.support.servers.gateway import Api, cause, gateway_for, running
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -29,8 +29,8 @@ from dynamo.embedded.lifecycle import REQUEST_S
 from dynamo.embedded.processes import NodeFailed, NodeProcess
 from dynamo.embedded.ring import Ring
 from tests.nemesis.links import Command, LinkCondition
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parent.parent.parent
 PRELOAD = Path(__file__).resolve().parent / "preload"
 CLIENTS = (201, 202)  # source numbers of the client processes; see `links`
 EXCUSED_S = 20.0

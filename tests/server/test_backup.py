@@ -13,11 +13,9 @@ from dynamo.cli.common import exits
 from dynamo.client.causality.context import Context
 from dynamo.embedded.ring import Ring, local
 from dynamo.server.backups import manifest as backups
-from tests.support.commands import run_json, run_text
+from tests.support.commands import Out, run_json, run_text
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net]
-
-Out = pytest.CaptureFixture[str]
 
 
 @pytest.fixture

@@ -24,12 +24,11 @@ from dynamo.server.security.keyring import RingSecret, replace_ring_secret
 from dynamo.storage import open_store
 from dynamo.storage.offline import read_space
 from tests.nemesis import twins
-from tests.support.commands import run_json, run_text
+from tests.support.commands import Out, run_json, run_text
 from tests.support.plugins.ports import port_ranges
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(180)]
 
-Out = pytest.CaptureFixture[str]
 NAMES = ["n1", "n2", "n3"]
 ORDERS = [f"order:{number}" for number in range(30)]
 

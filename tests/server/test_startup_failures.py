@@ -32,7 +32,6 @@ from dynamo.storage import (
 pytestmark = pytest.mark.thorough
 
 PATIENCE_S = 30.0
-DATA = Path("/data/n1")
 
 
 def caused(error: Exception, cause: Exception) -> Exception:

@@ -36,6 +36,7 @@ from dynamo.server.monitoring.http_process import HttpProcess
 from dynamo.server.monitoring.timing import SAMPLE_MASK, TRACKED_MAX, RequestStats
 from dynamo.server.network.sockets import StartError
 from tests.support.fakes.stub_node import StubNode, write_settings
+from tests.support.waiting import is_running
 
 pytestmark = pytest.mark.thorough
 
@@ -192,15 +193,7 @@ def test_http_port_returns_after_its_process_or_the_node_is_killed(lone: SingleN
     lone.process.kill()
     lone.start()  # immediately: the port has been released by then
     lone.await_health(200)
-    assert until(lambda: not runs(answering), 20)
-
-
-def runs(pid: int) -> bool:
-    """Return whether the process is running. A zombie that has not been reaped yet is not."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
+    assert until(lambda: not is_running(answering), 20)
 
 
 def children(pid: int) -> list[int]:

@@ -8,16 +8,10 @@ import pytest
 import dynamo
 import dynamo.sim
 from dynamo.sim.runs.simulation import draw, run
+from tests.support.rings.simulated.server_timers import SERVER_TIMERS
 
 pytestmark = pytest.mark.heavy
 
-SERVER_TIMERS = {
-    "probe_ms": 1_000,
-    "probe_timeout_ms": 300,
-    "suspicion_ms": 8_000,
-    "exchange_ms": 10_000,
-    "background_timeout_ms": 10_000,
-}
 TRIGGER_S, HINT_OVERHEAD_BYTES = 5, 130
 
 

@@ -36,6 +36,7 @@ from dynamo.sim.runs.regressions import Regression, RegressionFileError
 from dynamo.sim.runs.scenario import Draw
 from dynamo.sim.runs.shrink import Shrinker, Trial
 from dynamo.sim.runs.simulation import faults_of, run
+from tests.support.waiting import is_running
 
 pytestmark = pytest.mark.thorough
 
@@ -359,14 +360,6 @@ def children(parent: int) -> list[int]:
     return [int(pid) for pid in asked.stdout.split()]
 
 
-def alive(pid: int) -> bool:
-    """Return whether a process is running. A zombie is not."""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
-
-
 def wait_for(what: Callable[[], Any], limit_s: float = 20.0) -> Any:
     until_s = time.monotonic() + limit_s
     while time.monotonic() < until_s:
@@ -402,7 +395,7 @@ def test_workers_exit_when_the_campaign_is_interrupted_or_killed(
     workers = children(campaign.pid)
     os.kill(campaign.pid, how)
     out, _ = campaign.communicate(timeout=20)
-    wait_for(lambda: not any(map(alive, workers)))
+    wait_for(lambda: not any(map(is_running, workers)))
     if how == signal.SIGINT:
         assert campaign.returncode == 130
         assert "No seed finished" in out or "Interrupted" in out

@@ -16,7 +16,7 @@ from dynamo.storage.ballast import BALLAST_FILE, Ballast
 from dynamo.storage.space_policy import default_reserve
 from tests.support.hosts.small_disks import fill, small_disk
 from tests.support.plugins.engines import on_each_engine
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

@@ -15,11 +15,6 @@ import pytest
 from dynamo.core.cluster.planner import Members, Owners, Quota
 
 
-def moved(before: list[Owners], after: list[Owners]) -> int:
-    """Return the number of replicas that moved between two tables."""
-    return sum(len(set(new) - set(old)) for old, new in zip(before, after, strict=True))
-
-
 def least_moves(before: list[Owners], members: Members, n: int) -> int:
     """Return the minimum number of replica moves from `before` to a valid table for `members`."""
     scipy = pytest.importorskip("scipy", reason="needs the test-thorough extra")

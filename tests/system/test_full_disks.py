@@ -22,7 +22,7 @@ from tests.support.builds.releases import RELEASES, code_of, environment
 from tests.support.docs.upgrade_runbook import NOTES, inline_commands
 from tests.support.hosts.small_disks import fill, small_disk
 from tests.support.plugins.engines import ENGINES
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough, pytest.mark.timeout(400)]
 

@@ -29,7 +29,8 @@ from dynamo.core.cluster.planner import Quota
 from dynamo.core.cluster.ring import full_key, partition_of
 from dynamo.demo import records
 from dynamo.embedded.ring import Ring, local
-from tests.support.optimum import least_moves, moved
+from tests.support.optimum import least_moves
+from tests.support.plans import moved
 from tests.support.rings.processes.modify_load import CLIENTS, Load, false_siblings, shown
 
 pytestmark = [pytest.mark.thorough, pytest.mark.net, pytest.mark.timeout(300)]
@@ -66,10 +67,6 @@ def owners(ring: Ring) -> list[tuple[str, ...]]:
 
 def joins(*names: str) -> list[dict[str, str]]:
     return [{"verb": "join", "node": name} for name in names]
-
-
-def leaves(*names: str) -> list[dict[str, str]]:
-    return [{"verb": "leave", "node": name} for name in names]
 
 
 def left_over(ring: Ring, names: list[str]) -> dict[str, list[int]]:

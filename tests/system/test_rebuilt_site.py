@@ -19,7 +19,7 @@ import dynamo.admin
 from dynamo.server.config import load
 from dynamo.server.startup import site_seeds
 from tests.support.plugins.ports import port_ranges
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

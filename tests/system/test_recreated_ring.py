@@ -22,7 +22,8 @@ from dynamo.integrations.cache import Cache
 from dynamo.integrations.sessions import WebSession
 from tests.support.builds import releases
 from tests.support.plugins.ports import port_ranges
-from tests.support.servers.gateway import Api, cause, gateway_for, running, until
+from tests.support.servers.gateway import Api, cause, gateway_for, running
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -591,7 +591,6 @@ class Side:
 
     def __init__(self, name: str, founders: Sequence[ring.Member], config: Config) -> None:
         me = next(member for member in founders if member.name == name)
-        self.hand_outbox: list[Any] = []
         context = NodeContext(config, name, MemoryStore(), random.Random(1))
         context.turn.wall_ms = 1
         context.trust.report(NEED_NOT_ASK)

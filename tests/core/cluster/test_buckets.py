@@ -116,10 +116,6 @@ def give(manual_ring: ManualRing, **wanted: Any) -> None:
     assert len({str(node.cluster.properties) for node in manual_ring.nodes.values()}) == 1
 
 
-def payloads(answer: m.Message) -> list[bytes]:
-    return [value[1] for value in answer.values]
-
-
 def test_bucket_consistency_levels_are_the_request_defaults():
     manual_ring = with_properties(r="all", w=1)
     a, b, c = manual_ring.owners()

@@ -15,7 +15,8 @@ import random
 import pytest
 
 from dynamo.core.cluster.planner import plan
-from tests.support.optimum import least_moves, moved
+from tests.support.optimum import least_moves
+from tests.support.plans import moved
 from tests.support.repetitions import slow_after
 
 pytestmark = pytest.mark.heavy

@@ -115,7 +115,7 @@ class RandomFaultsManualRing(MovingManualRing):
             message = m.Get(self._req, 500, self.full(key), 1, 0, 0, 0, 0)
         self.flying.append(("client", via, message))
 
-    def people(self) -> None:
+    def change_goal(self) -> None:
         owners = tuple(self.rng.sample(self.names, self.rng.choice((3, 3, 3, 3, 2))))
         partition = self.rng.randrange(self.config.partitions)
         node = self.nodes[self.rng.choice(list(self.nodes))]
@@ -123,7 +123,7 @@ class RandomFaultsManualRing(MovingManualRing):
         goal = Goal(self.number << ring.BALLOT_BITS, tie_of(owners, ()), owners)
         node.cluster.change(f"g/{partition}", goal)
 
-    def weather(self) -> None:
+    def inject_fault(self) -> None:
         chance = self.rng.random()
         if chance < 0.25:
             self.deaf = self.rng.sample(self.names, self.rng.randint(0, 4))
@@ -148,9 +148,9 @@ class RandomFaultsManualRing(MovingManualRing):
             if self.rng.random() < 0.15:
                 self.client()
             if self.rng.random() < 0.006:
-                self.people()
+                self.change_goal()
             if self.rng.random() < 0.006:
-                self.weather()
+                self.inject_fault()
             if self.healed_ms == self.now:
                 self.heal()
             for name in [name for name, at in self.dead.items() if at <= self.now]:

@@ -7,8 +7,6 @@ from dynamo.core.base.spaces import CORRUPT, HINTS, OBJECTS
 from dynamo.core.safety.scrub import SLICE_MS, SLICE_ROWS
 from tests.support.rings.manual.base import ManualRing
 
-QUIET = frozenset((m.Roots, m.Keys))
-
 
 def corrupt(manual_ring: ManualRing, name: str, key: str, space: int = OBJECTS) -> bytes:
     """Flip a bit of a stored record. Return the original record."""

@@ -15,6 +15,7 @@ from dynamo.core.rebalancing.row_handover import SCAN_MS
 from dynamo.core.values.records import CHECKSUM_BYTES
 from dynamo.storage.memory import MemoryStore
 from tests.support.rings.manual.base import ManualRing
+from tests.support.rings.manual.hints import spare_of
 from tests.support.rings.manual.tombstones import collecting_ring, delete, rows
 
 QUIET_MS = 310  # with the deadlines below
@@ -26,11 +27,6 @@ def is_collected(manual_ring: ManualRing, within_ms: int = 6 * QUIET_MS) -> bool
     for node in manual_ring.nodes.values():
         node.check_rows()
     return not any(rows(manual_ring).values())
-
-
-def outsider(manual_ring: ManualRing) -> str:
-    """Return the node that is not a replica of "k"."""
-    return next(name for name in manual_ring.names if name not in manual_ring.owners())
 
 
 def kept_by(manual_ring: ManualRing) -> dict[str, str]:
@@ -137,7 +133,7 @@ def test_unreachable_non_replica_also_blocks_collection():
     manual_ring.run(700)
     manual_ring.put(first, "v")
     manual_ring.run(50)
-    holder = outsider(manual_ring)
+    holder = spare_of(manual_ring)
     assert manual_ring.hints(holder) == 1
     manual_ring.isolate(holder)  # while it holds the hint
     manual_ring.run(400)
@@ -154,7 +150,7 @@ def test_unreachable_non_replica_also_blocks_collection():
 def test_row_on_a_former_replica_blocks_collection(is_counted: bool, monkeypatch):
     """Its handover would bring the deleted value back."""
     manual_ring = collecting_ring(partitions=1)
-    first, former = manual_ring.owners()[0], outsider(manual_ring)
+    first, former = manual_ring.owners()[0], spare_of(manual_ring)
     manual_ring.put(first, "v")
     manual_ring.lose = lambda src, dst, message: isinstance(message, m.Offer)
     replica = manual_ring.nodes[former].replica
@@ -182,7 +178,7 @@ def test_pending_hint_blocks_collection():
     manual_ring.isolate(away)
     manual_ring.run(700)
     delete(manual_ring)
-    holder = outsider(manual_ring)
+    holder = spare_of(manual_ring)
     assert manual_ring.hints(holder) == 1, "the tombstone is hinted for the unreachable replica"
     # The replica is reachable again, but the hint cannot be delivered.
     manual_ring.lose = lambda src, dst, message: isinstance(message, m.Replicate)

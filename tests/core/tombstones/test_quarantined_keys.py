@@ -21,13 +21,13 @@ from dynamo.core.base.spaces import ASIDE, META
 from dynamo.core.cluster import ring
 from dynamo.core.rows.quarantine import quarantine_row
 from dynamo.core.values.records import HintRow, encode_record
+from tests.support.commands import Out
 from tests.support.fakes.faulty_ring import DUPLICATE, FaultyFakeRing, run_twice
 from tests.support.rings.manual.removed_node import NEW, ring_with_removed
 from tests.support.rings.manual.tombstones import collecting_ring, delete
 from tests.support.rings.manual.transport import (
     AddressedManualRing,
     ManualTransport,
-    Out,
     run_cli,
     use_transport,
 )

@@ -35,6 +35,7 @@ from tests.support.servers.redis_commands import (
     RandomCommands,
     inline,
 )
+from tests.support.servers.redis_server import redis_port as redis_port
 from tests.support.servers.redis_server import redis_server
 
 pytestmark = pytest.mark.thorough
@@ -186,12 +187,6 @@ def ring():
     """With few partitions, a scan is cheap."""
     with dynamo.local(nodes=3, partitions=8, durability="memory") as started:
         yield started
-
-
-@pytest.fixture(scope="module")
-def redis_port():
-    with redis_server() as port:
-        yield port
 
 
 @contextmanager

@@ -12,9 +12,9 @@ import pytest
 from dynamo.cli.main import main
 from tests.support.servers.authentication import TOKENS, secret
 from tests.support.servers.authentication import secure as secure
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient
 from tests.support.servers.serving import serving
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.thorough
 

@@ -13,8 +13,8 @@ from dynamo.gateway import limits
 from dynamo.gateway.redis import connection
 from dynamo.gateway.redis.commands import COMMANDS
 from dynamo.gateway.redis.refusals import REASONS
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener, request
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

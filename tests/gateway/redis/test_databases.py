@@ -7,8 +7,8 @@ import pytest
 
 from dynamo.gateway import limits
 from dynamo.gateway.redis import scanning
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

@@ -4,7 +4,7 @@ import pytest
 
 import dynamo
 from dynamo.client.calls import conditional
-from dynamo.testing import FakeAsyncClient
+from tests.gateway.redis.fake_listener import fake as fake
 from tests.support.rings.processes.lone_node import kill_all_but
 from tests.support.servers.redis_client import RedisClient, redis_listener
 
@@ -26,11 +26,6 @@ def test_without_a_quorum_only_an_always_available_gateway_serves():
         ):
             commands = ["GET session", "EXPIRE session 100", "INCR n", "DEL session", "SET k v"]
             assert redis.pipeline(*map(str.split, commands)) == [b"ada", 1, 2, 1, "OK"]
-
-
-@pytest.fixture
-def fake():
-    return FakeAsyncClient(bucket="redis0")
 
 
 @pytest.fixture

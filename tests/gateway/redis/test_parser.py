@@ -17,7 +17,7 @@ from dynamo.gateway.redis.replies import ReplyError
 from tests.support.repetitions import slow_after
 from tests.support.servers.redis_client import Error, RedisClient, request
 from tests.support.servers.redis_commands import inline
-from tests.support.servers.redis_server import redis_server
+from tests.support.servers.redis_server import redis_port as redis_port
 
 BYTES_MAX = 500
 TOO_LARGE = "too large"
@@ -169,12 +169,6 @@ def test_input_that_arrives_slowly_is_not_parsed_again(make_input):
 
 
 # --- compared with Redis --------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def redis_port():
-    with redis_server() as port:
-        yield port
 
 
 @pytest.mark.thorough

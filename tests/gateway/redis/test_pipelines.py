@@ -13,8 +13,8 @@ from dynamo.gateway.redis.database import Database
 from dynamo.gateway.redis.output import CHUNK_BYTES
 from tests.gateway.redis.fake_listener import fake as fake
 from tests.gateway.redis.fake_listener import listening as listening
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import RedisClient, redis_listener, request
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.net, pytest.mark.thorough]
 

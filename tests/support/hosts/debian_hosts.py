@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.hosts.machines import ip
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,openssh-client,python3,python3-venv,curl,sudo"
 CGROUPS = Path("/sys/fs/cgroup")

@@ -1,9 +1,8 @@
 """A gateway in a thread or a process, and an HTTP client for one of its buckets."""
 
 import json
-import time
 from base64 import urlsafe_b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import quote
@@ -34,13 +33,6 @@ def key_path(key: str | bytes) -> str:
 
 def base64url(name: str | bytes) -> str:
     return urlsafe_b64encode(name.encode() if isinstance(name, str) else name).decode().rstrip("=")
-
-
-def until(condition: Callable[[], object], seconds: float = 60) -> None:
-    end = time.monotonic() + seconds
-    while not condition():
-        assert time.monotonic() < end, "the condition was not met in time"
-        time.sleep(0.01)
 
 
 class Api:

@@ -12,7 +12,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dynamo.embedded.processes import free_ports
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 SHIPPED = (files("dynamo") / "deploy/nginx.conf").read_text()
 # What a user writes without the shipped file, plus compression.

@@ -35,3 +35,9 @@ def redis_server(*options: str) -> Iterator[int]:
             finally:
                 process.kill()
     pytest.fail("redis-server did not start")
+
+
+@pytest.fixture(scope="module")
+def redis_port():
+    with redis_server() as port:
+        yield port

@@ -23,7 +23,7 @@ import pytest
 from dynamo.web.serving import LOOPBACK
 from tests.support.docs.pages import DOCS, blocks
 from tests.support.plugins.ports import free_ports
-from tests.support.servers.gateway import until
+from tests.support.waiting import until
 
 PROGRAMS = Path(__file__).with_name("programs")
 SETTINGS_MARK = "SETTINGS FROM THE MANUAL"

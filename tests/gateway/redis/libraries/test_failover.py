@@ -20,8 +20,8 @@ from tests.gateway.redis.libraries.applications import (
 )
 from tests.gateway.redis.libraries.gateways import gateway_process
 from tests.support.plugins.ports import free_ports
-from tests.support.servers.gateway import until
 from tests.support.servers.redis_client import Error, RedisClient
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.net, pytest.mark.timeout(600)]
 

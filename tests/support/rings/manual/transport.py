@@ -14,10 +14,9 @@ from dynamo.cli.main import main
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import ring
 from dynamo.net.addresses import Address
+from tests.support.commands import Out
 from tests.support.rings.manual.base import ManualRing
 from tests.support.rings.manual.removed_node import RemovalManualRing
-
-Out = pytest.CaptureFixture[str]
 
 
 def locked(function):
@@ -68,8 +67,8 @@ class AddressedManualRing(RemovalManualRing):
         return ring.Member(name, "127.0.0.1", 7000 + int(name[1:]), 8000 + int(name[1:]))
 
 
-def use_transport(monkeypatch: pytest.MonkeyPatch, desk: Any) -> None:
-    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: desk)
+def use_transport(monkeypatch: pytest.MonkeyPatch, transport: Any) -> None:
+    monkeypatch.setattr("dynamo.admin.transport.AdminTransport", lambda key=None: transport)
     monkeypatch.setattr("dynamo.admin.quarantine.POLL_S", 0)
     monkeypatch.delenv("DYNAMO_URL", raising=False)
     monkeypatch.setenv("COLUMNS", "80")

@@ -5,17 +5,18 @@ from __future__ import annotations
 import dynamo
 import dynamo.sim
 
-SERVER = {
+SERVER_TIMERS = {
     "probe_ms": 1_000,
     "probe_timeout_ms": 300,
     "suspicion_ms": 8_000,
     "exchange_ms": 10_000,
     "background_timeout_ms": 10_000,
-    "partitions": 8,
 }
+SERVER = SERVER_TIMERS | {"partitions": 8}
 
 
 def server_ring(*args, **options):
+    """A ring with the timers of a server, and without a log."""
     ring = dynamo.sim.Ring(*args, **SERVER | options)
     ring.world.logging = ring.world.tracing = False
     return ring

@@ -12,26 +12,10 @@ from functools import partial
 
 import msgspec
 
-import dynamo.sim
 from dynamo.sim.hardware.network import FRAME_HEAD_BYTES
 from tests.support.rings.simulated.overload_trials import SharedLink
 
-SERVER = {
-    "probe_ms": 1_000,
-    "probe_timeout_ms": 300,
-    "suspicion_ms": 8_000,
-    "exchange_ms": 10_000,
-    "background_timeout_ms": 10_000,
-    "partitions": 8,
-}
 _RANDOM = random.Random(1).randbytes(4 << 20)
-
-
-def quiet_ring(**options):
-    """A ring with the timers of a server, and without a log."""
-    ring = dynamo.sim.Ring(**SERVER | options)
-    ring.world.logging = ring.world.tracing = False
-    return ring
 
 
 def values_of(sizes):
