@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -86,6 +87,21 @@ def test_slowest_files_are_summed_over_their_tests(tmp_path: Path) -> None:
 def test_unknown_option_is_rejected_before_anything_runs() -> None:
     done = subprocess.run(["bash", ROOT / ".ci/run", "--faild"], capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr[:6]) == (2, "", "usage:")
+
+
+def test_format_applies_safe_fixes_and_reports_the_rest(tmp_path: Path) -> None:
+    (tmp_path / ".ci").mkdir()
+    shutil.copy(ROOT / ".ci/format", tmp_path / ".ci")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    path = {"PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])}
+
+    def formatted(source: str) -> tuple[int, str]:
+        (tmp_path / "example.py").write_text(source)
+        done = subprocess.run(["bash", tmp_path / ".ci/format"], env=os.environ | path)
+        return done.returncode, (tmp_path / "example.py").read_text()
+
+    assert formatted("import os\nprint( 'a' )\n") == (0, 'print("a")\n')
+    assert formatted("print( undefined )\n") == (1, "print(undefined)\n")
 
 
 def test_failed_continues_a_run_with_its_scope(tmp_path: Path) -> None:

@@ -111,6 +111,7 @@ FOUNDATIONS = {
 
 MESSAGES = {kind.__name__ for kind in KINDS.values()}
 POSITIONAL_FIELDS_MAX = 2  # the first fields, such as `req` and `timeout_ms`, are never options
+RING_KINDS = ("ManualRing", "SimulatedRing", "ProcessRing", "HostRing", "FakeRing")
 FUNCTION_LINES_MAX = 70
 COLUMNS_MAX = 100
 # Spelt backwards, so that this file passes its own check.
@@ -451,6 +452,36 @@ def leftovers(modules: Sources) -> list[str]:
     ]
 
 
+# --- The layout of the tests ------------------------------------------------------------------
+
+
+def imports_of_test_files(modules: Sources) -> list[str]:
+    """Find imports from a test file. Shared code belongs beside its users, or in `support`."""
+    return [
+        f"{name}:{line}: imports {module}"
+        for name, text in modules.items()
+        for line, module in imports(name, text, modules)
+        if module.startswith("tests.") and ".test_" in module
+    ]
+
+
+def unclear_ring_names(modules: Sources) -> list[str]:
+    """Find rings of the tests whose name is taken, or does not end in one of RING_KINDS."""
+    bad, defined_in = [], {}
+    for name, text in modules.items():
+        for node in nodes_of(text) if name.startswith("tests.") else ():
+            if not isinstance(node, ast.ClassDef) or node.name.startswith("Test"):
+                continue
+            if not any(x.endswith("Ring") for x in (node.name, *map(ast.unparse, node.bases))):
+                continue
+            if not node.name.endswith(RING_KINDS):
+                bad.append(f"{name}:{node.lineno}: {node.name} does not end in its kind")
+            elif node.name in defined_in:
+                bad.append(f"{name}:{node.lineno}: {node.name} is also in {defined_in[node.name]}")
+            defined_in[node.name] = name
+    return bad
+
+
 # --- Settings and the top level ---------------------------------------------------------------
 
 
@@ -536,7 +567,7 @@ def test_the_product_keeps_the_rule(rule: Callable[[Sources], list[str]]) -> Non
     assert rule(PRODUCT) == []
 
 
-@pytest.mark.parametrize("rule", [wide_lines, leftovers])
+@pytest.mark.parametrize("rule", [wide_lines, leftovers, imports_of_test_files, unclear_ring_names])
 def test_every_file_keeps_the_rule(rule: Callable[[Sources], list[str]]) -> None:
     assert rule(ALL) == []
 
@@ -756,6 +787,29 @@ def test_a_line_of_101_columns_and_leftovers_are_found() -> None:
     for marker in LEFTOVERS:
         assert leftovers({"m": f"# {marker}: later"})
     assert not leftovers({"m": "# hackney carriages, TODOS"})
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "from tests.core.test_a import helper",
+        "from tests.core import test_a",
+        "from .test_a import helper",
+        "def test_it():\n    import tests.core.test_a",
+    ],
+)
+def test_an_import_from_a_test_file_is_found(text: str) -> None:
+    assert imports_of_test_files({"tests.core.test_a": "", "tests.core.test_b": text})
+    assert not imports_of_test_files({"tests.core.test_b": text.replace("test_a", "helpers")})
+
+
+@pytest.mark.parametrize(
+    "text", ["class Ring: pass", "class Large(SlowFakeRing): pass", "class SlowFakeRing: pass"]
+)
+def test_a_ring_whose_name_is_taken_or_lacks_its_kind_is_found(text: str) -> None:
+    fakes = {"tests.fakes": "class SlowFakeRing: pass\nclass TestOnARing: pass"}
+    assert not unclear_ring_names(fakes)
+    assert unclear_ring_names(fakes | {"tests.test_a": text})
 
 
 def test_settings_in_the_wrong_or_in_both_files_are_found() -> None:

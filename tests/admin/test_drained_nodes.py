@@ -14,7 +14,7 @@ from tests.support.rings.manual.transport import use_transport
 pytestmark = pytest.mark.thorough
 
 
-class DrainableSites(SiteFakeRing):
+class DrainableFakeRing(SiteFakeRing):
     def __init__(self) -> None:
         super().__init__()
         self.drained: set[str] = set()
@@ -29,7 +29,7 @@ class DrainableSites(SiteFakeRing):
 
 @pytest.fixture
 def ring(monkeypatch):
-    ring = DrainableSites()
+    ring = DrainableFakeRing()
     use_transport(monkeypatch, ring)
     return ring
 

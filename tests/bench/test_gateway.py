@@ -11,7 +11,7 @@ from bench.gateway import suite
 from bench.gateway.load import Dataset
 from bench.peers.servers import binary
 from dynamo.bench.workloads.values import CorruptValue
-from tests.bench.results import run
+from tests.bench.run_suite import run
 
 pytestmark = pytest.mark.thorough
 

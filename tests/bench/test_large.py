@@ -10,7 +10,7 @@ import pytest
 
 from bench.large import suite
 from bench.large.network import ISOLATED
-from tests.bench.results import run
+from tests.bench.run_suite import run
 
 pytestmark = pytest.mark.thorough
 

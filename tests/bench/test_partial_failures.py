@@ -6,7 +6,7 @@ import pytest
 
 from bench.results import charts
 from bench.sites.link import GREETING_BYTES, Splitter
-from tests.bench.results import run
+from tests.bench.run_suite import run
 
 pytestmark = pytest.mark.thorough
 

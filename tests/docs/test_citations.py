@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from collections import Counter
 
 import pytest
 
-from tests.support.docs.pages import DOCS, ROOT
+from tests.support.docs.pages import DOCS, ROOT, blocks
 
 pytestmark = pytest.mark.thorough
+
+EXAMPLES = "tests/test_fixture_examples.py"
 
 
 def test_invariant_ids_are_unique() -> None:
@@ -33,3 +36,22 @@ def test_source_files_cited_by_the_internals_pages_exist() -> None:
     bases = (ROOT, ROOT / "dynamo", ROOT / "dynamo" / "sim")
     assert cited
     assert [path for path in cited if not any((base / path).exists() for base in bases)] == []
+
+
+def definition(path: str, name: str) -> ast.FunctionDef:
+    tree = ast.parse((ROOT / path).read_text("utf-8"))
+    (function,) = (node for node in tree.body if getattr(node, "name", "") == name)
+    return function
+
+
+def test_each_fixture_for_contributors_has_an_example_of_ten_lines() -> None:
+    page = (DOCS / "internals/contributing.md").read_text("utf-8")
+    table = page[page.index("| I want to test") :].partition("\n\n")[0].splitlines()[2:]
+    assert table
+    for row in table:
+        fixture, *path, name = re.findall(r"`(.*?)`", row)
+        example = definition(path[0] if path else EXAMPLES, name)
+        assert fixture in ast.unparse(example), row
+        assert example.end_lineno - example.lineno < 10, row
+    (shown,) = (block.text for block in blocks(page) if block.language == "python")
+    assert shown in (ROOT / EXAMPLES).read_text("utf-8")
