@@ -160,7 +160,11 @@ def test_the_tiers_have_every_test_once_except_the_slow_ones(tmp_path: Path) -> 
     }
     for name, marker in file_markers.items():
         (tmp_path / f"test_{name}.py").write_text(TIERED_TESTS.format(file_marker=marker))
-    assert collect() == ["a.unmarked"]
-    assert collect("--thorough") == ["a.thorough", "b.unmarked", "b.thorough"]
+    (tmp_path / "test_d.py").write_text(
+        "import pytest\npytestmark = pytest.mark.thorough\ndef test_unmarked(): pass\n"
+        "@pytest.mark.quick\ndef test_quick(): pass\n"
+    )
+    assert collect() == ["a.unmarked", "d.quick"]
+    assert collect("--thorough") == ["a.thorough", "b.unmarked", "b.thorough", "d.unmarked"]
     assert collect("--heavy") == ["a.heavy", "b.heavy", "c.unmarked", "c.thorough", "c.heavy"]
     assert collect("test_b.py") == ["b.unmarked", "b.thorough", "b.heavy"]

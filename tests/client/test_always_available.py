@@ -83,6 +83,7 @@ def test_by_default_each_side_reads_only_keys_with_two_replicas_there_but_writes
         kv.put_many(dict.fromkeys(KEYS, "new"), context=None).check()
 
 
+@pytest.mark.quick
 def test_a_read_is_degraded_exactly_if_it_lacks_a_quorum(five):
     kv = five.cut().small
     assert (kv.read(five.two).value, kv.read(five.two).degraded) == (["tea"], False)
@@ -98,6 +99,7 @@ def test_a_write_that_reaches_w_with_a_fallback_node_is_not_degraded(five):
         assert not written.degraded
 
 
+@pytest.mark.quick
 def test_a_key_is_not_reported_missing_without_a_replica(five):
     kv = five.cut().small
     reads = kv.get, kv.read, kv.__contains__, kv.ttl, lambda key: kv.counter(key).value
@@ -261,6 +263,7 @@ def test_a_degraded_read_does_not_write_its_merge_back(three):
     assert len(kv.read("cart").siblings) == 2
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("call", ENFORCED)
 def test_explicit_levels_and_conditional_calls_do_not_degrade(three, call):
     kv = alone(three)
@@ -269,6 +272,7 @@ def test_explicit_levels_and_conditional_calls_do_not_degrade(three, call):
     assert (kv["cart"], kv.get("new"), kv.ttl("cart")) == (["tea"], None, None)
 
 
+@pytest.mark.quick
 def test_the_levels_of_a_bucket_do_not_degrade(three):
     three.client().bucket("reads").set_properties(r=2)
     three.client().bucket("writes").set_properties(w=2)

@@ -1094,7 +1094,6 @@ def test_random_histories_end_every_operation_once_and_in_time() -> None:
         run_a_history(seed)
 
 
-@pytest.mark.thorough
 def test_the_same_history_gives_the_same_frames_under_any_hash_seed() -> None:
     """CL4: the simulator replays by seed, in another process."""
     program = (

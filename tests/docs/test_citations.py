@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from collections import Counter
 
 import pytest
@@ -28,6 +30,22 @@ def test_every_invariant_that_a_docstring_defines_is_on_the_invariants_page() ->
     defined = {*re.findall(r"^  ([A-Z]{1,3}\d\d?) +[A-Z`]", sources, re.MULTILINE)}
     assert "N1" in defined
     assert defined - listed == set()
+
+
+@pytest.mark.rocksdb  # some of the tests need it
+def test_every_invariant_names_a_quick_test() -> None:
+    """The README's command must notice a change that loses, revives or misreports data."""
+    text = (DOCS / "internals" / "invariants.md").read_text("utf-8")
+    rows = re.findall(r"\n\| ([A-Z]+\d+) \|(.*)", text)
+    named = {name: re.findall(r"`(tests/\S+::\w+)`", row) for name, row in rows}
+    assert "T8" in named
+    assert [name for name, tests in named.items() if not tests] == []
+
+    tests = {test for tests in named.values() for test in tests}
+    files = sorted({test.partition("::")[0] for test in tests})
+    command = [sys.executable, "-m", "pytest", "--quick", "--collect-only", "-q", *files]
+    listed = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert tests - {line.partition("[")[0] for line in listed.splitlines()} == set()
 
 
 def test_source_files_cited_by_the_internals_pages_exist() -> None:

@@ -236,6 +236,7 @@ def test_node_survives_a_client_reset_with_frames_still_queued(
     assert (ended.returncode, ended.stdout.strip()) == (0, "True"), ended.stderr
 
 
+@pytest.mark.quick
 def test_connected_but_unresponsive_peer_is_reconnected(
     rig: Rig,
 ) -> None:
@@ -505,6 +506,7 @@ def test_a_large_response_is_announced_in_a_frame_of_its_own(rig: Rig) -> None:
     assert [rig.receive(client)[3] for _ in range(2)] == [[m.InProgress(1, 700)], [response]]
 
 
+@pytest.mark.quick
 def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -523,6 +525,7 @@ def test_backlog_for_a_down_peer_is_bounded_and_the_core_is_notified_once(
     assert rig.node.stats["frames_dropped_late"] == 3
 
 
+@pytest.mark.quick
 def test_late_peer_gets_its_backlog_in_order_and_a_new_loss_is_reported(rig: Rig) -> None:
     for seq in range(3):
         rig.send_peer(m.Ping(seq))
@@ -740,6 +743,7 @@ def test_invalid_peer_address_does_not_stop_the_node(rig: Rig, host: str) -> Non
     assert rig.answers()
 
 
+@pytest.mark.quick
 def test_connections_to_non_members_are_bounded(rig: Rig) -> None:
     """PC1."""
     for port in free_ports(3 * peers_module.TEMPORARY_QUEUES_MAX):
@@ -793,6 +797,7 @@ def test_stale_boots_are_detected_across_join_and_removal(rig: Rig) -> None:
     assert len(rig.server._peers._non_member_boots) == peers_module.NON_MEMBERS_MAX
 
 
+@pytest.mark.quick
 def test_injected_fault_blocks_a_node_before_and_after_it_is_discovered(faulty: Rig) -> None:
     """PC2."""
     rig, listener, push = faulty, PeerListener(faulty), faulty.peer_out()

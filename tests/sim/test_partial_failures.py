@@ -77,6 +77,7 @@ def test_clients_leave_a_slow_primary_and_return_when_it_recovers(fault, why):
         assert kv["k"] == 1
 
 
+@pytest.mark.quick
 def test_a_new_client_avoids_the_slow_node_from_its_first_call():
     with server_ring() as ring:
         ring.slow("n1", network=0.03)
@@ -291,6 +292,7 @@ def test_each_kind_of_transfer_fills_a_thin_link_without_repeats(how, mbit, rtt)
         assert total(ring, "hints_unanswered") + total(ring, "pages_lost") == 0
 
 
+@pytest.mark.quick
 @pytest.mark.usefixtures("early_hints")
 def test_a_backlog_that_builds_up_behind_lost_hints_defers_anti_entropy():
     with server_ring(sites={"eu": 1, "us": 1}, n=1, rtt=0.02, probe_timeout_ms=900) as ring:

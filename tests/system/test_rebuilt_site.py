@@ -149,6 +149,7 @@ def test_joining_node_can_start_before_the_ring(ring: Deployment):
     assert load(ring.folder / "n3.toml", {}).cluster == load(ring.folder / "n1.toml", {}).cluster
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("contents", "environ", "creates_ring"),
     [

@@ -403,3 +403,15 @@ def test_suspicion_timeout_in_a_large_ring_runs_from_the_failed_probe():
     assert at["suspect"] == [first + 40]
     assert at["down"] == [first + 200], "timed from the previous probe, as in a small ring"
     assert at["probe"][1] == first + 100, "a suspect is probed out of turn"
+
+
+def test_a_pause_does_not_count_against_a_peer_that_was_being_probed() -> None:
+    """L2: the response to the probe is still in the socket when the node resumes."""
+    detector = fast_detector("n1", ["n2"])
+    now_ms = 1
+    detector.heard("n2", now_ms)
+    while not detector._outbox:
+        now_ms += 1
+        detector.run(now_ms)
+    detector.run(now_ms + 10_000)
+    assert detector.state("n2") is UP

@@ -8,6 +8,7 @@ import pytest
 
 from dynamo.core.base import messages as m
 from dynamo.core.cluster import fixed_settings
+from dynamo.core.cluster.items import GENERATION_SHIFT, IN, DesiredStatus
 from dynamo.core.cluster.lineage import FOREIGN_MS, FRESH, new_disk_id
 from tests.support.rings.manual.base import ManualRing
 
@@ -71,3 +72,18 @@ def test_another_ring_may_be_the_original_only_if_it_is_not_newer_and_has_no_fou
     assert lineage.foreign(manual_ring.now) == sorted(senders)
     assert lineage.survivors(manual_ring.now) == survivors
     assert lineage.survivors(manual_ring.now + FOREIGN_MS) == []
+
+
+def test_frames_of_an_earlier_holder_of_a_name_are_dropped() -> None:
+    """Invariant G7."""
+    manual_ring = ManualRing()
+    node, ping = manual_ring.nodes["n1"], m.Ping(1)
+
+    def admitted(generation: int) -> list[m.Message]:
+        origin = m.Origin(node.lineage.origin.ring, generation)
+        return node.lineage.admit("n2", [origin, ping], manual_ring.now)
+
+    assert admitted(0) == [ping]
+    node.cluster.merge("w/n2", DesiredStatus(2, IN, 1, 1 << GENERATION_SHIFT))
+    assert admitted(0) == []
+    assert admitted(1) == [ping]

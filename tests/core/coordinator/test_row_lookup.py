@@ -105,6 +105,7 @@ def test_the_first_step_after_a_stall_makes_a_lookup(is_suspended):
         assert kv["hits"] == 1
 
 
+@pytest.mark.quick
 def test_a_node_that_had_no_disk_space_makes_a_lookup():
     with ring_with_counter() as (ring, (first, second, _)):
         delay_repairs(ring)
@@ -177,6 +178,7 @@ def test_an_update_that_needs_a_replica_waits_for_its_row_and_is_applied_once():
     assert manual_ring.merged(first, r=3) == 1
 
 
+@pytest.mark.quick
 def test_an_empty_replica_does_not_complete_a_lookup():
     manual_ring = ManualRing()
     first, second, third = manual_ring.owners()

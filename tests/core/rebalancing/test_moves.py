@@ -260,6 +260,7 @@ def test_another_replica_finishes_phase_2_when_the_driver_dies():
     manual_ring.check_data()
 
 
+@pytest.mark.quick
 def test_voted_move_is_completed_after_its_driver_dies():
     """V4: the goal changes, but the move that was voted for is completed first."""
     manual_ring = MovingManualRing()
@@ -625,6 +626,7 @@ def test_promises_prevent_a_stale_minority_from_restoring_old_owners(monkeypatch
 # --- disk loss and durability ---------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     """Invariant V7."""
     manual_ring = MovingManualRing()
@@ -656,6 +658,7 @@ def test_wiped_replica_abstains_until_it_has_learned_earlier_promises():
     assert mine.held(manual_ring.partition()) == held[manual_ring.b]
 
 
+@pytest.mark.quick
 def test_wiped_replica_abstains_until_earlier_promises_expire():
     """V7: it syncs immediately, but a promise that it forgot may still be in use."""
     manual_ring = MovingManualRing()
@@ -689,6 +692,7 @@ def test_late_promises_are_ignored():
     manual_ring.until_done(new, manual_ring.b, manual_ring.c)
 
 
+@pytest.mark.quick
 def test_move_messages_are_sent_only_after_a_disk_sync():
     """Invariant V2."""
     manual_ring = MovingManualRing()
@@ -882,6 +886,7 @@ def test_write_on_any_two_replicas_reaches_the_incoming_replica(absent):
     assert manual_ring.values(new) == ["v", "w"]
 
 
+@pytest.mark.quick
 def test_replica_that_has_not_confirmed_the_move_is_not_a_source():
     """V8: it may still acknowledge writes under the old register."""
     manual_ring = MovingManualRing()

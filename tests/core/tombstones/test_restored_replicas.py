@@ -307,3 +307,19 @@ def test_a_replica_of_an_earlier_release_counts_as_current(ring):
 def test_a_malformed_report_is_rejected(rows):
     with pytest.raises(m.Malformed):
         sync_status.parse_outdated(rows)
+
+
+def test_quarantined_keys_are_still_counted_after_a_long_wait_for_a_replica():
+    ring = RestoredManualRing()
+    restored, *others = ring.replicas
+    ring.restore(restored)
+    for name in others:
+        ring.manual_ring.kill(name)
+    ring.start(restored)
+    keys = ring.manual_ring.nodes[restored].components.quarantined_keys
+    assert keys.count == 4
+    ring.manual_ring.run(11_000)
+    assert keys.count == 4
+    ring.start(*others)
+    ring.manual_ring.run(6_000)
+    assert (keys.count, ring.quarantined(restored)) == (1, ["deleted"])

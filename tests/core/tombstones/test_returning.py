@@ -371,6 +371,7 @@ def test_removed_site_returns_without_changing_the_ring():
 # --- earlier releases -----------------------------------------------------------------------------
 
 
+@pytest.mark.quick
 def test_handover_of_an_earlier_release_is_refused_and_makes_it_quarantine_its_rows():
     manual_ring = ring_with_removed(("n5",), 1, partitions=1)
     manual_ring.kill("n5")

@@ -6,8 +6,9 @@
     python -m pytest -m slow          long campaigns, which CI does not run
     python -m pytest tests/test_X.py  all tests of a file, except the slow ones; see also --quick
 
-A test with several of the markers is in the latest of their tiers. A run that names no files uses
-several processes, unless `-n` is given: `-n 0` runs it in one.
+A test with several of the markers is in the latest of their tiers, except that `quick` keeps a test
+of a thorough file in the quick tier. A run that names no files uses several processes, unless `-n`
+is given: `-n 0` runs it in one.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ LATER_TIERS = {"quick": ("thorough", "heavy", "slow"), "thorough": ("heavy", "sl
 
 
 def tier_of(item: pytest.Item) -> str:
-    return next((name for name in ("heavy", "thorough") if item.get_closest_marker(name)), "quick")
+    markers = ("heavy", "quick", "thorough")
+    return next((name for name in markers if item.get_closest_marker(name)), "quick")
 
 
 def names_no_files(config: pytest.Config) -> bool:
@@ -78,7 +80,10 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Do not import a file whose own marker puts all of its tests in a later tier."""
     later = LATER_TIERS.get(selected_tier(config), ())
     if later and collection_path.match("test_*.py"):
-        markers = "".join(FILE_MARKERS.findall(collection_path.read_text("utf-8")))
+        source = collection_path.read_text("utf-8")
+        if "@pytest.mark.quick" in source:
+            return None
+        markers = "".join(FILE_MARKERS.findall(source))
         return any(f"pytest.mark.{name}" in markers for name in later) or None
     return None
 
