@@ -14,9 +14,10 @@ import pytest
 
 from dynamo.storage.engines import SQLITE, engine_of
 from dynamo.storage.sqlite import database
+from tests.support import ROOT
 
 ENGINES = [pytest.param("rocksdb", marks=pytest.mark.rocksdb), "sqlite"]
-WITHOUT_ROCKSDICT = Path(__file__).with_name("without_rocksdict")
+WITHOUT_ROCKSDICT = ROOT / "tests/support/fakes/without_rocksdict"
 
 
 def hide_rocksdict(monkeypatch: pytest.MonkeyPatch) -> None:
