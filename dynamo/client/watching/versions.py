@@ -13,6 +13,7 @@ as expired is therefore removed from later reads.
 from __future__ import annotations
 
 from functools import reduce
+from math import inf
 from typing import Any, NamedTuple
 from zlib import crc32
 
@@ -50,7 +51,7 @@ def covers(vector: Vector, other: Vector) -> bool:
 class Version:
     """The last accepted state of a key."""
 
-    __slots__ = ("_deleted", "_expired", "_vector", "purge_check_ms", "values")
+    __slots__ = ("_deleted", "_expired", "_latest_ms", "_vector", "purge_check_ms", "values")
 
     def __init__(self) -> None:
         self.values: tuple[ValueId, ...] = ()
@@ -58,6 +59,7 @@ class Version:
         self._vector: Vector = {}
         self._deleted: list[Vector] = []  # disjoint; they cover the accepted states without a value
         self._expired: tuple[ValueId, ...] = ()
+        self._latest_ms = 0  # the highest ring time of any read, since clocks can go back
 
     @property
     def blank(self) -> bool:
@@ -90,13 +92,13 @@ class Version:
         """Remove the values that an earlier read showed as expired. `ring_ms` may be unknown."""
         ids = [_identify(value) for value in response.values]
         new, old = {*ids} - {*self._expired}, {*self.values}
+        self._latest_ms = max(self._latest_ms, ring_ms or 0)
         if (new < old or new > old) and peek(response.context) == self._vector:
-            expired = [
-                x
-                for x in sorted(new ^ old)
-                if x.expires_ms and (ring_ms is None or x.expires_ms <= ring_ms + SKEW_MS_MAX)
-            ]
-            self._expired = (*self._expired, *expired)[-EXPIRED_MAX:]
+            changed, due_ms = new ^ old, inf if ring_ms is None else self._latest_ms + SKEW_MS_MAX
+        else:  # a write may have replaced a value, so only the time shows that it has expired
+            changed, due_ms = old - new, ring_ms or 0
+        expired = [x for x in sorted(changed) if 0 < x.expires_ms <= due_ms]
+        self._expired = (*self._expired, *expired)[-EXPIRED_MAX:]
         pairs = zip(response.values, ids, strict=True)
         return replace(response, values=[value for value, x in pairs if x not in self._expired])
 
