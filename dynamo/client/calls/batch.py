@@ -150,6 +150,8 @@ class _Batch:
         if self._held or self._late or not self._fits(op):
             self._held.append((op, timeout_ms))
             self._room = 0
+            if self._pacing.on_hold is not None:
+                self._pacing.on_hold(op)
         else:
             self._issue(op)
 

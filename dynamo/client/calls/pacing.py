@@ -17,13 +17,14 @@ size explains, that *base latency* is due to distance or disks, and no longer co
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 from typing import NamedTuple, Protocol
 
 from dynamo.client.errors import ConnectionFailed, Overloaded, QuorumTimeout
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
-from dynamo.client.protocol.op import NodeState
+from dynamo.client.protocol.op import NodeState, Op
 from dynamo.client.protocol.resends import RETRY_SHARE
 
 BATCH_BYTES = 16 << 20
@@ -66,7 +67,7 @@ _UNKNOWN = LastCall()
 class Pacing:
     """What a bulk call knows of its client. `last_calls` is shared by the client's buckets."""
 
-    __slots__ = ("_bucket", "_engine", "_last_calls", "clock", "options")
+    __slots__ = ("_bucket", "_engine", "_last_calls", "clock", "on_hold", "options")
 
     def __init__(
         self,
@@ -78,6 +79,7 @@ class Pacing:
     ) -> None:
         self.options = options
         self.clock = clock
+        self.on_hold: Callable[[Op], None] | None = None  # told of operations that wait for room
         self._engine = engine  # a fake client has none
         self._last_calls = {} if last_calls is None else last_calls
         self._bucket = bucket

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from dynamo.client.calls.batch import Flow
 from dynamo.client.calls.call_context import DEFAULT_READ, CallContext, ReadArgs, ValueCoder
+from dynamo.client.calls.pacing import Pacing
 from dynamo.client.merge import union
 from dynamo.client.options import Options
 from dynamo.client.protocol.engine import Engine
@@ -56,6 +58,8 @@ class ManualDriver:
 class SimulatedCalls(CallContext):
     """A call context whose keys are full keys, and whose siblings are merged by union."""
 
+    on_hold: Callable[[Op], None] | None = None  # see `Pacing`
+
     def __init__(
         self, client: Caller, process: Process, options: Options, coder: ValueCoder
     ) -> None:
@@ -63,6 +67,11 @@ class SimulatedCalls(CallContext):
         super().__init__(driver, clock, options, coder, union, b"")
         if session := process.current.session:
             self.session = session.memory
+
+    def pacing(self) -> Pacing:
+        pacing = super().pacing()
+        pacing.on_hold = self.on_hold
+        return pacing
 
 
 class StrictReadCalls(SimulatedCalls):

@@ -78,6 +78,8 @@ class ObservedCall(SimulatedBucket):
         self.known: dict[bytes, KnownState] = {}  # from the last response for each key
         self.progress: dict[bytes, Progress] = {}
         self._has_asked_nodes = False  # whether its session has looked for a purge
+        self._held_faults: dict[Op, str] = {}  # of the puts that its batch has not sent yet
+        self.calls.on_hold = self._note_held
 
     @classmethod
     def new(
@@ -259,11 +261,21 @@ class ObservedCall(SimulatedBucket):
         world = self._client.world
         if len(split(op.context)) > 1:
             world.mark("contexts joined")
+        fault = self._held_faults.pop(op) if op in self._held_faults else self._basis_fault(op)
+        if fault:
+            world.oracle.accuse("I35", op.key, f"{write} {fault}")
+
+    def _note_held(self, op: Op) -> None:
+        """Judge a put's context when it is chosen, since reads can end before it is sent."""
+        if self.is_automatic and op.kind is m.Put and op.key not in self.progress:
+            self._held_faults[op] = self._basis_fault(op)
+
+    def _basis_fault(self, op: Op) -> str:
+        world = self._client.world
         ignores_reads = self.has_plain_writes and self.caller.session is None
         if ignores_reads:
             world.mark("put with plain_writes")
-        if fault := self.process.model.fault(self.caller.identity, op, world.now_ms, ignores_reads):
-            world.oracle.accuse("I35", op.key, f"{write} {fault}")
+        return self.process.model.fault(self.caller.identity, op, world.now_ms, ignores_reads)
 
     def _check_repetition(self, last: Op, write: Write) -> None:
         """Check that a put is repeated only to replace its caller's own uncertain writes."""
