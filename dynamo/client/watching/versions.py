@@ -88,19 +88,28 @@ class Version:
         """Drop the deleted history, which no node holds any longer."""
         self._deleted = []
 
-    def without_expired(self, response: m.GetOk, ring_ms: int | None) -> m.GetOk:
-        """Remove the values that an earlier read showed as expired. `ring_ms` may be unknown."""
-        ids = [_identify(value) for value in response.values]
-        new, old = {*ids} - {*self._expired}, {*self.values}
+    def record_expired(self, response: m.GetOk, ring_ms: int | None) -> None:
+        """Remember the expired values that a response reveals. Call this before `accept`.
+
+        If it has the vector of the accepted state, a value in only one of the two may have expired.
+        `ring_ms` is None if the ring time is unknown.
+        """
+        new, old = {*map(_identify, response.values)} - {*self._expired}, {*self.values}
         self._latest_ms = max(self._latest_ms, ring_ms or 0)
         if (new < old or new > old) and peek(response.context) == self._vector:
-            changed, due_ms = new ^ old, inf if ring_ms is None else self._latest_ms + SKEW_MS_MAX
+            changed = new ^ old
+            due_ms = inf if ring_ms is None else self._latest_ms + SKEW_MS_MAX
         else:  # a write may have replaced a value, so only the time shows that it has expired
-            changed, due_ms = old - new, ring_ms or 0
+            changed = old - new
+            due_ms = ring_ms or 0
         expired = [x for x in sorted(changed) if 0 < x.expires_ms <= due_ms]
         self._expired = (*self._expired, *expired)[-EXPIRED_MAX:]
-        pairs = zip(response.values, ids, strict=True)
-        return replace(response, values=[value for value, x in pairs if x not in self._expired])
+
+    def without_expired(self, response: m.GetOk) -> m.GetOk:
+        """Return a copy of a response without the values that were recorded as expired."""
+        expired = self._expired  # usually empty, which saves the checksums
+        values = [x for x in response.values if not expired or _identify(x) not in expired]
+        return replace(response, values=values)
 
     def accept(self, response: m.GetOk) -> bool:
         """Adopt a response as the current state, and return whether that is a change."""

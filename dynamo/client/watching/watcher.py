@@ -347,7 +347,8 @@ class Watcher:
         version = self._versions.setdefault(full, Version())
         offset_ms = self._subscriptions.clock_offset_ms
         ring_ms = op.ended_ms + (offset_ms or 0)
-        op.response = version.without_expired(op.response, None if offset_ms is None else ring_ms)
+        version.record_expired(op.response, None if offset_ms is None else ring_ms)
+        op.response = version.without_expired(op.response)
         is_change = version.accept(op.response) or not self._started
         if is_change and not (self.from_now and self._unread):
             self.ready.append(state)
